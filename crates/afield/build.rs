@@ -32,7 +32,8 @@ fn main() {
     }
 }
 
-/// Writes a linker script for each shared library name that redirects it to the static archives.
+/// Creates a `libNAME.so` in `directory` for each system library. Each file is a linker script that makes the
+/// linker use the static archives instead.
 fn redirect(directory: &Path) -> Result<(), String> {
     let group = ["libc.a", "libgcc_eh.a", "libgcc.a"]
         .map(find)

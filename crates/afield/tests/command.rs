@@ -21,7 +21,8 @@ fn afield(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a shell script with the `afield` binary as `$1`, for setups that `Command` cannot express.
+/// Runs a shell script with the path of the `afield` binary as `$1`. Used by tests that must start afield in
+/// a way that `Command` does not support.
 fn shell(script: &str) -> Output {
     let command = afield(&[]);
     let mut shell = Command::new("sh");

@@ -27,8 +27,8 @@ const VARIANTS: [(&str, &[&str]); 2] = [
     ("the same with epoll", &["--polls"]),
 ];
 
-/// Number of warm-up calls. The first `CALLS_VIA_HOME` of them are still routed through home and are timed as a
-/// baseline.
+/// Number of request-reply exchanges that warm up the node-to-node benchmark. The first `CALLS_VIA_HOME` of
+/// them pass through home, and their latency serves as a baseline.
 const WARM_UP_CALLS: usize = 50;
 const CALLS_VIA_HOME: usize = 4;
 

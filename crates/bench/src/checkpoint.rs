@@ -21,13 +21,14 @@ use crate::{Bench, Failure, command, own_program};
 
 const PAGE_WORDS: usize = 512;
 
-/// Random numbers computed for each page that the workload writes, which then writes roughly 100 MB/s.
+/// Number of random numbers that the checkpointed workload generates between page writes. This limits it to
+/// dirtying roughly 100 MB/s.
 const STEPS_PER_PAGE: u32 = 20_000;
 
 /// The interval of periodic checkpoints while the slowdown is measured.
 const INTERVAL: Duration = Duration::from_secs(3);
 
-/// One result row, with medians.
+/// The median results of the checkpoint benchmark, either at home or on a node.
 #[derive(Debug, Serialize)]
 struct Figure {
     place: &'static str,
@@ -37,7 +38,8 @@ struct Figure {
     /// The time to write and flush a file of the memory's size.
     write_ms: f64,
     restore_ms: f64,
-    /// The loss of speed with one checkpoint per minute. Measured only on a node.
+    /// Percentage by which one checkpoint per minute slows the workload down. `None` if the workload runs at
+    /// home.
     slowdown_percent: Option<f64>,
 }
 
@@ -71,7 +73,8 @@ pub fn compute(mebibytes: u32) -> io::Result<()> {
 struct Workload(Child);
 
 impl Workload {
-    /// Runs afield with `arguments` followed by `paths`, and waits until the workload answers.
+    /// Starts or restores the process to be checkpointed, by running afield with `arguments` followed by
+    /// `paths`. Waits for the process's first progress report.
     fn start(far: &Cluster, arguments: &[&str], paths: &[OsString]) -> io::Result<Self> {
         let mut command = command(&[own_program().map_err(io::Error::other)?]);
         far.enter(command.args(arguments).args(paths));

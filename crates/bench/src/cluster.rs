@@ -97,8 +97,9 @@ impl Cluster {
         })
     }
 
-    /// Starts another node, behind a delaying relay or on a simulated `machine`. On the latter, guests run at
-    /// normal priority instead of yielding to other processes.
+    /// Adds a node to the benchmark cluster. If `machine` is given, the node runs on that simulated machine,
+    /// and its guests get normal instead of low priority. Otherwise home reaches the node through a TCP relay
+    /// that adds latency.
     pub fn add(&mut self, name: &str, machine: Option<&Machine>) -> Result<(), Failure> {
         let place = &self.directory;
         fs::create_dir_all(place.join(name)).map_err(Failure::workload_command)?;
@@ -153,8 +154,8 @@ impl Cluster {
         RuntimeDir::at(self.directory.join("home/run"))
     }
 
-    /// Removes the node's content cache and, if `asked` is set, the file access history that home uses for
-    /// prefetching.
+    /// Deletes the node's on-disk cache of home's files. If `asked` is set, also deletes the file access
+    /// history that home uses for prefetching.
     pub fn clear_caches(&self, asked: bool) -> io::Result<()> {
         let kept = fs::remove_dir_all(self.directory.join(NAME).join("kept"));
         let noted = match asked {

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use crate::sockets::die_with_parent;
 
-/// Maximum bytes in flight in one direction. At a delay of 20 ms, this only limits rates above 3 GB/s.
+/// Maximum number of bytes that a simulated link buffers in each direction. With a delay of 20 ms, this still
+/// allows about 3 GB/s.
 const IN_FLIGHT_BYTES_MAX: usize = 64 << 20;
 
 /// Read size in bytes. A rate-limited relay uses the smaller `BLOCK_BYTES_PACED` for finer pacing.

@@ -29,7 +29,8 @@ const BULK_BYTES: usize = 512 << 20;
 const BATCH: usize = 200;
 const BATCHES: usize = 25;
 
-/// Number of calls in flight. `CALLS * ROUNDS` calls are made in total.
+/// Number of requests that the pipelined request-reply benchmark keeps in flight. It sends `CALLS * ROUNDS`
+/// requests in total.
 const CALLS: usize = 1000;
 const ROUNDS: usize = 50;
 
@@ -84,7 +85,8 @@ impl Drop for KillOnDrop {
     }
 }
 
-/// Echoes each small message, and acknowledges the large message marked as last with a small one.
+/// Runs the server for the plain TCP baseline. In a ping-pong test it echoes every message; in a bulk
+/// transfer it acknowledges only the last one.
 fn raw_echo(listener: &TcpListener) -> io::Result<()> {
     loop {
         let (mut socket, _) = listener.accept()?;

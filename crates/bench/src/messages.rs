@@ -259,7 +259,8 @@ impl Bench {
         })
     }
 
-    /// Measures one table cell in nanoseconds per operation. Returns `None` for the Redis column if Redis is
+    /// Times the message or lock operation selected by `row`, and returns its mean duration in nanoseconds.
+    /// `kind` selects a plain socket (0), Redis (1) or afield (2). Returns `None` if Redis is selected but
     /// not installed.
     fn run(&mut self, row: usize, kind: usize) -> Result<Option<f64>, Failure> {
         let start = Instant::now();

@@ -98,8 +98,9 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
     ]
 }
 
-/// Estimates the one-way transit time as half of the time not covered by any measured stage. The node's last
-/// stage, returning from the send system call, may overlap with the transit.
+/// Estimates an RPC's one-way network time: subtracts the processing times at home and on the node from the
+/// round-trip time, and halves the rest. The node's return from its send system call may overlap with the
+/// network time.
 fn transit_time(it: &Measured) -> u64 {
     let home = it.stub + it.envelope + it.encrypt + it.send + it.decrypt + it.dispatch + it.wake;
     it.whole.saturating_sub(home + it.served.total()) / 2

@@ -23,7 +23,8 @@ const STEADY_TIME: Duration = Duration::from_secs(3);
 /// Number of files that each guest looks up. The agent tracks them separately for each node.
 const FILES: usize = 128;
 
-/// Each node's CPU quota. With a quota, a node does not count its neighbors' work as its own load.
+/// The cgroup quota of each simulated node, in CPUs. Without a quota, a node would count the work of the
+/// other nodes on the host as its own load.
 const NODE_CPUS: f64 = 0.9;
 
 /// Number of guests that start together. With many more, nodes that share a CPU would miss their keep-alives.

@@ -17,10 +17,10 @@ pub const BATCHES: usize = 15;
 /// The path at which the `ioctl` workload finds the node's device. It does not exist in a native run.
 pub const LENT_DEVICE: &str = "/dev/afield-bench";
 
-/// Runs the workload `work` and returns the median nanoseconds per operation, if it measures that itself.
+/// Runs the benchmark workload `work` in this process. Returns the median nanoseconds per iteration, or
+/// `None` for a workload that does not time itself. Fails for benchmarks that run external programs.
 ///
-/// For a ping workload, `port` is the echo server's port; without it, this process is the echo server.
-/// Benchmarks that run external programs are not supported here.
+/// A ping workload connects to the echo server at `port`, or acts as that server if `port` is `None`.
 pub fn do_work(work: Name, port: Option<u16>) -> io::Result<Option<f64>> {
     let ns = match work {
         Name::Null => batches(BATCH, || {

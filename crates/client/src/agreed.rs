@@ -16,7 +16,7 @@ pub(crate) enum Event {
     Granted(u64),
     /// Another client is waiting for the lock.
     Wanted,
-    /// The extra connection that the caller asked to poll along with the lock servers is readable.
+    /// The caller's own connection, passed to `AgreedLock::next` as `other`, has become readable.
     Other,
 }
 
@@ -28,12 +28,14 @@ pub struct AgreedLock {
     hubs: Vec<Option<Hub>>,
     begun: Instant,
     token: u64,
-    /// Whether another client asked for the lock while it was still being acquired.
+    /// Whether another client requested the lock before this client had finished acquiring it. If so, `next`
+    /// has yet to report that as `Event::Wanted`.
     is_wanted: bool,
 }
 
 impl AgreedLock {
-    /// Acquires the lock on all reachable servers. All participants must list `hubs` in the same order.
+    /// Acquires the lock `name` on every reachable lock server in `hubs`. All clients of the lock must list
+    /// the servers in the same order.
     pub fn take(hubs: Vec<Result<Hub, Error>>, name: &str, options: &LockOptions) -> Result<Self, Error> {
         Self::take_on(
             hubs,
@@ -81,8 +83,8 @@ impl AgreedLock {
         }
     }
 
-    /// Drives the protocol until a lock event occurs or `other` becomes readable. Fails if the lock is lost
-    /// or cannot be acquired.
+    /// Exchanges messages with the lock servers until the lock is granted, another client requests it, or the
+    /// connection `other` becomes readable. Fails if the lock is lost or cannot be acquired.
     pub(crate) fn next(&mut self, other: Option<&Hub>) -> Result<Event, Error> {
         if self.token > 0 && std::mem::take(&mut self.is_wanted) {
             return Ok(Event::Wanted);

@@ -47,7 +47,7 @@ pub use mailbox::{Delivery, Mailbox, Message, SendOptions};
 pub use names::{Service, Wanted};
 pub use token::{TokenLock, keep};
 
-/// The error of a failed request.
+/// An error from a lock, mailbox or service name request to home's daemon.
 #[derive(Debug, Error)]
 pub enum Error {
     /// No agent is listening on the socket.
@@ -65,7 +65,7 @@ pub enum Error {
     /// The agent refused the request, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// The request timed out.
+    /// The caller's timeout expired, for example while waiting for a lock.
     #[error("timed out")]
     TimedOut,
     /// The mailbox is full.
@@ -166,7 +166,8 @@ impl Hub {
         }
     }
 
-    /// Sends a request without waiting for the reply.
+    /// Sends home's daemon a request with the header `line` and the payload `body`. Does not wait for the
+    /// reply.
     pub fn send(&self, line: &str, body: &[u8]) -> Result<(), Error> {
         let (first, with_it) = first_packet(line, body);
         self.send_packet(&[IoSlice::new(&first), IoSlice::new(&body[..with_it])])?;
@@ -219,12 +220,12 @@ impl AsFd for Hub {
     }
 }
 
-/// Converts a timeout to the fractional seconds used in requests.
+/// Converts a timeout to fractional seconds, the unit used in requests to home's daemon.
 fn seconds(limit: Option<Duration>) -> Option<f64> {
     limit.map(|limit| limit.as_secs_f64())
 }
 
-/// Returns the error for a reply that does not match its request.
+/// Builds the error for a reply of an unexpected type from home's daemon.
 fn unexpected(reply: &Reply) -> Error {
     Error::Io(io::Error::other(format!(
         "unexpected answer `{}`",

@@ -24,7 +24,7 @@ pub struct Lock {
 }
 
 impl Hub {
-    /// Acquires a lock, which takes ownership of this connection.
+    /// Acquires the lock `name`. The returned guard takes ownership of this connection.
     pub fn lock(mut self, name: &str, options: &LockOptions) -> Result<Lock, Error> {
         let token = self.take_lock(name, options)?;
         Ok(Lock {

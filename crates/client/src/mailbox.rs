@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::{Error, Hub, LineWriter, Reply, seconds, unexpected};
 
-/// The point at which sending a message is complete.
+/// Selects the acknowledgement that a sender waits for after sending a message to a mailbox.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Delivery {
     /// The sender waits for no acknowledgement, so the message may be lost.
@@ -12,7 +12,7 @@ pub enum Delivery {
     /// The message has been stored in the mailbox.
     #[default]
     Kept,
-    /// The message has reached a receiver.
+    /// The sender waits until the message has reached a receiver.
     Received,
 }
 

@@ -49,8 +49,8 @@ fn is_in_use(directory: &Path, uid: u32) -> bool {
         && fs::read_dir(directory).is_ok_and(|entries| entries.flatten().any(is_live))
 }
 
-/// Returns the reason `base` cannot hold the runtime directory, if any. su(1) can leave `XDG_RUNTIME_DIR`
-/// pointing to a missing directory or another user's.
+/// Returns why afield cannot keep its sockets below `base`, or `None` if it can. The check is needed because
+/// su(1) can leave `XDG_RUNTIME_DIR` pointing to a directory that is missing or belongs to another user.
 fn why_unusable(base: &Path, uid: u32) -> Option<&'static str> {
     let is_long = base.join("afield").as_os_str().len() > PATH_BYTES_MAX;
     match fs::metadata(base) {

@@ -40,8 +40,9 @@ pub struct TokenLock {
 }
 
 impl TokenLock {
-    /// Acquires the lock. `name` is its name at home, and `travel` is the request that makes home's daemon
-    /// obtain it from the lock servers and cache it.
+    /// Acquires a distributed lock through home's daemon, which caches the lock between uses. `name` is the
+    /// lock's local name. `travel` is the protocol line that asks the daemon to obtain the lock from the lock
+    /// servers.
     pub fn take(
         (local, mut keeper): (Hub, Hub),
         name: &str,
@@ -158,12 +159,12 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// Message numbers of two unanswered requests: one for a fencing token (`turn`), and the last holder's
-    /// request to be notified if the lock is lost (`watch`).
+    /// The mailbox message number of a program's unanswered request for a fencing token. `watch` likewise
+    /// identifies the last lock holder's request to be notified if the lock is lost.
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether this thread has queued behind the programs at home that wait for the lock. Once they are
-    /// served, it returns the lock to the lock servers.
+    /// Whether home has begun to return the cached lock to the lock servers. The programs at home that were
+    /// already waiting get the lock first.
     lets_go: bool,
 }
 
@@ -184,8 +185,8 @@ impl Keeper<'_> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Queues behind the lock's current waiters at home, so that it is returned to the lock servers once they
-    /// have been served.
+    /// Starts returning the cached lock to the lock servers. This thread joins the lock's wait queue at home,
+    /// so that the programs already waiting get the lock first.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());

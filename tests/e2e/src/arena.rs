@@ -24,7 +24,7 @@ use crate::{Mode, Place, product, programs, tools};
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
-/// Default number of seconds that a session waits for a reconnection.
+/// Default number of seconds that home and the node wait for a broken link to reconnect.
 const LINK_GRACE: &str = "2";
 /// Uid of the unprivileged test user, which needs no entry in `/etc/passwd`.
 const USER: u32 = 64123;
@@ -61,7 +61,7 @@ pub struct Arena {
     more_nodes: Vec<Running>,
     /// An optional proxy between home and the node that injects faults or latency.
     relay: Option<Running>,
-    /// Seconds that a session waits for a reconnection (`AFIELD_LINK_GRACE_SECONDS`).
+    /// Seconds that home and the node wait for a broken link to reconnect (`AFIELD_LINK_GRACE_SECONDS`).
     grace: &'static str,
     /// The CPU features to hide at home and on the node (`AFIELD_CPU_WITHOUT`).
     masked_features: Option<(&'static str, &'static str)>,
@@ -230,7 +230,7 @@ impl Arena {
         self.masked_features = Some((at_home, on_node));
     }
 
-    /// Sets the number of seconds that sessions wait for a reconnection.
+    /// Sets how many seconds home and the node wait for a broken link to reconnect.
     pub fn set_grace(&mut self, seconds: &'static str) {
         self.grace = seconds;
     }
@@ -398,7 +398,7 @@ impl Arena {
         command
     }
 
-    /// Starts a job at home.
+    /// Starts the command `job` at home, without waiting for it to exit.
     pub fn start(&self, job: &Job) -> Running {
         Running::start(
             self.command(job),
@@ -677,8 +677,8 @@ impl Arena {
         report
     }
 
-    /// Waits for the children of killed jobs to exit by themselves. The agent refuses to stop while any
-    /// remain.
+    /// Waits for the children of killed jobs to exit by themselves, because home's agent daemon refuses to
+    /// stop while any remain.
     pub fn wait_for_orphans(&self) {
         let until = Instant::now() + DAEMON_TIMEOUT;
         let mut pace = Backoff::new();
@@ -742,7 +742,8 @@ impl Arena {
         text
     }
 
-    /// Preserves the directories if `AFIELD_E2E_KEEP` is set, and returns a note with their path.
+    /// If `AFIELD_E2E_KEEP` is set, exempts the test's directories from cleanup and returns a message with
+    /// their path. Otherwise returns an empty string.
     pub(crate) fn keep_if_wanted(&mut self) -> String {
         if std::env::var_os("AFIELD_E2E_KEEP").is_none() {
             return String::new();

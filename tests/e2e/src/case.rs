@@ -45,7 +45,8 @@ pub struct Case {
     pub(crate) timeout: Duration,
     /// Normalization applied to both outputs before they are compared.
     pub(crate) mask: Option<Mask>,
-    /// Files of which only the presence, type and mode are compared.
+    /// Files whose contents vary between runs. The native and afield runs need to agree only on their
+    /// presence, type and mode.
     pub(crate) volatile: Vec<&'static str>,
 }
 
@@ -172,8 +173,8 @@ pub fn check(name: &str, case: &Case, mode: Mode) {
     check_with(name, case, mode, |_| (), |_| Vec::new());
 }
 
-/// Like `check`, but calls `prepare` once the node is running, and `inspect` at the end to report additional
-/// failures.
+/// Runs a test case natively and in `mode`, and panics if the runs differ. Calls `prepare` once the node is
+/// running, and `inspect` at the end to collect additional failures.
 pub fn check_with(
     name: &str,
     case: &Case,

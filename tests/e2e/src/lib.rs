@@ -54,7 +54,8 @@ pub use run::{Ended, Outcome, Running};
 pub use terminal::{Pair, Session, Terminal};
 pub use tools::{need, report_skip, skip};
 
-/// How often a test repeats something: `short` times, or `long` times in the long run (`--include-ignored`).
+/// Chooses a test's repeat count: `long` if the suite runs with `--include-ignored` or `--ignored`, otherwise
+/// `short`.
 pub fn rounds<T>(short: T, long: T) -> T {
     static IS_LONG: LazyLock<bool> =
         LazyLock::new(|| std::env::args().any(|word| word == "--include-ignored" || word == "--ignored"));
@@ -89,7 +90,8 @@ impl Mode {
         Self { place, user }
     }
 
-    /// Returns whether a test can run in this mode, and reports a skip if not.
+    /// Returns false, and reports `test` as skipped, if it needs a node over TCP and the `ip` tool is
+    /// missing.
     pub fn is_wanted(self, test: &str) -> bool {
         self.place != Place::Tcp || need(test, "ip")
     }
@@ -151,7 +153,8 @@ macro_rules! user_cases {
     )* };
 }
 
-/// Like [`user_cases!`], but all variants run by default. For smoke tests and the few cases in which root
+/// Generates four tests per case: with a local node and one over TCP, each as root and unprivileged. Unlike
+/// with [`user_cases!`], all four run by default. Use it for smoke tests and the few cases in which root
 /// behaves differently.
 #[macro_export]
 macro_rules! every_place {

@@ -35,7 +35,8 @@ struct Holder {
 }
 
 impl Holder {
-    /// Creates namespaces and keeps them alive with a `cat` process that blocks on a pipe.
+    /// Creates the namespaces that `surroundings` requests, and keeps them alive by running an idle `cat` in
+    /// them.
     fn new(surroundings: &ChildSetup) -> Self {
         let mut command = Command::new("cat");
         command

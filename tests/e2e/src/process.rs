@@ -89,8 +89,8 @@ static SUITE_STARTED: LazyLock<u64> = LazyLock::new(|| {
 });
 
 impl Process {
-    /// Returns whether this process is `ancestor`, its descendant or in its session. Ancestry matters because
-    /// a node's session processes call `setsid`.
+    /// Returns whether this process is `ancestor`, descends from it, or has it as session leader. The session
+    /// ID alone would miss a node daemon's children, which call `setsid`.
     pub fn is_below(&self, ancestor: i32) -> bool {
         let mut pid = self.pid;
         while pid > 1 && pid != ancestor {
@@ -266,7 +266,7 @@ impl Process {
     }
 }
 
-/// The test that a process belongs to, if any. This never changes.
+/// The test that a process belongs to, if any. A process never changes its test, so the value can be cached.
 enum Owner {
     /// The process started before the test suite, so it belongs to no test.
     Machine,
@@ -327,8 +327,8 @@ impl Watch {
             .collect()
     }
 
-    /// Returns whether a process belongs to this test. Owners are cached, because tests poll this for every
-    /// process on the machine.
+    /// Returns whether a process belongs to this test. The lookup is cached, because tests repeat it for
+    /// every process on the machine.
     fn owns(&self, pid: i32, inode: u64, sessions: &[i32]) -> bool {
         /// Caches which test each process belongs to, keyed by pid and the inode of `/proc/PID`, which
         /// changes when a pid is reused.

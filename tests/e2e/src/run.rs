@@ -58,7 +58,8 @@ pub struct Outcome {
     pub stdout: Vec<u8>,
     pub stderr: Vec<u8>,
     pub ended: Ended,
-    /// The period from before setup until after exit. File timestamps within it are not compared.
+    /// The period from before the test's setup script until after the command's exit. File timestamps in this
+    /// period vary between runs, so they are not compared.
     pub window: (SystemTime, SystemTime),
     pub tree: Tree,
     /// Problems that fail any test: a hang, output held open, or leftover processes.
@@ -141,7 +142,8 @@ pub struct Running {
     deadline: Instant,
 }
 
-/// How long output may stay open, and processes may remain, after a job exits.
+/// How long a test waits, after a job exits, for the job's output pipes to close and its remaining processes
+/// to exit.
 const GRACE: Duration = Duration::from_secs(5);
 
 impl Running {
@@ -222,7 +224,8 @@ impl Running {
         );
     }
 
-    /// Reaps a killed helper process, without checking for leftovers.
+    /// Reaps a helper process that the test has killed, without checking whether it left other processes
+    /// behind.
     pub fn reap(mut self) {
         let _ = self.child.wait();
         self.watch.forget_session(self.pid());

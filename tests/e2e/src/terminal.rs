@@ -233,7 +233,8 @@ fn size(rows: u16, columns: u16) -> Winsize {
     }
 }
 
-/// Feeds terminal output to the emulator until the pipe `end` or the slave side is closed.
+/// Copies output from the pseudo-terminal master `from` to the screen emulator `to`, until the pipe `end` or
+/// the terminal's slave side is closed.
 fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>) {
     let mut buffer = [0; 4096];
     loop {
@@ -534,7 +535,8 @@ impl Pair {
         report
     }
 
-    /// Types a line at the shell prompt and waits for `text`, which must appear only in its output.
+    /// Types the command line `keys` at the shell prompt of the native and afield terminals, and waits until
+    /// both show `text`. Choose a `text` that appears only in the command's output.
     #[track_caller]
     pub fn line(&self, keys: &str, text: &str) {
         self.until_row("$");

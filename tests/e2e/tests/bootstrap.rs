@@ -373,7 +373,8 @@ fn bootstrap_errors(site: &Site) {
     site.run("exit 3").expect_exit(3);
 }
 
-/// A key with a passphrase: ssh asks for it on the job's terminal, once for all jobs.
+/// If the ssh key has a passphrase, ssh prompts for it on the first job's terminal. Later jobs need no
+/// prompt.
 fn asked(site: &Site) {
     let mut change = site.job(&[]);
     change.arguments = ["ssh-keygen", "-q", "-p", "-P", "", "-N", "secret", "-f", "key"]
@@ -528,9 +529,8 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// The ssh host's cache directory has enough inodes to install afield, but none for the first file that
-    /// afield then creates. The error must report the lack of space. The next two cases run out of inodes
-    /// later in the node's startup.
+    /// Starting a node through ssh reports a lack of space if the host's cache directory runs out of inodes
+    /// just after afield is installed there. The next two cases run out later in the node's startup.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];

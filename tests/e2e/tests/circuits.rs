@@ -89,8 +89,8 @@ fn programs_on_one_node_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Checks the event log's order: prints any message logged after its reader's exit, then the number of
-/// messages.
+/// Script that checks the order of afield's event log. It prints any `afield mail` message that was logged
+/// after its reader's exit, then the total number of messages.
 const ORDER: &str = r#"
     $AFIELD log | awk '$3 == "end" { over[$4] = 1 } /message [0-9]+ from seen/ { count++; if (over[$4]) print } END { print count }'"#;
 
@@ -118,7 +118,8 @@ fn programs_on_two_nodes_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Starts nodes that can reach each other, with a 5 ms delay between home and the first.
+/// Starts a home and `1 + more_nodes` nodes that can reach each other. The link from home to the first node
+/// has a 5 ms delay in each direction.
 fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     let mut arena = begin(test, 0)?;
     arena.start_delay(Duration::from_millis(5));
@@ -302,8 +303,8 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// An `afield mail` client learns that its server is gone when home loses the server's node, although the
-/// client's node can still reach it.
+/// When home loses contact with the node of an `afield mail` server, the client learns that the server is
+/// gone, even though their two nodes can still reach each other.
 #[test]
 #[ignore = "long run"]
 fn caller_is_notified_of_server_partition() {

@@ -2,8 +2,9 @@
 
 use afield_e2e::{Case, user_cases};
 
-/// Creates two scripts. The guest's script inspects files on request, twice so that the second pass hits the
-/// cache. Home's script sends such requests through a FIFO and waits for their completion.
+/// Creates test files and the scripts `guest` and `home`. `home` sends commands to `guest` through a FIFO and
+/// waits for each to finish. On the command `look`, `guest` inspects the files twice, so that the second pass
+/// hits the node's cache.
 const GUEST: &str = r#"
 mkdir d d/e; echo one > f; echo two > d/g; ln -s f l; mkfifo to from
 cat > look <<'END'
@@ -48,8 +49,8 @@ while True:
 END
 "#;
 
-/// Sets up a guest that modifies and stats files on request, and a driver at home that reports attributes
-/// that differ from its own view.
+/// Creates two Python scripts. One runs as a guest and modifies and stats files on command. The other sends
+/// the commands from home and reports file attributes on which the two disagree.
 const AFTER: &str = r#"
 cat > see.py <<'END'
 import os
@@ -284,7 +285,7 @@ user_cases! {
     modes_of_opening: Case::guest("cat > m.py <<'END'\nimport os,mmap\ndef rd(p='f'):\n  with open(p,'rb') as f: return f.read()\nopen('f','w').write('abc'); print(rd(),rd())\na=os.open('f',os.O_RDWR|os.O_APPEND); os.write(a,b'def'); print(rd(),os.stat('f').st_size)\nb=os.open('f',os.O_RDONLY); print(os.read(b,3)); os.write(a,b'ghi'); print(os.read(b,99))\nt=os.open('f',os.O_WRONLY|os.O_TRUNC); print(rd(),os.fstat(b).st_size); os.write(t,b'0123456789'); print(rd())\ntry: os.open('f',os.O_CREAT|os.O_EXCL)\nexcept FileExistsError: print('exists')\nm=mmap.mmap(os.open('f',os.O_RDWR),10); print(m[:]); os.pwrite(t,b'X',3); print(m[:],rd()); m[5]=89; print(rd(), os.pread(b,10,0)); m.flush(); print(rd())\nos.ftruncate(t,4); print(rd(),os.stat('f').st_size); os.pwrite(t,b'end',8); print(rd())\nos.unlink('f'); print(os.path.exists('f'),os.fstat(b).st_nlink,os.pread(b,99,0)); open('f','w').write('new'); print(rd(),os.pread(b,2,0))\nos.rename('f','g'); print(os.path.exists('f'),rd('g')); os.mkdir('f'); print(os.path.isdir('f')); os.rmdir('f')\nimport fcntl\nx=open('g'); y=open('g'); fcntl.flock(x,fcntl.LOCK_EX)\ntry: fcntl.flock(y,fcntl.LOCK_EX|fcntl.LOCK_NB); print('shared')\nexcept BlockingIOError: print('locked')\nx.close(); fcntl.flock(y,fcntl.LOCK_EX|fcntl.LOCK_NB); print('free',y.read())\nd=os.open('.',os.O_RDONLY); e=os.open('.',os.O_RDONLY); fcntl.flock(d,fcntl.LOCK_EX)\ntry: fcntl.flock(e,fcntl.LOCK_SH|fcntl.LOCK_NB); print('shared')\nexcept BlockingIOError: print('locked')\nos.close(d); fcntl.flock(e,fcntl.LOCK_SH|fcntl.LOCK_NB); print(sorted(os.listdir(e)))\nEND\npython3 m.py; python3 m.py");
     /// After each of its own changes and reads, a guest sees the same attributes as home.
     attributes_after_changes: Case::home("python3 h.py; rm -rf w __pycache__").setup(AFTER).tools(&["python3"]).seconds(60);
-    /// Creates and removes files in a sticky directory owned by another user.
+    /// A guest creates, renames and removes files in `/tmp`, a sticky directory owned by another user.
     in_a_directory_of_others: Case::guest("for i in 1 2 3; do f=$(mktemp /tmp/afield-e2e-XXXXXX) && echo made; stat -c '%u %g %a' /tmp; echo x > $f; mv $f $f.moved; stat -c '%u %g %s %a' $f.moved | cut -d' ' -f3-; stat -c '%u %g' /tmp; rm $f.moved; d=$(mktemp -d /tmp/afield-e2e-XXXXXX) && touch $d/a && rm -r $d && stat -c '%u %g' /tmp; done");
     written_in_turn: Case::home("python3 -B h.py; rm F").setup(IN_TURN).tools(&["python3"]).seconds(60);
     working_directories: home_changes("say 'cd d; pwd; ls'; mv d dd; say 'pwd -P; ls; cat g; cd ..; ls d dd; cd dd; pwd -P'; mv dd d; say 'cd ..; pwd -P'");
@@ -293,7 +294,8 @@ user_cases! {
     /// Reads of a large file see home's changes, even when a node on the same machine reads the file
     /// directly.
     read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
-    /// A file's size and contents are correct right after one change and right before the next.
+    /// A guest sees a file's new size and contents once the writer at home reports a change, even though the
+    /// writer keeps working on the file.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
     /// Home and a guest see each kind of file change as soon as the other reports having made it, even if
     /// further changes to the same files follow immediately.

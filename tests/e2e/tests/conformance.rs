@@ -35,7 +35,8 @@ fn posix_conformance_with_scratch() {
     check("posix", &posix("--scratch"), MODE);
 }
 
-/// Runs `fsx` on an existing file that `--scratch` must copy on write, and on an encrypted one.
+/// Runs the file system tester `fsx` twice: under `--scratch` on an existing file, which forces a copy on
+/// write, and under `--encrypt`.
 #[test]
 #[ignore = "long run"]
 fn files_changed_at_random_with_layers() {

@@ -163,8 +163,8 @@ fn warm(arena: &mut Arena, sum: &str) {
     assert!(again < REST_BYTES, "{again} bytes after {cold}");
 }
 
-/// Files in `/usr` of which the node has an identical copy are neither fetched nor cached. In this test that
-/// is all of them, since home and the node are one machine.
+/// A node neither fetches nor caches a file from home's `/usr` if it has an identical copy. In this test it
+/// always has one, since home and the node are the same machine.
 fn system(arena: &mut Arena, _: &str) {
     if !need("system", "perl") {
         return;

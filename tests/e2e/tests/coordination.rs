@@ -174,7 +174,8 @@ fn a_counter_is_right_when_holders_are_killed_and_cut_off() {
     arena.expect_clean();
 }
 
-/// Moving a process is transparent to message senders and name lookups.
+/// A process still receives `afield mail` messages, and `afield name` still finds it, after it migrates
+/// between nodes.
 #[test]
 #[ignore = "long run"]
 fn mail_and_names_follow_processes_that_move() {

@@ -30,7 +30,8 @@ enum Part {
     Agent,
     Node,
     Session,
-    /// The process that tears down the sandbox after its session has died.
+    /// The node's `afield-stage` process, which tears down the guests' sandbox after the node's session
+    /// process has died.
     Stage,
 }
 
@@ -98,8 +99,8 @@ fn start_during_teardown(mode: Mode) {
     arena.expect_clean();
 }
 
-/// When the node's session dies, the job's deputy still prints that the node is gone, even if it learns of
-/// its children's exits first.
+/// When the node's session process is killed, the job's deputy prints that the node is gone, even if the
+/// deputy first sees its own children exit.
 fn node_loss_message(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -119,7 +120,8 @@ fn node_loss_message(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A killed session exits even while a cache invalidation is blocked on guests that are reading the file.
+/// The node's session process exits when killed, even while its invalidation of a cached file is blocked by
+/// guests reading that file.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
     let mut arena = Arena::new(mode);
@@ -150,7 +152,7 @@ fn changes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// An exiting process does not prevent `agent stop`.
+/// `afield agent stop` succeeds right after a job ends, even if one of the job's processes is still exiting.
 fn stops(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -242,8 +244,8 @@ fn kill_during_startup(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Kills a random process during a build. With `--include-ignored`, the four variants of this test do so more
-/// than fifty times in total.
+/// Kills a randomly chosen afield process or guest during a build. With `--include-ignored`, the four
+/// variants of this test make more than fifty kills in total.
 fn kills(mode: Mode) {
     if !need("kills", "make") || !need("kills", "cc") {
         return;

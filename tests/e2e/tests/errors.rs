@@ -28,7 +28,8 @@ user_cases! {
 }
 
 cases! {
-    /// Fills a 1 MiB tmpfs in a private mount namespace.
+    /// A guest that fills a file system gets the same errors as natively. The test uses a 1 MiB tmpfs in a
+    /// private mount namespace.
     full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]);
     file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true");
     file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?");
@@ -199,7 +200,8 @@ fn agent_that_ends_meanwhile() {
     arena.expect_clean();
 }
 
-/// A node with another protocol version refuses the connection in reply to home's first bytes.
+/// Home reports a clean error when a node with another protocol version refuses the connection at the start
+/// of the handshake.
 #[test]
 fn peer_of_another_protocol() {
     peer(|mut socket| {

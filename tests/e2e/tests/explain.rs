@@ -32,7 +32,8 @@ fn trips(explained: &Value, whose: &str, cause: &str, operation: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// A job that advances one step at a time on request.
+/// A running test program that waits before each of its steps, so that the test can count round trips per
+/// step.
 struct Stepped {
     job: Running,
     go: File,

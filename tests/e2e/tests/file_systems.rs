@@ -2,7 +2,8 @@
 
 use afield_e2e::{Case, cases, user_cases};
 
-/// Nested mounts, bind mounts of directories and files, and a read-only mount.
+/// Creates scripts in which a guest inspects mounts made at home: nested mounts, bind mounts of directories
+/// and files, and a read-only mount.
 const MOUNTS: &str = r#"
 cat > make <<'END'
 mkdir t; cd t

@@ -42,8 +42,8 @@ fn held(script: &str) -> Case {
 const CHILD: &str =
     "sleep 100 & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ";
 
-/// Script in which a child's `execve` closes a descriptor inherited from home while its parent reads the
-/// child's `/proc` entry. The close must reach home before the new program starts.
+/// Script in which a guest reads its child's `/proc` entry while the child's `execve` closes a descriptor
+/// inherited from home. The close must reach home before the child's new program starts.
 const CLOSED_BY_EXECUTING: &str = r#"printf text > file; $AF python3 -c '
 import mmap, os
 os.set_inheritable(3, False)
@@ -58,7 +58,7 @@ for round in range(40):
     ended.add(os.waitpid(child, 0)[1])
 print(ended, memory[:])' 3<> file"#;
 
-/// Opens entries of `/proc/self` with `O_NOFOLLOW`.
+/// Script that opens entries of `/proc/self` with `O_NOFOLLOW` and prints the file mode or error for each.
 const OPENED_WITHOUT_LINKS: &str = r#"python3 -c '
 import os, stat, errno
 def at(path, flags=0, **how):
@@ -210,8 +210,8 @@ cases! {
     /// descriptor number.
     held_and_polled: held("run 'import select, threading; a = open(\"f\"); s = socket.create_server((\"127.0.0.1\", 0)); a.close(); b = open(\"d/x\", \"w\"); e = select.epoll(); e.register(s, select.EPOLLIN); l = select.epoll(); l.register(s, select.EPOLLIN | select.EPOLLET); print(e.poll(0), l.poll(0)); x = socket.create_server((\"127.0.0.1\", 0)); os.dup2(x.fileno(), 60); os.close(x.detach()); e.register(60, select.EPOLLIN)'; settled; listed; \
         run 'c = socket.create_connection(s.getsockname()); print(len(e.poll(9)), len(l.poll(9))); p, _ = s.accept(); print(e.poll(0)); e.register(p, select.EPOLLIN); os.dup2(p.fileno(), 50); e.register(50, select.EPOLLIN); os.close(p.detach())'; settled; listed; run 'threading.Timer(0.2, lambda: c.send(b\"x\")).start(); print(e.poll(9), os.read(50, 1), e.poll(0)); y = socket.socket(fileno=60); k = socket.create_connection(y.getsockname()); print(e.poll(9)); y.accept()[0].close(); print(k.recv(1))'; settled; listed; cat out; end");
-    /// Files that a guest closes disappear from `lsof` at home, and open but unlinked ones are listed. The
-    /// close itself takes effect without waiting for the listing to change.
+    /// `lsof` at home lists a guest's open files, even unlinked ones, until the guest closes them. The
+    /// listing may lag, but that does not delay the effects of a close, such as EOF on a FIFO.
     held_no_longer: held("run 'a = open(\"f\"); g = open(\"g\", \"w\")'; settled; seen f; seen g; rm g; lsof -nP -p $S -a -d 4 -F n | grep ^n; run 'a.close()'; settled; seen f; run 'b = open(\"f\")'; settled; seen f; run 'b.close(); g.close()'; settled; seen f; listed; \
         mkfifo q; { cat q; echo ended; } > ended & W=$!; run 'o = os.open(\"q\", os.O_WRONLY); w = open(\"w\", \"w\"); os.dup2(o, 33)'; settled; listed; run 'os.write(o, b\"word\"); os.close(33); os.close(o)'; wait $W; cat ended; \
         run 'x = os.open(\"x\", os.O_WRONLY | os.O_CREAT, 0o755); os.write(x, b\"#!/bin/sh\\necho executed\\n\")'; settled; seen x; run 'os.close(x)'; ./x; end q w x ended");

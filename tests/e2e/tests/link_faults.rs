@@ -10,8 +10,8 @@ const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
 const ALL: &[&str] = &["cut", "stall", "hole"];
 
-/// Generates two tests per function: as root and as an unprivileged user. With the prefix `link alone:`, for
-/// tests in which the user is irrelevant, it generates only one.
+/// Generates two tests per function: as root and as an unprivileged user. If the user is irrelevant, start
+/// the list of functions with `link alone:` to get one test each.
 macro_rules! over_a_bad_link {
     (link alone: $($name:ident)*) => { $(
         mod $name {

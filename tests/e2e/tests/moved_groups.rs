@@ -75,8 +75,8 @@ fn python(name: &str, program: &str, argument: &str, modules: &[&'static str]) {
 
 const TQDM: &str = "/usr/lib/python3/dist-packages/tqdm";
 
-/// A Python pool whose workers increment a counter in shared memory. They are replaced periodically, so new
-/// ones open the semaphores and map the counter after a migration.
+/// A Python process pool whose workers increment a counter in shared memory. The pool replaces its workers
+/// periodically, so that new workers must open its semaphores and map the counter after a migration.
 const POOL: &str = r"
 import multiprocessing, time, tqdm
 def begin(value):
@@ -177,8 +177,8 @@ fn discarded_precopy() {
     python("discarded_precopy", PROGRESS_BAR, "changing", &[TQDM]);
 }
 
-/// A program that repeatedly maps a locked file. The lock keeps the descriptor with the deputy, so this tests
-/// `mmap` on a node of a descriptor held at home.
+/// A program that repeatedly maps a locked file. A locked file's descriptor stays with the deputy during
+/// migration, so this tests that a guest can `mmap` a descriptor held at home.
 const LOCKED_FILE: &str = r"
 import fcntl, mmap, tempfile, time
 file = tempfile.TemporaryFile(dir='.'); file.truncate(4096); fcntl.flock(file, fcntl.LOCK_EX)

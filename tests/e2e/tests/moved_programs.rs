@@ -153,7 +153,8 @@ fn passing() {
     moved("passing", "python3", script, &[("passing.py", PASSING)], (8, 300));
 }
 
-/// A program that sends itself a descriptor and receives it only on request.
+/// A program that sends itself a descriptor over a UNIX socket, and leaves it queued until the test tells the
+/// program to continue.
 const UNRECEIVED: &str = r"
 import socket
 listener = socket.socket(socket.AF_UNIX); listener.bind('name'); listener.listen()
@@ -180,7 +181,8 @@ fn unreceived() {
     );
 }
 
-/// A program that, on request, locks one byte and then another through a second descriptor.
+/// A program that locks bytes 0 and 10 of a file, each through a new descriptor. It waits for the test before
+/// taking each lock.
 const RELOCKING: &str = r"
 import fcntl
 def meet(): open('gate', 'w').close(); open('gate2').read()

@@ -18,7 +18,8 @@ fn script(text: &str) -> Case {
     Case::home_bash(&format!("{GO}{text}"))
 }
 
-/// Runs a case as an ordinary user, with a first node that has the default `priority=idle`.
+/// Runs a test case as an unprivileged user, with two nodes. The first node runs guests at idle scheduling
+/// priority, which is afield's default (`priority=idle`).
 fn check(name: &str, case: &Case) {
     let mode = Mode::of_case(Place::Tcp, true);
     let prepare = |arena: &mut Arena| {

@@ -46,7 +46,8 @@ far_cases! {
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
-    /// The guest constantly forks children that share its pipes, so the move must wait for a suitable moment.
+    /// Migrates a guest that constantly forks children, which share its pipes. The migration must therefore
+    /// wait for a moment at which the guest can move.
     busy: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));

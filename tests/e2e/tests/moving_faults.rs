@@ -1,5 +1,5 @@
-//! Faults during a move. Until the target has the whole process, it continues at the source; it always exists
-//! in exactly one place.
+//! Tests faults during migration. A process must always exist on exactly one machine, and must continue at
+//! the source unless the target has received all of its state.
 
 use std::time::Duration;
 

@@ -29,8 +29,8 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// Kills home's agent daemon while its session process on the node is stopped and cannot notice. The first
-/// job under a new agent must make the node remove that stale session.
+/// The first job after a restart of home's agent daemon makes the node remove the old agent's session. The
+/// test stops the node's session process beforehand, so that it cannot notice the old agent being killed.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -145,8 +145,8 @@ fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     running
 }
 
-/// In a lasting partition, home and the node independently declare the session dead. The next process to take
-/// a lock that the lost guest held sees everything written under it.
+/// If a network partition outlasts the reconnection timeout, home and the node each end their session. A
+/// process that then acquires a lost guest's file lock sees everything that the guest wrote while holding it.
 fn lasts(mode: Mode) {
     let mut arena = Arena::new(mode);
     let grace = 2 * SECOND;

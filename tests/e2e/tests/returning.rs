@@ -131,8 +131,9 @@ fn come_home(mode: Mode, environment: &[(&str, &str)]) {
     arena.expect_clean();
 }
 
-/// With Yama's ptrace restriction, the job runs as the child of a supervising afield process. The caller
-/// knows only that process's pid, so it must forward signals and the exit status.
+/// Under Yama's ptrace restriction, a job runs as the child of an afield supervisor process. The supervisor
+/// must forward signals and the job's exit status, because the caller of `afield run` knows only the
+/// supervisor's pid.
 fn signals(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     let start = |arena: &mut Arena, script: &str| {

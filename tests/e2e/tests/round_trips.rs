@@ -33,8 +33,8 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// A command passes after this many runs within its round-trip limits, and fails after this many above them.
-/// Runs that other tests disturbed do not count as failures.
+/// Number of runs that decide a command's test: it passes once this many stay within its round-trip limits,
+/// and fails once this many exceed them. Runs disturbed by other tests do not count as failures.
 const RUNS: u32 = 3;
 
 /// Commands with their round-trip limits from the third run on: cache misses and revalidations (excluding
@@ -208,7 +208,8 @@ while True:
     except BlockingIOError: pass
 "#;
 
-/// The echo client at home. It warms up, waits on a FIFO, then makes the counted requests.
+/// An echo client that runs at home. It sends 20 warm-up requests, waits on the FIFO `go`, then sends the
+/// requests during which the test counts the server's round trips.
 const CLIENT: &str = r#"
 import socket, sys
 s = socket.create_connection(("127.0.0.1", int(sys.argv[1]))); s.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -287,8 +288,9 @@ fn walked(mode: Mode) {
 /// byte and writes them one at a time.
 const LINES: usize = 2000;
 
-/// Maximum round trips for a shell's roughly 13,000 small reads and writes on inherited descriptors. Each
-/// call costs a round trip until home has recognized the access pattern and found no other reader.
+/// Maximum round trips for a guest shell's roughly 13,000 small reads and writes on descriptors inherited
+/// from home. The limit is high because each call costs a round trip until home has recognized the access
+/// pattern and found no other reader.
 const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
@@ -324,7 +326,7 @@ fn printed(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Creates a file that takes 512 kernel read requests.
+/// Script that creates a 64 MiB file, which the node's kernel reads in 512 FUSE requests.
 const LARGE: &str = "head -c 64M /dev/zero > large";
 
 /// Maximum read round trips for a `cat` of the 64 MiB test file, including those that load `cat` itself.

@@ -62,8 +62,9 @@ cases! {
     /// Lines from several writers stay intact with a slow reader.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
-    /// Writing to a running executable fails with `ETXTBSY`, wherever it runs. The case does not poll by
-    /// opening the file, because home cannot start denying writes to a file that is open for writing.
+    /// Opening an executable for writing at home fails with `ETXTBSY` while a guest runs it. The test waits
+    /// for the guest by polling `/proc`, because a trial open for writing could keep home from
+    /// write-protecting the file.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
     /// A nested `afield run` executes its program on the caller's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");

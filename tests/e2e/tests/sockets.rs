@@ -56,8 +56,8 @@ fn shared_memory_case(giver: &str, taker: &str, kind: &str) -> Case {
     handing_by("common", (giver, taker), kind)
 }
 
-/// Builds a case for descriptors that a guest cannot pass to a home process. `reasons` lists fragments of the
-/// expected messages.
+/// Builds a case in which a guest's attempts to pass descriptors to a process at home must fail with
+/// `EOPNOTSUPP`. `reasons` lists text that afield's diagnostics must contain.
 fn refusing(program: &'static str, reasons: &str) -> Case {
     Case::home(&format!(
         r#"AFIELD_VERBOSE=true $AF $BIN/{program} give refused place > given 2> told & $BIN/{program} take refused place > /dev/null; wait $!
@@ -343,8 +343,9 @@ cases! {
 }
 
 cases! {
-    /// Guests see home's addresses and routes. Addresses are briefly tentative during duplicate detection,
-    /// and home's named network namespaces are unavailable (docs/compatibility.md).
+    /// `ip` in a guest shows home's addresses and routes. The test ignores the `tentative` flag, which is set
+    /// briefly during duplicate address detection, and errors about home's named network namespaces, which
+    /// guests cannot access (docs/compatibility.md).
     ip_tool: Case::guest("(ip -o addr; ip route; ip -6 route; ip -o link | cut -d: -f1,2; ip neigh show nud permanent; ip rule) 2>&1 | grep -v '^Error: Peer netns' | sed 's/ tentative//'").setup(CABLE_IS_UP).tools(&["ip"]);
     /// Home's socket tables show the guest's pid and name. A child shares the socket until it calls `execve`,
     /// so the check waits for the child to exit.

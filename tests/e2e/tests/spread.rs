@@ -80,8 +80,9 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Home learns that a build tool executes other programs even when the tool runs on a node; a fork alone does
-/// not count. A busy home may send an unknown tool there, which the test forces with `AFIELD_GO`.
+/// Home records that a build tool executes other programs, even if the tool runs on a node; a fork without
+/// `execve` does not count. A tool can end up on a node if it has no recorded runs and home is busy; the test
+/// forces this with `AFIELD_GO`.
 fn build_tool_on_a_node(mode: Mode) {
     // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
     // release only that one.
@@ -253,8 +254,9 @@ cd .."#;
     compare(mode, &build);
 }
 
-/// Returns a script that starts `sleep` processes until one runs on `node`, and sets `$A` to afield. Each
-/// appends to a file first, so that afield cannot rerun it if the node is lost.
+/// Returns a script that sets `$A` to the afield binary and starts `sleep` processes until one runs on
+/// `node`. Each process first appends to a file, a side effect that keeps afield from rerunning it if the
+/// node is lost.
 fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
     // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.
@@ -272,7 +274,8 @@ fn kill_node(arena: &Arena, number: usize) {
         .for_each(|process| process.kill());
 }
 
-/// When a node dies, the parent sees a failed program and the error names the node.
+/// When a node dies while running a program of a `--spread` job, the program's parent sees exit status 125,
+/// and afield's error message names the node.
 fn node_killed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -306,8 +309,8 @@ const TCP: Mode = Mode {
     user: false,
 };
 
-/// A `--spread` job abandons a program that cannot run again on an unreachable node after a minute, long before the link's
-/// reconnection timeout expires.
+/// Once a node has been unreachable for a minute, a `--spread` job abandons the programs there that cannot be
+/// rerun. It does not wait for the link's much longer reconnection timeout.
 #[test]
 #[ignore = "long run"]
 fn a_silent_node_is_given_up() {

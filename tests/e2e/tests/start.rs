@@ -43,8 +43,8 @@ cases! {
     /// A new job runs even if its pid at home equals the ID of a guest's thread on the node. A private pid
     /// namespace lets the test choose such pids.
     beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
-    /// A script without a `#!` line fails `execve` and is retried with a shell while the first attempt's
-    /// guest is still exiting.
+    /// When `execve` fails on a script without a `#!` line, `afield run` retries with a shell. The retry must
+    /// work even if the guest from the first attempt is still exiting.
     script_without_shebang_run_directly: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
     script_interpreter_missing: Case::home("printf '#!/no/such\\n' > s; chmod +x s; $AF sh -c './s; echo $?' 2>&1; $AF sh -c 'exec ./s' 2>/dev/null; echo $?");
     null_input: Case::home("$AF cat < /dev/null; echo $?; $AF sh -c '[ -c /dev/stdin ] && stat -L -c %F /dev/stdin' < /dev/null");

@@ -1,13 +1,16 @@
-//! Compilers in spread jobs: whole drivers, their intermediate files, and second copies of stragglers.
+//! Tests compilers under `afield run --spread`: running `gcc` and its children on one node, their
+//! intermediate files, and duplicating slow compilations.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Compiles a file natively, then under `--spread` until gcc has run on the node, and compares all output.
+/// Script that compiles a file natively, then repeatedly under `--spread` until gcc has run on the node, and
+/// compares the results.
 ///
-/// gcc pauses before the assembler until the file `go` exists. A duplicate started to race it calls the hook
-/// `in_copy` before each step instead. The hook `at_home` gets the pid of the gcc on the node.
+/// gcc pauses before the assembler until the file `go` exists. Each test supplies shell functions as hooks:
+/// `at_home` is called with the pid of the gcc on the node. If afield starts a duplicate of that gcc, the
+/// duplicate calls `in_copy` before each step and does not pause.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash

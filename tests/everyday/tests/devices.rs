@@ -1,5 +1,5 @@
-//! Lending a node's devices. The steps and the simulated driver are in the directory `devices`; `tests/machines/try`
-//! covers real kernel drivers.
+//! Tests guests' use of a node's devices. The test scripts and a simulated driver are in the directory
+//! `devices`; `tests/machines/try` covers real kernel drivers.
 
 use std::time::Duration;
 

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place};
 
-/// Shell functions for the scripts below. The arguments are the node's pid and the command that starts a job.
+/// Shell prelude for this file's test scripts. It expects the node daemon's pid in `$1`, followed by the
+/// `afield run` command that starts a job on that node.
 const PRELUDE: &str = r#"
 node=$1 afield=$2 prefix=("${@:2}")
 export AFIELD_FILES_CACHE=true
@@ -64,7 +65,8 @@ fetches_little 'md5sum <a | cmp - sum'
     );
 }
 
-/// Like a linker, the guest maps a sparse file and reads its output back. It still sees a change made at home.
+/// When a guest fills a sparse file through a mapping and reads it back, as a linker does, the node does not
+/// fetch the data from home. The guest still sees a later change made at home.
 #[test]
 fn open_output_files_are_not_fetched() {
     check(
@@ -91,7 +93,8 @@ fetches_little '/usr/bin/python3 -S link.py'
     );
 }
 
-/// Object code has many zero bytes, which look unchanged in a new file.
+/// The node sends a linker's mapped output file to home in whole pages. Sending only the changed bytes would
+/// take many small writes, because the zeros in object code look unchanged in a new file.
 #[test]
 fn a_linkers_mapped_output_is_written_in_whole_pages() {
     check(
@@ -118,7 +121,8 @@ cmp native remote
     );
 }
 
-/// The agent write-protects a guest's program by executing it under ptrace, which fails below `strace -f`.
+/// Home's agent daemon write-protects a guest's executable by executing it in a child held under ptrace. If
+/// that ptrace call fails because `strace -f` traces the agent, the program must not run at home.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(
@@ -133,7 +137,8 @@ kill $!; wait $! || true
     );
 }
 
-/// Each header costs an `OPEN` and a `RELEASE`. The FUSE server makes one write per reply.
+/// A compiler reads a cached header file with only two FUSE requests, `OPEN` and `RELEASE`. The test counts
+/// requests by the write calls of the node's FUSE server, which makes one per reply.
 #[test]
 fn a_cached_header_takes_two_requests() {
     check(

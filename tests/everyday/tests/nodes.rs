@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place};
 
-/// Shell functions for the scripts below. A second user account is simulated by other directories.
+/// Shell prelude for this file's test scripts. It simulates the node's user account with separate `HOME`,
+/// configuration and runtime directories.
 const PRELUDE: &str = r#"
 PATH=$PWD/bin:$1:$PATH
 unset AFIELD_LINK_GRACE_SECONDS

@@ -10,8 +10,9 @@ const BOUND: Duration = Duration::from_secs(120);
 /// The text with which afield's status line on the terminal begins.
 const STATUS: &str = "afield 0:";
 
-/// Shell functions. `sent NAME COMMAND…` repeats a command until program `NAME` has started on a node, which
-/// is used only once it is connected and has a free CPU.
+/// Shell functions for the test scripts. `sent NAME COMMAND…` repeats a command until program `NAME` has
+/// started on a node. Repeating is needed because afield uses a node only once it is connected and has a free
+/// CPU.
 const FUNCTIONS: &str = r#"
 await() { until "$@"; do sleep 0.05; done; }
 logged() { afield log | grep -E "^ *[0-9]+ [0-9:]+ $1" >/dev/null; }
@@ -59,7 +60,8 @@ fn until(terminal: &Terminal, holds: impl Fn(&str) -> bool) {
     }
 }
 
-/// Checks that the shell has the whole terminal again, and ends it.
+/// Checks that afield's status line is gone and that the shell can use all `rows` of the terminal again, then
+/// exits the shell.
 fn close(mut arena: Arena, terminal: Terminal, rows: usize) {
     until(&terminal, |screen| !screen.contains(STATUS));
     terminal.keys("kill $(jobs -p); wait; seq 50; stty size\r");

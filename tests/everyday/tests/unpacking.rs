@@ -1,4 +1,5 @@
-//! Creating and removing trees of files on a remote node, where creations in new directories do not wait for home.
+//! Tests guests that create and remove directory trees. In a newly created directory, a remote node creates
+//! files without waiting for home's reply.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ const TREE: &str = r#"mkdir -p src/a/b src/c
     ln -s f1 src/c/link; chmod 400 src/c/f2; chmod 751 src/c/f3 src/a/b
     find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
 
-/// Python that behaves like an unpacker in the new directory `d`, so that its further creations are deferred.
+/// Python prelude that creates the directory `d` and 16 files in it, as `tar` would. After seeing this
+/// pattern, the node creates the program's further files without waiting for home.
 const UNPACKER: &str = r#"
 import mmap, os, sys
 def create(name, mode=0o644):
@@ -35,7 +37,8 @@ fn unpacker(program: &str, script: &str) -> Case {
 }
 
 user_cases! {
-    /// Whatever a guest sees of a new file, at once or later, is what home has.
+    /// The attributes that a guest sees for a file it has created match those at home, both immediately and
+    /// later.
     attributes_are_true: unpacker(r#"
 def show(name, s): print(name, s.st_ino, s.st_nlink, s.st_size, s.st_blocks, f"{s.st_mode:x}", s.st_mtime_ns, s.st_ctime_ns)
 show("d/open", os.fstat(create("d/open")))
@@ -66,7 +69,8 @@ far_cases! {
     changes_at_home_are_seen: unpacker(
         "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15')",
         "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; : > d/theirs; rm d/15; echo > go; cat; }");
-    /// The file system has ample blocks, but few inodes.
+    /// A guest that creates many files gets the same errors as natively when the file system runs out of
+    /// inodes but has ample free blocks.
     full_disk: unpacker(
         "for number in range(16, 40): attempt(unpack, f'd/{number}')",
         "[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=4g,nr_inodes=30 none t && cd t && $AF python3 ../unpack.py'").tools(&["unshare"]);
@@ -103,7 +107,8 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
     serde_json::from_slice(&arena.run(&arena.afield(arguments)).stdout).expect("JSON")
 }
 
-/// Runs a script, and checks how often it waits for home for the given causes.
+/// Runs a script on the node and asserts that it makes at most `trips_max` round trips to home. Only those
+/// that `afield explain` lists under `causes` are counted.
 fn expect_trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str], trips_max: u64) {
     let mut running = arena.start(&job(
         arena,
@@ -180,8 +185,9 @@ fn after_a_lost_race_a_rerun_gets_the_real_error() {
     lose_race("--retry 1", 2);
 }
 
-/// Races `tar` on a node against a process at home, which creates one of the archive's files first. The node
-/// has usually told `tar` already that its own creation succeeded; otherwise `tar` gets the error itself.
+/// Runs `tar` on a node while a process at home creates one of the archive's files first. Usually the node
+/// has already told `tar` that the file was created, and the job fails later with `late_status`. Otherwise
+/// `tar` itself gets `EEXIST`.
 fn lose_race(options: &str, late_status: i32) {
     let Some(mut arena) = arena(true) else { return };
     arena.start_delay(Duration::from_millis(10));

@@ -1,12 +1,13 @@
-//! Tests nodes configured with `restrict = true`, and what confined jobs can do other than through home's
-//! file server.
+//! Tests nodes configured with `restrict = true`. Also tests what a job with restricted file access can reach
+//! by means other than home's file server.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Shell functions for the scripts. `fails TEXT COMMAND…` expects a failure with that message, `grant LINE` adds a key
-/// to the restricted node's section, and `reader OPTION…` starts a job that tries to read the secret at each `ask`.
+/// Shell functions for the test scripts. `fails TEXT COMMAND…` expects the command to fail and print `TEXT`.
+/// `grant LINE` appends a setting to home's configuration for the restricted node. `reader COMMAND…` starts a
+/// job with that command prefix, and `ask` checks whether the job can see `~/.ssh/id`.
 const PRELUDE: &str = r#"
 mkdir ~/.ssh; echo secret > ~/.ssh/id
 fails() { text=$1; shift; if out=$("$@" 2>&1); then exit 1; fi; echo "$out" | grep -qF -- "$text"; }

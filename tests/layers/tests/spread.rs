@@ -1,4 +1,5 @@
-//! A spread job with a restricted node is confined at home too.
+//! Tests that when a `--spread` job uses a node configured with `restrict = true`, the restrictions also
+//! apply to the job's processes at home.
 
 use crate::restricted::{LOCAL_IPC, check, check_as};
 

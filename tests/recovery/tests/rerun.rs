@@ -296,7 +296,8 @@ fn retries_are_limited() {
     arena.expect_clean();
 }
 
-/// Three jobs write while their node is cut off. One runs again at home, one loses its lock, and one waits.
+/// Cuts off a node while three jobs on it write files. The `--retry` job is rerun at home, the job that holds
+/// an `afield lock` loses it, and the third resumes when the node returns.
 #[test]
 fn an_outage_fences_only_what_home_has_given_up() {
     let mut arena = cluster(1);

@@ -74,8 +74,8 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
     }
 }
 
-/// Returns the callback through which the agent learns what a restricted node may access. It reloads the
-/// configuration on each call.
+/// Returns a callback that looks up what a node with `restrict = true` may access at home. The callback
+/// reloads the configuration on each call.
 fn grants(options: &Options) -> afield_agent::Grants {
     let options = options.clone();
     let were_restricted = Mutex::new(HashSet::new());
@@ -102,8 +102,9 @@ fn grants(options: &Options) -> afield_agent::Grants {
     }))
 }
 
-/// Returns a closure that lists the known nodes, reloading the configuration on each call. While a file has
-/// a mistake, it returns the last valid list, so that guests can still leave a draining node.
+/// Returns a closure that reloads the configuration and lists the known nodes. If the configuration is
+/// invalid, the closure returns the unrestricted nodes from the last valid one, so that guests can still
+/// migrate off a node that is shutting down.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
     let last_valid = Mutex::new(Vec::new());

@@ -44,7 +44,8 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     )))
 }
 
-/// Prints a summary on standard error, so that standard output holds only changes. Returns exit code 0.
+/// Prints a summary for `afield changes` on standard error, so that standard output lists only the file
+/// changes. Returns exit code 0.
 fn report(text: &str) -> u8 {
     let _ = writeln!(io::stderr(), "afield: {text}");
     0

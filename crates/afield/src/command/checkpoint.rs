@@ -24,14 +24,14 @@ use crate::cli::checkpoint::{self as cli, Periodic};
 use crate::config::{Options, Settings};
 use crate::failure::Failure;
 
-/// Maximum time to wait for a process that `--exit` has killed.
+/// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::internal(strip_os_error_codes(&error.to_string()))
 }
 
-/// Starts an agent if necessary, and returns its directory.
+/// Starts home's daemon if it is not running, and returns the directory that holds its sockets.
 fn start_agent(runtime: &RuntimeDir, options: &Options) -> Result<RuntimeDir, Failure> {
     let connected = afield_proto::start::connect(runtime, Some(&run::agent_arguments(options)));
     Ok(connected.map_err(failure)?.1)
@@ -46,8 +46,9 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// If `pid` is a restored process or the `afield restore` command that waits for one, updates `pid` and
-/// `options` to address that process and its agent.
+/// Redirects a command to a process restored from a checkpoint, if `pid` names such a process or the `afield
+/// restore` that waits for it. Sets `pid` to the restored process, and points `options` to the daemon that
+/// serves it.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
     let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
     *pid = inner;
@@ -169,7 +170,8 @@ fn schedule(
     }))
 }
 
-/// Has the agent take periodic checkpoints of the job that this process is about to become, if requested.
+/// If `--checkpoint-every` is given, asks home's daemon to checkpoint this process periodically. Called
+/// before this process starts running `command`.
 pub fn begin_periodic(
     periodic: &Periodic,
     command: &[std::ffi::OsString],
@@ -250,8 +252,8 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
     )))
 }
 
-/// Restores a job's last periodic checkpoint after its node or home's daemon has failed. Runs in the former
-/// deputy of the job's first process. Returns only on failure.
+/// Resumes a job from its last periodic checkpoint after a failure of its node or of home's daemon. The
+/// calling process was the deputy of the job's first process. Returns only on failure.
 pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failure> {
     let why = choice
         .reason

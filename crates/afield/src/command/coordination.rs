@@ -37,8 +37,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// The server for locks, mailboxes and service names that a command uses: this home's daemon, or one on a
-/// node that several homes share.
+/// Selects the server to which a command sends its lock, mailbox and service name requests: either home's
+/// daemon, or a node shared by several homes.
 #[derive(Debug)]
 pub struct Authority<'a> {
     /// The command-line options.
@@ -117,8 +117,8 @@ fn find_all(options: &Options, names: &[String]) -> Result<Vec<HubNode>, Failure
     Ok(nodes)
 }
 
-/// Builds the request that makes home's daemon acquire the lock `name` from `nodes` and cache it for local
-/// programs. Returns the lock's name at home and that request.
+/// Builds a request for home's daemon to acquire the distributed lock `name` from the servers on `nodes` and
+/// cache it for local programs. Returns the name by which those programs take the lock, and the request.
 pub fn token_lock_request(
     options: &Options,
     name: &str,

@@ -16,8 +16,9 @@ use super::{nodes, queue, run};
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::Failure;
 
-/// The times for which nodes are awaited. The second applies if none that has answered has the devices, or if a
-/// pending one may have a better GPU; a first login over ssh copies afield.
+/// Short and long timeouts for querying nodes when a job needs devices. The query is repeated with the long
+/// one if no node has offered the devices, or if a node that has yet to answer may have a better GPU. A node
+/// can be slow to answer because the first ssh login copies afield to it.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
 /// Chooses a node for a job that needs devices. Returns the node, its name and the devices to request from
@@ -55,7 +56,8 @@ pub fn place(
     choose(command, priority, &settings, &candidates, request)
 }
 
-/// Like [`place`], but chooses among `nodes`, none of which may come from a launch command. The agent must be running.
+/// Chooses one of `nodes` for a job that needs devices, like [`place`]. Home's daemon must be running, and
+/// `nodes` must not include nodes launched by a command such as `srun`.
 pub fn choose(
     command: &[OsString],
     priority: Option<i32>,
@@ -80,7 +82,8 @@ pub fn choose(
     ))
 }
 
-/// Returns the nodes that can lend the devices, those on which they are free first. Fails if there is none.
+/// Returns the nodes that can provide the devices in `request`, starting with those whose devices are not in
+/// use. Fails if no node can.
 fn suitable(
     runtime: &RuntimeDir,
     nodes: &[(Place, String)],
@@ -174,7 +177,8 @@ pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> 
     node
 }
 
-/// Formats a node's devices as an indented table. Device files appear only if they are granted.
+/// Formats a node's devices as an indented table. Devices named by a path are listed only if the node allows
+/// this home to use them.
 pub fn table(inventory: &Inventory) -> String {
     let mut rows = vec![["DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)];
     let is_listed = |device: &&Device| device.is_granted || !device.name.starts_with('/');

@@ -17,7 +17,8 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Maximum number of operations listed per cause in the table. JSON output lists all.
+/// Maximum number of rows, such as individual system calls, that `afield explain` prints under each cause of
+/// round trips to home. JSON output has no limit.
 const OPERATIONS_MAX: usize = 6;
 
 /// Prints where a process ran and why, and the round trips to home that it and its job made.
@@ -26,8 +27,8 @@ pub fn explain(settings: &Settings, pid: u32, as_json: bool) -> Result<u8, Failu
     Ok(0)
 }
 
-/// Returns the output of `afield explain PID`. Only the event log knows a process that never left home, or a
-/// child that has exited.
+/// Returns the output of `afield explain PID`. For a process that never left home or a child that has exited,
+/// the output comes from the event log alone.
 pub fn report(runtime: &RuntimeDir, pid: u32, as_json: bool) -> Result<String, Failure> {
     let explained = client::explain(&agents::of_pid(runtime, pid), pid)?;
     let history = log::history(runtime, explained.as_ref().map_or(pid, |explained| explained.pid));
@@ -127,8 +128,8 @@ fn totals(lines: &[Line]) -> serde_json::Value {
     object
 }
 
-/// Builds the JSON report. `process` is null if the process has exited. Byte counts cover payloads in both
-/// directions.
+/// Builds the JSON output of `afield explain PID`. Its `process` field is null if the process has exited. Its
+/// byte counts include the payloads sent both to and from home.
 fn object(explained: &Explained) -> serde_json::Value {
     json!({
         "pid": explained.pid,

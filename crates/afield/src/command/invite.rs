@@ -1,4 +1,5 @@
-//! The address on which a node listens, and the invitations that tell it to a home.
+//! Handles a node's listening address, and prints invitations: one-time codes with which a home finds the
+//! node and pairs with it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -73,7 +74,8 @@ pub fn running_nodes(runtime: &Path) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Issues an invitation to the node that listens on `bound`. It is the only line on standard output.
+/// Creates an invitation, a one-time code with which a home can pair with the node listening on `bound`.
+/// Prints the code alone on standard output, and instructions on standard error.
 pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<(), Failure> {
     let options = choice.options.as_deref().unwrap_or_default();
     admission::limits_of(options).map_err(|why| Failure::internal(format!("--options: {why}")))?;

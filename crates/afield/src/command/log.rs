@@ -59,7 +59,8 @@ impl Event {
         }
     }
 
-    /// Returns the number after `word` (`exit` or `signal`) in the outcome of an `end` event.
+    /// If this event records the end of a process, returns the exit code (`word` is `exit`) or the number of
+    /// the fatal signal (`word` is `signal`).
     fn outcome(&self, word: &str) -> Option<u8> {
         let outcome = self.text.split(": ").nth(1).filter(|_| self.kind == "end")?;
         outcome
@@ -95,12 +96,13 @@ impl Event {
     }
 }
 
-/// Reads the logs of all agents of a runtime directory, each event once.
+/// Reads new events from the logs of all home daemons under one runtime directory.
 struct Reader {
     runtime: RuntimeDir,
     /// Only events whose Lamport timestamp is greater than this are read.
     after: u64,
-    /// The connection to each agent and the time of the last event read from it, by the agent's directory.
+    /// Maps each home daemon's runtime directory to the connection to that daemon and the Lamport timestamp
+    /// of the last event read from its log.
     agents: HashMap<PathBuf, (Hub, u64)>,
 }
 
@@ -113,7 +115,8 @@ impl Reader {
         }
     }
 
-    /// Returns the events since the last call. Agents may start and exit at any time.
+    /// Returns the events that home's daemons have logged since the last call. Connects to daemons that have
+    /// started meanwhile, and forgets those that have exited.
     fn read(&mut self) -> Vec<Event> {
         for agent in agents::all(&self.runtime) {
             if !self.agents.contains_key(agent.path())
@@ -141,7 +144,8 @@ fn read_new(hub: &mut Hub, after: &mut u64) -> Result<VecDeque<Event>, afield_cl
     }
 }
 
-/// Interleaves logs by wall-clock time, which the agents share, without reordering the events of any one.
+/// Merges the event logs of home's daemons by wall-clock time, preserving the order within each log. The
+/// times are comparable because the daemons share a clock.
 fn merge(mut logs: Vec<VecDeque<Event>>) -> Vec<Event> {
     let next = || {
         let pending = logs.iter_mut().filter(|log| !log.is_empty());

@@ -104,8 +104,9 @@ pub fn listen(
     Ok(0)
 }
 
-/// Takes a shared `flock` that keeps the lock, mailbox and name server of `afield node --share` running. The
-/// server exits once no process holds it, even if the holder died of `SIGKILL`.
+/// Keeps the server that `afield node --share` runs for locks, mailboxes and names alive while the returned
+/// file is open. The file holds a shared `flock`; the server exits when the last such `flock` is released,
+/// even by `SIGKILL`.
 fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
     hub.prepare()?;
     let path = hub.owners_lock();
@@ -144,8 +145,8 @@ fn cache_policy(settings: &Settings) -> Policy {
     }
 }
 
-/// Relays the standard streams of an ssh login to this account's node daemon. Before relaying starts, reports
-/// its status in output lines that begin with `afield-bootstrap`.
+/// Runs on a node when home logs in by ssh, and relays standard input and output to the user's node daemon.
+/// First reports success or failure to home in lines that begin with `afield-bootstrap`.
 pub fn bridge(mut options: Options, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
     let (settings, mistake) = match Settings::load(&options) {
         Ok(settings) => (settings, None),

@@ -20,7 +20,8 @@ use crate::cli::nodes::{NodeAdd, NodeListCommand};
 use crate::config::{Options, Settings, Source, edit};
 use crate::failure::{Failure, error_text};
 
-/// Time that a node gets to report its CPUs and memory after it has passed the test.
+/// Maximum time that `afield node add` waits for the new node to report its CPUs and memory, after a test job
+/// has run there.
 const REPORT_SECONDS_MAX: u32 = 30;
 
 pub fn execute(command: &NodeListCommand, options: &Options) -> Result<u8, Failure> {
@@ -149,8 +150,8 @@ fn accept(invitation: &Invitation, name: &str, restrict: bool, settings: &Settin
     Ok(())
 }
 
-/// Runs an empty job on a node. It shows ssh's prompts, a batch system's messages and its own errors as any
-/// job does. A termination signal makes the test fail instead of ending this process.
+/// Tests a node by running a no-op job on it. As with any job, the user sees ssh prompts, batch system
+/// messages and errors. A termination signal fails the test instead of killing this process.
 fn run_test_job(node: &str, options: &Options) -> io::Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     for (option, path) in [

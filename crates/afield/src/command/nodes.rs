@@ -208,7 +208,8 @@ fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
         .collect()
 }
 
-/// Formats the indented text below a node's row: its kernel and CPU, and the moves that they allow.
+/// Formats the line that `afield nodes` prints below a node's row: the node's kernel version, its CPU, and
+/// the directions in which processes can migrate.
 fn details(state: &NodeState) -> String {
     let Some(platform) = &state.platform else {
         return String::new();

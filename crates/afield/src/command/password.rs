@@ -102,7 +102,8 @@ impl Password {
         first_line(&text).map(|line| Self(Some(line)))
     }
 
-    /// Returns the password for `directory`. A new one must be typed twice.
+    /// Returns the password for the encrypted `directory`, prompting for it if none was supplied. If `is_new`
+    /// is set, the user must type it twice.
     pub fn get(&self, directory: &Path, is_new: bool) -> Result<Vec<u8>, PasswordError> {
         match &self.0 {
             Some(password) => Ok(password.clone()),

@@ -100,8 +100,9 @@ pub fn await_turn(
     Ok((target, name))
 }
 
-/// Waits in a running agent's queue for one of `places`, or for home if `home_helps` is set. Returns the machine, its
-/// name, and the names of the devices assigned there.
+/// Waits in the job queue until `command` may start on one of the nodes in `places`, or at home if
+/// `home_helps` is set. Returns the chosen machine, its name, and the names of the devices assigned to the
+/// job. Home's daemon must be running.
 pub fn wait(
     command: &[OsString],
     priority: i32,

@@ -43,8 +43,9 @@ impl Registries<'_> {
         Ok(Authority::new(self.options, reached.unwrap_or(last)))
     }
 
-    /// Registers a service until this process exits. Returns its id and, if there is only one registry, the
-    /// connection that keeps it registered.
+    /// Registers a service with each registry for the lifetime of this process, and returns the service's id.
+    /// With a single registry, also returns the connection to it, which must stay open for the service to
+    /// remain registered.
     pub fn publish(
         &self,
         homes: &[String],
@@ -102,7 +103,8 @@ impl Registries<'_> {
         first(&found, self.nodes.len())
     }
 
-    /// Runs `ask` for all nodes in parallel, on detached threads that may live until the process exits.
+    /// Calls `ask` for each service registry in parallel, and returns a channel that receives the results.
+    /// The threads are detached and may live until the process exits.
     fn ask_all<T: Send + 'static>(
         &self,
         ask: impl Fn(&Authority<'_>, &dyn Fn(Result<T, Failure>)) + Clone + Send + 'static,

@@ -20,13 +20,15 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(3);
 /// Maximum time to wait for a new agent.
 const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Number of attempts allowed beyond the `--retry` count. They cover nodes that are lost before the program
-/// starts, which `--retry` does not count.
+/// Number of attempts to restart a job that are allowed beyond the `--retry` count. They are needed because
+/// `--retry` does not count an attempt whose node fails before the program starts.
 const FAILED_STARTS_MAX: u32 = 8;
 
-/// Returns the nodes on which `job` may run again, and starts a helper that restarts the agent if the job
-/// will be confined. Call before the job starts, since a confined deputy can neither read the configuration
-/// nor execute programs.
+/// Returns the nodes on which `job` may be restarted after a failure. If the job will be sandboxed, also
+/// spawns a helper process that restarts home's daemon when needed.
+///
+/// Call before the job starts, since a sandboxed deputy can neither read the configuration nor execute
+/// programs.
 pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Failure> {
     if job.rerun.is_none() {
         return Ok(Vec::new());
@@ -41,8 +43,8 @@ pub fn prepare(job: &Job, options: &Options) -> Result<Vec<(Place, String)>, Fai
     Ok(nodes)
 }
 
-/// Runs a lost job again until it exits: on the node with the most free CPUs, or else at home. `why` says
-/// what was lost. Returns if the job should be executed natively.
+/// Restarts a job after the failure described by `why`, on the node with the most free CPUs or else at home.
+/// Returns only if the caller should execute the job's command directly at home.
 pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     let mut job = Job {
         instances: 1,
@@ -76,8 +78,10 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
-/// Runs a lost job with devices again until it exits, on a node that can satisfy the user's original `request`.
-/// With a queue `priority`, the job queues again. A job on the embedded node or a launched one stays there.
+/// Restarts a job that needs devices, after a failure, on a node that has the devices in the user's original
+/// `request`. If `priority` is set, the job first waits in the job queue again.
+///
+/// The job keeps its node if that node runs on home itself or is launched by a command such as `srun`.
 pub fn run_again_with_devices(
     mut job: Job,
     candidates: &[(Place, String)],
@@ -146,14 +150,15 @@ fn announce(job: &Job, why: &str) {
     let _ = io::stderr().write_all(line.as_bytes());
 }
 
-/// Returns the nodes that accept jobs, the one with the most free CPUs first. That includes the job's last
-/// node if it has been restarted, or if a command can provide a new one.
+/// Returns the nodes on which `job` can be restarted, most free CPUs first. The node that failed is included
+/// if it is up again, or if a command such as `srun` can launch it again.
 fn usable(job: &Job, candidates: &[(Place, String)]) -> Vec<(Place, String)> {
     await_agent(job);
     rank(&job.runtime, Some(&job.place), candidates)
 }
 
-/// Waits until an agent answers, starting one if the job may.
+/// Waits up to `AGENT_TIME_MAX` for home's daemon to answer a status query. Starts the daemon if needed,
+/// unless `job.agent_arguments` is `None`.
 fn await_agent(job: &Job) {
     let deadline = Instant::now() + AGENT_TIME_MAX;
     // A killed agent's socket accepts connections for another moment, so wait for an answer.
@@ -165,10 +170,10 @@ fn await_agent(job: &Job) {
     }
 }
 
-/// Returns the `candidates` that accept jobs, most free CPUs first. Home's daemon must be running.
+/// Returns the nodes in `candidates` that accept jobs, most free CPUs first. Home's daemon must be running.
 ///
-/// Nodes launched by a command such as `srun` are omitted, since a query would allocate them. If the job's
-/// `last` node is one of them, it is appended instead.
+/// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them. The
+/// exception is `last`, the job's previous node, which is then put at the end without a query.
 pub fn rank(
     runtime: &RuntimeDir,
     last: Option<&Place>,

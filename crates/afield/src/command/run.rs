@@ -185,8 +185,8 @@ fn spread(
     }
 }
 
-/// Returns the settings for a job's supervisor, the process that places each program that the job executes at
-/// home or on one of `nodes`.
+/// Returns the settings for a job's supervisor process. Whenever the job executes a program, the supervisor
+/// decides whether the program runs at home or on one of `nodes`.
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
     Spread {
         nodes,

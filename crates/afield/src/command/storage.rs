@@ -29,7 +29,8 @@ fn expand(path: &Path) -> PathBuf {
     ConfiguredPath::try_from(path.to_owned()).map_or_else(|_| super::absolute(path.to_owned()), |path| path.0)
 }
 
-/// Combines an option's paths with those in the configuration, in canonical form and order.
+/// Merges paths from the command line (`given`) and from the configuration into a sorted list of canonical
+/// paths without duplicates.
 fn combine(given: &[PathBuf], configured: &[ConfiguredPath]) -> Vec<PathBuf> {
     let paths = given.iter().chain(configured.iter().map(|path| &path.0));
     let mut paths: Vec<_> = paths.map(|path| resolve(&expand(path)).path).collect();

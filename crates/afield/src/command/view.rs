@@ -100,8 +100,8 @@ pub fn of_job(options: &ViewOptions, settings: &Settings) -> Result<View, Failur
     Ok(view)
 }
 
-/// Combines an option's paths with those in the configuration. The former must exist, since a typing mistake would
-/// leave the intended file unprotected.
+/// Merges the paths `given` to an option such as `--hide` with those from the configuration. Fails if a path
+/// in `given` does not exist, since a typo would leave the intended file unprotected.
 fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Result<Vec<PathBuf>, Failure> {
     let existing = |path: &PathBuf| {
         // A shell does not expand `--hide=~/x`.
@@ -118,9 +118,9 @@ fn paths(option: &str, given: &[PathBuf], configured: &[ConfiguredPath]) -> Resu
         .collect()
 }
 
-/// Returns whether this `afield run` was started by a job with access limits, such as `--hide`. It then
-/// cannot reach home's daemon, so its command runs as part of that job. Fails if it also has `--on` or
-/// isolation options of its own.
+/// Returns whether this `afield run` was started inside a job with access limits, such as `--hide`. Such a
+/// job cannot reach home's daemon, so the inner command runs as part of the outer job. Fails if the inner
+/// `afield run` has `--on` or isolation options.
 pub fn is_nested(options: &Options) -> Result<bool, Failure> {
     let is_nested = std::env::var_os(CONFINED_VARIABLE).is_some();
     if is_nested && (options.on.is_some() || options.view != ViewOptions::default()) {
@@ -131,7 +131,8 @@ pub fn is_nested(options: &Options) -> Result<bool, Failure> {
     Ok(is_nested)
 }
 
-/// If any of a job's nodes is restricted, points `TMPDIR` to a directory that such nodes may use.
+/// If any of a job's `nodes` has `restrict = true`, sets `TMPDIR` to a directory at home that such nodes are
+/// allowed to use.
 pub fn share_temporary<'a>(
     settings: &Settings,
     mut nodes: impl Iterator<Item = &'a Place>,
@@ -188,8 +189,9 @@ pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jai
         .map_err(|error| Failure::internal(format!("{}: {}", runtime.path().display(), error_text(&error))))
 }
 
-/// Makes `AFIELD_CONFIG` name this command's configuration file if that file limits a node's access. Home's
-/// daemon may have been started with another file, and finds the limits through this variable.
+/// Exports the configuration file's path as `AFIELD_CONFIG` if the file restricts any node's access to home.
+/// Home's daemon needs the variable to find those restrictions, since the daemon may have been started with a
+/// different file.
 pub fn export_restrictions(options: &Options) {
     let is_relative = std::env::var_os("AFIELD_CONFIG").is_some_and(|path| Path::new(&path).is_relative());
     if (options.config.is_some() || is_relative)

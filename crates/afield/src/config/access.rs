@@ -25,8 +25,9 @@ pub enum NodeAccess {
 }
 
 impl NodeAccess {
-    /// Returns the node's location, or `None` for a TCP address, which also needs a trusted key. `instance`
-    /// selects among a launch command's nodes, starting at 1.
+    /// Returns how to reach the node by ssh or by a launch command. Returns `None` for a TCP address, which
+    /// is unusable without the node's trusted key. If the command launches several nodes, `instance` selects
+    /// one, counting from 1.
     pub fn place(&self, instance: u32) -> Option<Place> {
         match self {
             Self::Address(url) if is_ssh(url) => Some(Place::Ssh(url.clone())),

@@ -149,7 +149,8 @@ pub struct Options {
     pub spread: bool,
     pub portable: bool,
     pub retry: u32,
-    /// Whether `--checkpoint-every` is given. Until its first checkpoint, a lost job then starts again.
+    /// Whether `--checkpoint-every` is given. If so, a job that loses its node before the first checkpoint
+    /// restarts from the beginning.
     pub has_checkpoints: bool,
     pub view: crate::cli::ViewOptions,
     pub verbose: bool,
@@ -462,7 +463,8 @@ impl Settings {
         self.target_among(name, &mut None)
     }
 
-    /// Resolves the name of a node. `loaded` caches the file of trusted nodes between the calls for many names.
+    /// Resolves a node's name or address to the location at which a job runs. `loaded` caches the list of
+    /// trusted nodes, so that repeated calls read its file only once.
     pub fn target_among(&self, name: &str, loaded: &mut Option<TrustedNodes>) -> Result<Target, ConfigError> {
         if name == "home" {
             return Ok(Target::Home);

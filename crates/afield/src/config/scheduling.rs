@@ -24,7 +24,8 @@ pub struct Table {
 pub struct Scheduling {
     /// Time that a node gives its guests to leave after `SIGTERM`.
     pub drain_seconds: Setting<u64>,
-    /// Time after which a queued job is preempted by waiting jobs of the same priority; 0 means never.
+    /// Seconds that a job started from the job queue may run before a waiting job of the same priority
+    /// preempts it; 0 means no limit.
     pub slice_seconds: Setting<u64>,
     /// Memory that home keeps free when it takes guests from nodes under memory pressure; 0 means automatic.
     pub reserve_bytes: Setting<u64>,

@@ -79,7 +79,8 @@ fn is_same_node(one: &Place, other: &Place) -> bool {
 }
 
 impl Settings {
-    /// Loads the configuration of another process, given its `NAME=value` entries and the options of its agent.
+    /// Loads the configuration that a process with this `environment` (`NAME=value` entries) would see. Only
+    /// the runtime directory is taken from `agent`, the command-line options of home's daemon.
     pub fn of_environment(environment: &[Vec<u8>], agent: &Options) -> Result<Self, ConfigError> {
         let options = Options {
             runtime_dir: agent.runtime_dir.clone(),

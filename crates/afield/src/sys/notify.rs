@@ -1,4 +1,5 @@
-//! Seccomp user notification wrappers, used to probe the kernel features that the syscall supervisor needs.
+//! Wrappers for seccomp user notification, with which `afield doctor` checks that afield can intercept system
+//! calls on this kernel.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};

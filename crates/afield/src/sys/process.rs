@@ -170,7 +170,8 @@ pub fn fork_as(pid: i32) -> io::Result<Option<i32>> {
     Ok((pid != 0).then_some(pid as i32))
 }
 
-/// Shows `title` as this process's command line (`PR_SET_MM_MAP`), as deputies do.
+/// Sets this process's `/proc/PID/cmdline` to `title` with `PR_SET_MM_MAP`, the same mechanism that deputies
+/// use.
 pub fn set_title(title: &[u8]) -> io::Result<()> {
     /// `struct prctl_mm_map`.
     #[repr(C)]

@@ -1,4 +1,5 @@
-//! ptrace and cross-process memory wrappers, used to probe the kernel features that the tracer needs.
+//! Wrappers for ptrace and for reading another process's memory, with which `afield doctor` checks that the
+//! kernel allows both.
 
 use std::io;
 

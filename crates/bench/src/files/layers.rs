@@ -28,7 +28,8 @@ const WORKLOADS: [(&str, &str); 2] = [
     ("compile", "cc -O1 -c long.c -o out/long.o"),
 ];
 
-/// Time after which a workload starts no further round, so that the benchmark takes less than two minutes.
+/// Time after which the benchmark stops repeating a workload. This keeps the whole benchmark under two
+/// minutes.
 const WORKLOAD_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// The median times of one workload with and without one file-system option, such as `--encrypt`, in
@@ -40,14 +41,14 @@ struct Row {
     without_ms: f64,
     with_ms: f64,
     ratio: f64,
-    /// The run time of `true` with the same option. This is the fixed startup cost in `with_ms`, such as
-    /// connecting to the node.
+    /// The run time of true(1) with the file-system option being measured. It shows how much of `with_ms` is
+    /// fixed startup cost, such as connecting to the node.
     start_ms: f64,
 }
 
 impl Files<'_> {
-    /// Measures the overhead of each file-system option of `afield run`, such as `--scratch` and `--encrypt`,
-    /// and prints the results.
+    /// Measures and prints how much each file-system option of `afield run`, such as `--scratch` or
+    /// `--encrypt`, slows a job down.
     pub fn bench_layers(&self, options: &Bench) -> Result<(), Failure> {
         let print = |line: String| writeln!(io::stdout(), "{line}").map_err(Failure::workload_command);
         fs::write(self.tree.place().join("password"), "benchmark\n").map_err(Failure::workload_command)?;

@@ -28,7 +28,8 @@ use crate::{Failure, Name, afield, command, own_program, report_of_command, work
 
 /// Size of a request and of its reply.
 const REQUEST_BYTES: usize = 64;
-/// An ordinary request, which the server echoes. A request with the first byte of `END` stops the server.
+/// The message that benchmark clients send and the server echoes. Sending `END` instead stops the server,
+/// which tells the two apart by the first byte.
 const REQUEST: [u8; REQUEST_BYTES] = [1; REQUEST_BYTES];
 const END: [u8; REQUEST_BYTES] = [0; REQUEST_BYTES];
 /// Total bytes in a throughput benchmark, and the size of each read or write.

@@ -1,7 +1,8 @@
 //! Builds one project natively, under afield, with distcc and with icecream, and compares the outputs.
 //!
-//! The native build has the CPUs of home and all nodes, and is not repeated for each link. afield's first build
-//! fills the nodes' caches and records the programs' histories; it is reported separately.
+//! The native build gets as many CPUs as home and all nodes together, and is not repeated for each simulated
+//! network. afield's first build is reported separately, because it fills the nodes' caches and records how
+//! each program behaves.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -41,7 +42,8 @@ impl Contender {
         }
     }
 
-    /// Returns the contenders in `named` in the order of measurement, or all installed ones if it is empty.
+    /// Returns the build methods to benchmark (afield, distcc and so on), in measurement order: those in
+    /// `named`, or all installed ones if `named` is empty.
     pub fn select(named: &[Self]) -> Result<Vec<Self>, Failure> {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let is_missing =

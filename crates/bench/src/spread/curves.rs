@@ -1,7 +1,8 @@
-//! Measures how computing and call-bound work scale with the number of nodes.
+//! Measures how the throughput of CPU-bound work and of forwarded system calls scales with the number of
+//! nodes.
 //!
-//! Home has a CPU of its own, and only serves the nodes. Every node has the same capacity however many are in
-//! use, and the work grows with their number.
+//! Home has a dedicated CPU and only serves the nodes. The CPU capacity and the amount of work per node stay
+//! constant as nodes are added.
 
 use std::io;
 use std::process::Command;
@@ -16,7 +17,8 @@ use crate::{Bench, Failure, LinkProfile, Name, sys, workload_command};
 
 const NODES: u32 = 8;
 
-/// Iterations of the computing program for a node with a whole CPU, which take a few seconds.
+/// Loop count of the CPU-bound workload, chosen to take a few seconds on a full CPU. It is scaled by a node's
+/// CPU quota.
 const ITERATIONS: f64 = 6e7;
 
 /// Number of processes per node that make forwarded system calls.
@@ -28,17 +30,19 @@ const HEAD: &str = "nodes  computing  speedup  home busy      calls  home busy  
 /// The measurements for one number of nodes.
 #[derive(Debug, Serialize)]
 pub struct Point {
-    /// The rate of computing, relative to that of a native program on one node.
+    /// The CPU-bound workload's total throughput on all nodes, divided by its throughput on one node without
+    /// afield.
     speedup: f64,
     /// The fraction of home's CPU in use while the nodes compute.
     computing_home_busy: f64,
-    /// The fraction of home's CPU in use while the nodes make calls.
+    /// Home's CPU utilization, from 0 to 1, while guests make forwarded system calls in a loop.
     calls_home_busy: f64,
     /// The fraction of the nodes' capacity in use while they make calls.
     calls_nodes_busy: f64,
 }
 
-/// The throughput of forwarded calls, and the fractions of the machines' capacity that they used.
+/// The measured rate of system calls forwarded to home, and the CPU utilization of home and the nodes at that
+/// rate.
 pub struct Calls {
     pub per_second: f64,
     home_busy: f64,

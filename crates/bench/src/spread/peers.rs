@@ -82,7 +82,8 @@ fn icecc_directory(testbed: &Testbed, machine: &Machine) -> PathBuf {
         .join(format!("icecc-{}", machine.name))
 }
 
-/// Starts icecream's scheduler at home and its daemon on each machine, and installs `compiler` on the nodes.
+/// Sets up the distributed compiler icecream: starts `icecc-scheduler` at home and `iceccd` on every machine,
+/// and installs `compiler` on the nodes.
 pub fn start_icecc(testbed: &Testbed, compiler: &str) -> io::Result<Vec<Program>> {
     let (home, common) = (&testbed.home, ["-u", NOBODY.0, "-n", "afield-bench"]);
     let mut daemons = vec![Program::spawn(

@@ -138,8 +138,9 @@ impl Tree {
         }
     }
 
-    /// Removes all outputs, and completes `command`, which runs the build tool. The build calls its compiler
-    /// through `launcher` unless that is empty. A trial builds only a few files.
+    /// Deletes the project's build outputs, and sets the directory and arguments of the build tool's
+    /// `command`. `launcher` is a compiler wrapper such as distcc, or empty for none. If `is_trial` is set,
+    /// only a few files will be built.
     pub fn prepare(&self, command: &mut Command, launcher: &str, is_trial: bool) -> io::Result<()> {
         match self {
             Self::Generated(project) => {

@@ -21,14 +21,15 @@ const REMOVE_RETRIES: (u32, Duration) = (500, Duration::from_millis(10));
 
 /// A cgroup. Dropping it kills its processes and removes it.
 pub struct Cgroup {
-    /// Its directories for the `cpu`, `cpuacct` and `cpuset` controllers, which can differ only with cgroup v1.
+    /// The cgroup's directories for the `cpu`, `cpuacct` and `cpuset` controllers. With cgroup v2, all three
+    /// are the same.
     directories: [PathBuf; 3],
     is_v2: bool,
 }
 
 impl Cgroup {
-    /// Creates the parent of all machines' groups. It has ten times the default weight, so that they get their
-    /// quotas even on a busy host.
+    /// Creates the parent cgroup of all simulated machines. Its CPU weight is ten times the default, so that
+    /// the machines get their quotas even on a busy host.
     pub fn top() -> io::Result<Self> {
         let (root, name) = (Path::new(ROOT), format!("afield-bench-{}", std::process::id()));
         if root.join("cgroup.controllers").exists() {
@@ -46,8 +47,8 @@ impl Cgroup {
         }
     }
 
-    /// Creates a group inside this one, limited to `capacity`. An affinity mask would not do, because the
-    /// agent resets its own.
+    /// Creates a child cgroup limited to the CPUs and quota in `capacity`. Uses a cpuset, because home's
+    /// daemon would reset an inherited CPU affinity mask.
     pub fn child(&self, name: &str, capacity: &super::Capacity) -> io::Result<Self> {
         let group = Self::create(
             self.directories.each_ref().map(|path| path.join(name)),

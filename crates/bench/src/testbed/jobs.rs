@@ -43,7 +43,8 @@ pub fn wait_until(what: &str, mut is_done: impl FnMut() -> io::Result<bool>) -> 
     Ok(())
 }
 
-/// Runs `command` for at most `limit`, and returns its duration in seconds. Its output appears only in an error.
+/// Runs `command` with the timeout `limit`, and returns its run time in seconds. If the command fails, the
+/// error includes its last lines of output; otherwise the output is discarded.
 pub fn run(command: &mut Command, limit: Option<Duration>) -> io::Result<f64> {
     let ((mut reader, writer), mut output) = (io::pipe()?, Vec::new());
     fcntl_setfl(&reader, OFlags::NONBLOCK)?;

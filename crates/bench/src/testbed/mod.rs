@@ -26,10 +26,11 @@ pub use jobs::{Jobs, run, wait_until};
 pub use sys::cpu_seconds;
 use wire::Wire;
 
-/// Home's address, from the range reserved for benchmarks. The nodes have the following ones.
+/// The simulated home's IP address, from the range reserved for benchmarks. Node N has this address plus N.
 const FIRST_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 
-/// The sum of the quotas of the nodes that share a CPU. The rest is left for the host's own work.
+/// Fraction of a host CPU that is divided among the simulated nodes sharing that CPU. The rest is left for
+/// the host's own work.
 const SHARED_CPU: f64 = 0.96;
 
 /// The processing capacity of a simulated machine.
@@ -37,12 +38,13 @@ const SHARED_CPU: f64 = 0.96;
 pub struct Capacity {
     /// The host's CPUs on which the machine runs.
     pub cpus: Vec<usize>,
-    /// The number of CPUs that it may keep busy, if that is less than all of them.
+    /// The simulated machine's cgroup quota, in CPUs. `None` lets the machine use all of `cpus` fully.
     pub quota: Option<f64>,
 }
 
 impl Capacity {
-    /// Returns a capacity of `quota` CPUs that is not tied to particular ones.
+    /// Returns the limits for a simulated machine that may run on any available host CPU, with a cgroup quota
+    /// of `quota` CPUs.
     pub fn anywhere(quota: f64) -> io::Result<Self> {
         let allowed = sched_getaffinity(None)?;
         Ok(Self {
@@ -51,8 +53,9 @@ impl Capacity {
         })
     }
 
-    /// Returns the capacities of home and `nodes` nodes with one CPU each. If the host has too few, home keeps
-    /// its own, and the nodes get equal quotas on the others.
+    /// Assigns one host CPU to the simulated home and to each of `nodes` nodes, and returns their limits,
+    /// home first. If the host has too few CPUs, home still gets a dedicated one, and the nodes share the
+    /// rest with equal quotas.
     pub fn pinned(nodes: usize) -> io::Result<Vec<Self>> {
         let cpus = Self::anywhere(1.0)?.cpus;
         let Some((&home, others @ [_, ..])) = cpus.split_first() else {
@@ -98,7 +101,8 @@ impl Machine {
         machine.ip("link set lo up").map(|()| machine)
     }
 
-    /// Returns a command that runs `program` on this machine, without input.
+    /// Returns a command that runs `program` in this simulated machine's network namespace and cgroup, with
+    /// `/dev/null` as standard input.
     pub fn command(&self, program: impl AsRef<OsStr>) -> io::Result<Command> {
         let mut command = Command::new(program);
         sys::confine(
@@ -175,8 +179,8 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Starts machines with these `capacities`, home first. Only if `is_shaped` is set can their links be slowed
-    /// down and their bytes be counted, which costs some CPU time.
+    /// Starts one simulated machine per entry of `capacities`; the first is home. `is_shaped` enables traffic
+    /// shaping and byte counting on the links between them, which costs some CPU time.
     pub fn start(capacities: &[Capacity], is_shaped: bool) -> Result<Self, Failure> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
@@ -294,7 +298,8 @@ impl Testbed {
 pub struct Usage {
     pub home_cpu: f64,
     pub node_cpu: f64,
-    /// The part of `node_cpu` that was used by processes that outlive the workload, such as afield's session.
+    /// The CPU seconds, included in `node_cpu`, used by processes on the nodes that outlive the workload,
+    /// such as afield's daemons.
     pub node_overhead: Option<f64>,
     pub bytes_to_nodes: u64,
     pub bytes_from_nodes: u64,

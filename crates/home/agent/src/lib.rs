@@ -145,8 +145,8 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
-    /// A session with file-system layers or restrictions has begun. The agent must check periodically whether
-    /// it is unused, and then end it.
+    /// A node connection with isolation settings, such as `--hide` or `restrict = true`, has been opened. The
+    /// main thread must now check it periodically, and close it once it is unused.
     ViewInUse,
     /// Starts a node on the home machine, connected through this socket, and replies with its pid.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
@@ -163,8 +163,8 @@ enum Event {
 /// Holds the session with one node. The lock is held while the session is being established.
 type Slot = Arc<Mutex<Option<Arc<Session>>>>;
 
-/// All connections to nodes, keyed by node and by an index that stands for a sandbox and its isolation
-/// settings. Each entry has its own lock, held while connecting.
+/// All of home's connections to nodes, keyed by node and connection index. A node has a separate connection
+/// for each combination of sandbox and isolation settings. Each entry's lock is held while connecting.
 type Slots = Mutex<HashMap<(Place, u32), Slot>>;
 
 /// The agent's global state.
@@ -173,7 +173,8 @@ struct Agent {
     options: Options,
     configuration: Configuration,
     started_ms: u64,
-    /// All sessions, keyed by node and by index among that node's sessions.
+    /// All connections to nodes, keyed by node and by an index that distinguishes several connections to the
+    /// same node.
     slots: Slots,
     views: views::Views,
     /// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
@@ -215,9 +216,9 @@ struct AgentState {
     /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
     /// starts.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// The pid of the supervisor of each process that has migrated home, keyed by the process's pid and
-    /// [start time](afield_home_sys::proc::start_time). The supervisor decides where the programs that the
-    /// process executes run, but is not among its ancestors.
+    /// Maps the pid and [start time](afield_home_sys::proc::start_time) of each process that has migrated
+    /// home to the pid of its supervisor, which chooses a machine at each `execve`. The map is needed because
+    /// that supervisor is not an ancestor of the process.
     supervised: HashMap<(u32, u64), u32>,
     /// Connections of the clients that asked the agent to stop. They are held open so that EOF signals the
     /// agent's exit.
@@ -491,9 +492,9 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the connection to a node for jobs without isolation options such as `--hide`, opening it if
-    /// needed. For a node with `restrict = true`, it allows no access to the user's files and serves only for
-    /// status queries.
+    /// Returns the node connection used by jobs without isolation options such as `--hide`, opening it if
+    /// needed. If the node has `restrict = true`, this connection gives the node no access to the user's
+    /// files and is used only for status queries.
     fn session(
         self: &Arc<Self>,
         place: &Place,
@@ -506,11 +507,12 @@ impl Agent {
         self.session_with(&view, place, sandbox_id, name, environment, client)
     }
 
-    /// Returns the session with a node, creating it if necessary. `sandbox_id` selects one of several sessions,
-    /// each with its own sandbox on the node. Jobs use 0 unless their pid is already taken there.
+    /// Returns a connection to the node `place` with the isolation settings `view`, opening it if needed.
+    /// `view` must come from [`view_on`](Self::view_on).
     ///
-    /// `environment` is the job's and is passed to ssh or the launch command. `client` receives progress
-    /// reports for slow steps. `view` must come from [`view_on`](Self::view_on).
+    /// Each `sandbox_id` has its own connection and its own sandbox on the node. A job uses sandbox 0 unless
+    /// its pid is already taken there. The job's `environment` is passed to ssh or the launch command, and
+    /// `client` receives progress reports if connecting is slow.
     fn session_with(
         self: &Arc<Self>,
         view: &View,

@@ -73,8 +73,8 @@ impl Agent {
         }
     }
 
-    /// Serves a client in a new thread. If the client connected through the private socket of a job that is
-    /// sandboxed at home, `jailer` is that job's supervisor.
+    /// Spawns a thread to serve a local client of home's daemon. If the client came through a sandboxed
+    /// `--spread` job's private socket, `jailer` is the connection to the process that schedules that job.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {

@@ -83,8 +83,8 @@ impl Agent {
             .collect()
     }
 
-    /// Ends the selected nodes' sessions that have no guests. Does nothing while a job may be about to start
-    /// one.
+    /// Closes the connections that carry no guests, on the nodes matched by `is_selected`. Does nothing while
+    /// a job is starting or a `--spread` job is running, since either may be about to start a guest.
     fn disconnect_idle(&self, is_selected: impl Fn(&Place) -> bool) {
         let state = lock(&self.state);
         if state.starting > 0 || !state.supervisors.is_empty() {
@@ -98,7 +98,8 @@ impl Agent {
         }
     }
 
-    /// If this agent serves `afield node --share`, makes it exit with the last such node daemon.
+    /// If this daemon is the lock and mailbox server for `afield node --share`, spawns a thread that shuts it
+    /// down once all node daemons that use it have exited.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

@@ -30,8 +30,9 @@ use crate::stats::explain::Job;
 /// manages them individually, and the build should not hang.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// How long an inherited descriptor stays open at home after a restartable guest closes it, before home
-/// checks that the guest still runs. The close may only be part of its exit.
+/// Delay between a restartable guest closing an inherited descriptor and home checking that the guest still
+/// runs. The deputy keeps the descriptor open meanwhile, because the close may just be part of the guest's
+/// exit.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
 /// Time to wait after a program dies of `SIGKILL` on a node. If the node is still alive then, the death is
@@ -45,7 +46,8 @@ pub struct JobRecovery {
     /// The id of the open file that the job inherited as standard error. A guest may still write to it after
     /// its distributed lock has expired.
     pub stderr: OnceLock<u64>,
-    /// The pids of the job's processes, including exited ones, whose open files others may have inherited.
+    /// The pids of all of the job's processes. Exited processes stay listed, because other processes may have
+    /// inherited the files that they opened.
     pids: Mutex<HashSet<u32>>,
     /// When home noticed that the job's first process had closed inherited descriptors, which its deputy
     /// still keeps open in case of a restart.
@@ -64,7 +66,8 @@ impl JobRecovery {
         }
     }
 
-    /// Returns the record of the job's effects, if it has one. It tells whether the job could run again now.
+    /// Returns the log of the job's side effects, such as file changes, if one is kept. The log shows whether
+    /// the job can still be restarted after a node failure.
     pub fn journal(&self) -> Option<&Arc<Journal>> {
         self.recorder.get().map(|recorder| recorder.journal())
     }
@@ -192,9 +195,9 @@ pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     end_everywhere(lost, job, why);
 }
 
-/// Checks home's result for a file request that the node has already reported as successful, and tells the
-/// user if it differs. A failure ends the job as if its node had just been lost, so that nothing which relied
-/// on success takes effect.
+/// Verifies a FUSE request that the node has reported to its guest as successful without waiting for home.
+/// Notifies the user if home's `reply` differs. If the request failed, ends the job as if its node were lost,
+/// so that nothing that relied on the success takes effect.
 pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let pid = requester_pid(request);
     match session.files.check_prediction(request, reply) {
@@ -266,8 +269,9 @@ fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Resul
         .try_for_each(|deputy| session.handle_deputy_death(deputy))
 }
 
-/// Asks the node for its guests' pids. `answered` gets them, or `None` on failure, after all earlier messages
-/// from the node have been handled. Returns whether the request was sent.
+/// Asks the node for the pids of its guests, and returns whether the query was sent. The callback `answered`
+/// receives the pids, or `None` on failure. It runs only after all earlier messages from the node have been
+/// handled.
 fn ask_guests(
     session: &Arc<Session>,
     answered: impl FnOnce(&Session, Option<Vec<u32>>) + Send + 'static,
@@ -319,8 +323,9 @@ fn confirm_closes(session: &Arc<Session>, job: &Job) {
     }
 }
 
-/// Delays reporting that a restartable program died of `SIGKILL` on its node, and returns whether it did. The
-/// cause may be a shutdown of the whole node, in which case the program should run again.
+/// Holds back the exit status of a restartable program that died of `SIGKILL` on its node. The whole node may
+/// be shutting down, in which case the program should be restarted instead. Returns `true` if the status was
+/// held back.
 pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
     let first = session
         .deputy(exit.pid)
@@ -407,8 +412,8 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         })
 }
 
-/// Returns whether to reject an operation because it modifies a file and the guest is fenced off, for example
-/// after a distributed lock that it held has expired.
+/// Returns whether to reject a guest's write, or other file change, through a descriptor held at home.
+/// Changes are rejected if the guest is fenced off, for example because its distributed lock has expired.
 pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) -> bool {
     let (pid, handle, fence) = (header.pid.get(), header.handle.get(), &session.recovery.fence);
     // A process that has lost a lock must be able to say so, and to reach the lock service.

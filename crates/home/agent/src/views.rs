@@ -1,8 +1,9 @@
-//! Selects the session for a job's view, which is its set of file-system layers and access restrictions.
+//! Selects the connection to a node that matches a job's *view*: its isolation settings, such as `--hide` and
+//! `--scratch`.
 //!
-//! Each view has its own session, and a process has the view of its session. Restrictions accumulate: a
-//! process that has been on a restricted node may contain that node's code, so that node's restrictions
-//! follow it wherever it moves.
+//! Each view has its own connection, and applies to all processes that use that connection. A process that
+//! has run on an untrusted node may contain code from that node, so it keeps that node's access limits
+//! wherever it migrates.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -108,9 +109,9 @@ impl Agent {
         known.get(place).cloned()
     }
 
-    /// Returns the layers and restrictions that a process has on a node: `view`, plus the node's own
-    /// restriction. `origin` supplies the job's working directory and environment, and is called only for a
-    /// restricted node.
+    /// Returns a process's isolation settings `view`, extended by any access limits configured for the node
+    /// at `place`. Only if there are such limits, calls `origin` for the job's working directory and
+    /// environment.
     pub(crate) fn view_on(
         &self,
         place: &Place,
@@ -208,8 +209,8 @@ impl Agent {
     }
 }
 
-/// Returns whether a session with these layers must end with its jobs, because it holds an encryption key, a
-/// lock or private files.
+/// Returns whether a node connection with the isolation settings `view` must close when its jobs end. It must
+/// if it holds an encryption key, a lock or private files.
 fn ends_with_job(view: &View) -> bool {
     view.exclusive.is_some() || view.scratch.is_some() || !view.encrypt.is_empty()
 }

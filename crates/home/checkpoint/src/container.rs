@@ -166,8 +166,8 @@ impl Writer {
         self.length
     }
 
-    /// Keeps the following records in memory until the next commit, up to a limit, so that a stopped process
-    /// does not wait for compression and the disk.
+    /// Starts buffering appended checkpoint data in memory, until the next commit or a size limit. A process
+    /// that is stopped for the checkpoint then need not wait for compression and disk writes.
     pub fn defer(&mut self) {
         self.deferrable_bytes = DEFERRED_BYTES_MAX;
     }

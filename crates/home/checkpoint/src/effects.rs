@@ -130,8 +130,9 @@ impl EffectLog {
         Ok(())
     }
 
-    /// Deletes this log when its job has ended, and the checkpoint too unless that is to be kept. If the log
-    /// is already gone, the job lost its node and did not resume, so the checkpoint is left for the user.
+    /// Deletes an ended job's log of appended files, and its periodic checkpoint unless that is to be kept. A
+    /// missing log means that the job lost its node and did not resume; the checkpoint is then left for the
+    /// user.
     pub fn finish(&self) {
         if fs::remove_file(&self.path).is_ok() && !self.schedule.is_kept {
             let _ = fs::remove_file(&self.schedule.file);

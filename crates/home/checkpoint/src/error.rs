@@ -14,7 +14,7 @@ pub enum Error {
     Image(#[from] afield_image::Error),
     #[error(transparent)]
     Agent(#[from] afield_proto::client::ClientError),
-    /// A system call on the file or for the step named by `what` failed.
+    /// A system call failed. `what` names the file concerned, or the step of the checkpoint or restore.
     #[error("{what}: {source}")]
     System { what: String, source: io::Error },
     #[error("the checkpoint's state is inconsistent")]
@@ -44,7 +44,8 @@ impl<T, E: Into<io::Error>> Context<T> for Result<T, E> {
     }
 }
 
-/// Looks up an index that was read from a checkpoint.
+/// Returns `items[index]` for an index read from a checkpoint file. Fails instead of panicking if the index
+/// is out of range.
 pub(crate) fn item<T>(items: &[T], index: usize) -> Result<&T, Error> {
     items.get(index).ok_or(Error::Inconsistent)
 }

@@ -155,8 +155,8 @@ impl Socket {
     }
 }
 
-/// Returns whether `path` is a socket file to which no socket is bound. A live server does not notice the
-/// probe, because it is a datagram socket.
+/// Returns whether `path` is a socket file to which no socket is bound. The test connects from a datagram
+/// socket, so that a running server sees no incoming connection.
 fn is_stale(path: &[u8]) -> bool {
     let probe = || UnixDatagram::unbound()?.connect(as_path(path));
     fs::symlink_metadata(as_path(path)).is_ok_and(|file| file.file_type().is_socket())

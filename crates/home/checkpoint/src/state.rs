@@ -149,7 +149,8 @@ pub(crate) struct SavedFile {
     pub is_appended: bool,
     /// The BLAKE3 hash of a mapped file that must not change, in hexadecimal.
     pub digest: Option<String>,
-    /// The BLAKE3 hash of the last 4 KiB of an appended file, by which it is recognized before it is cut back.
+    /// The BLAKE3 hash of the last 4 KiB of a file that a process was appending to. A restore uses the hash
+    /// to recognize the file before truncating it to its saved length.
     #[serde(default)]
     pub tail: Option<String>,
     /// The number of the record stream in the checkpoint that holds a copy of this file's contents, if any.
@@ -181,8 +182,9 @@ impl SavedFile {
 }
 
 impl State {
-    /// Returns the standard descriptor (0, 1 or 2) that refers to the open file `description`, in the first
-    /// saved process that has one. If several do, as for a terminal, `preferred` wins.
+    /// Returns 0, 1 or 2 if the checkpoint's open file `description` was a saved process's standard input,
+    /// output or error. The first such process decides. If several numbers match, as for a terminal, chooses
+    /// `preferred` if possible.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
         self.processes.iter().find_map(|process| {
             let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);

@@ -33,8 +33,9 @@ impl Files<'_> {
         })
     }
 
-    /// Resolves a path to an `O_PATH` descriptor. For a file that is to be created, returns its directory and its name
-    /// there. `directory` is the guest's working directory, if it has changed since the job started.
+    /// Resolves a path in a guest's forwarded call to an `O_PATH` descriptor. If the call creates a file,
+    /// returns the parent directory's descriptor and the new name. `directory` is the guest's working
+    /// directory, if that has changed since the job started.
     pub fn resolve(
         &self,
         target: Target<'_>,

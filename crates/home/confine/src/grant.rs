@@ -99,7 +99,8 @@ impl Origin {
         homes.chain(others).map(|path| resolve(&path).path).collect()
     }
 
-    /// Returns the root of the repository that contains the working directory, or else that directory.
+    /// Returns the root of the version control repository that contains the job's working directory, or else
+    /// the working directory itself. Never returns a shared directory such as `$HOME` or `/tmp`.
     fn working_tree(&self) -> Option<&Path> {
         let mut shared = self.shared_directories();
         shared.extend(SYSTEM.split(' ').map(|path| resolve(path.as_ref()).path));
@@ -140,8 +141,9 @@ impl Origin {
 }
 
 impl Grant {
-    /// Adds this node's restriction to a job's access rules in `view`, unless it is already there. Without an
-    /// `origin`, the node gets only what it needs to set up an empty sandbox.
+    /// Adds this untrusted node's access limits to a job's isolation settings `view`, unless they are already
+    /// included. Without `origin`, the job's working directory and environment, the node may access only what
+    /// it needs to set up an empty sandbox.
     pub fn restrict(&self, view: &mut View, origin: Option<&Origin>) {
         if view
             .restrictions

@@ -1,7 +1,9 @@
-//! Puts a deputy under Landlock, as a second line of defence behind the agent's checks.
+//! Enforces a job's file access rules on its deputy with Landlock, in case the checks in home's daemon miss
+//! something.
 //!
-//! Landlock only grants whole trees, so it cannot express a hidden or read-only path inside a granted one. Its signal
-//! scope is not used: the deputies of a job are not all in one domain. Older kernels enforce the part that they know.
+//! Landlock only grants access to whole directory trees, so it cannot make a path inside a granted tree
+//! hidden or read-only. Landlock's signal scoping is not used, because a job's deputies are not all in one
+//! Landlock domain. Older kernels enforce only the rules that they support.
 
 use std::os::fd::BorrowedFd;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,8 @@ use std::path::{Component, Path, PathBuf};
 
 use afield_view::{Access, Rules};
 
-/// The directories that programs need in order to run, and the files in them that may link elsewhere.
+/// The system directories that programs need in order to run, separated by spaces. Files such as
+/// `/etc/resolv.conf` are listed too, because they may be symbolic links to other directories.
 pub(crate) const SYSTEM: &str = "/usr /bin /sbin /lib /lib32 /lib64 /libx32 /etc /opt /snap /nix/store /gnu/store \
     /run/current-system /var/cache/fontconfig /etc/resolv.conf /etc/localtime /proc /sys";
 

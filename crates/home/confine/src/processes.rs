@@ -3,7 +3,7 @@
 
 use afield_home_sys::proc::stat_field;
 
-/// The numbers of the parent's pid and the process group in `/proc/PID/stat`.
+/// The field number of the parent's pid in `/proc/PID/stat`. The next constant is that of the process group.
 const PARENT: usize = 4;
 const GROUP: usize = 5;
 

@@ -80,12 +80,14 @@ pub fn allows_procedure(name: &str) -> bool {
     PROCEDURES.split(' ').any(|allowed| allowed == name)
 }
 
-/// How to proceed with a permitted request.
+/// What home's daemon must do with a guest's system call or descriptor operation that the job's access rules
+/// permit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Pass the request to the deputy.
     Forward,
-    /// Reply with success; the request has been executed.
+    /// Report success to the guest without involving its deputy, because the access filter has executed the
+    /// system call itself.
     Done,
 }
 
@@ -287,7 +289,8 @@ impl Filter<'_> {
         }
     }
 
-    /// Checks a socket address, apart from its path. The socket itself may have been inherited.
+    /// Checks whether a confined job may use a socket address; the path of a UNIX socket is checked
+    /// elsewhere. Checking only the creation of sockets would miss inherited ones.
     fn address(&self, address: &[u8]) -> Result<(), i32> {
         match u16::read_from_prefix(address).map(|(family, rest)| (i32::from(family), rest)) {
             Ok((libc::AF_UNIX, [0, ..])) => self

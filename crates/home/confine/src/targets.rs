@@ -1,9 +1,10 @@
-//! Finds and replaces the paths in requests that a deputy executes.
+//! Finds and replaces the path arguments of the system calls and descriptor operations that a guest forwards
+//! to its deputy.
 //!
-//! Home's kernel would resolve such a path without the job's layers, and the job could change a symbolic link after
-//! a check. So the agent resolves each path through the [layers](crate::files) and sends the deputy a descriptor, and
-//! the deputy replaces the path by that descriptor's link in `/proc`. Both use [`rewrite`], so they see the same
-//! paths in the same order.
+//! Home's kernel would resolve such a path without regard to options such as `--hide`, and the job could
+//! change a symbolic link after a check. So home's daemon resolves each path through the job's [file-system
+//! layers](crate::files) and sends the deputy a descriptor. The deputy replaces the path by that descriptor's
+//! link in `/proc`. Daemon and deputy both use [`rewrite`], so they see the same paths in the same order.
 
 use afield_abi::syscalls::nr;
 use afield_link::frame::Kind;

@@ -86,8 +86,8 @@ pub(crate) fn effective_view(requested: &View) -> View {
     }
 }
 
-/// Saves the access rules in `view` for all later attempts to start this process's job, and forbids running
-/// the job natively.
+/// Saves the job's access rules `view`, so that they still apply if this deputy has to start the job again.
+/// From then on, the job may not run natively at home.
 pub(crate) fn remember(view: View) {
     lock(&STATE).get_or_insert_default().view = view;
     IS_CONFINED.store(true, Ordering::Relaxed);

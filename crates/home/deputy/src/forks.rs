@@ -132,9 +132,9 @@ impl Deputy {
         });
     }
 
-    /// Synthesizes a `SIGCHLD` that the guest may have missed. `swallowed` means that the deputy discarded
-    /// the `SIGCHLD` of a child hidden from the guest; the kernel may have coalesced another child's signal
-    /// with it.
+    /// Sends the guest a replacement for a `SIGCHLD` that the kernel may have coalesced with one that the
+    /// deputy discarded. Does nothing unless `swallowed` is set, meaning that the deputy has discarded the
+    /// `SIGCHLD` of a child hidden from the guest.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

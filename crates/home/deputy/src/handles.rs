@@ -132,8 +132,9 @@ impl Handles {
         Some(removed)
     }
 
-    /// Keeps `file` open until a handle of the same regular file is closed, since closing it would release
-    /// record locks. If there is no such handle, it is closed now.
+    /// Keeps the unused descriptor `file` open until the guest closes a descriptor of the same regular file,
+    /// since closing it earlier would release the guest's record locks. Closes `file` now if this table has
+    /// no descriptor of that file.
     pub fn pin(&mut self, file: Arc<OwnedFd>) {
         if self.has_file(file.as_fd()) {
             self.pinned.push(file);

@@ -113,8 +113,8 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that the deputy increments before it dequeues signals or readiness events. It tells the
-    /// agent that some have left the kernel but may not have been forwarded yet.
+    /// An eventfd that the deputy increments before it dequeues signals or epoll events. It warns home's
+    /// daemon that the deputy may hold events that it has not forwarded yet.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -216,8 +216,8 @@ impl Deputy {
         self.build_and_send(id, || message, descriptor);
     }
 
-    /// Builds and sends a message under the send lock, so that no other thread's message can make it stale in
-    /// between.
+    /// Calls `make` to build a message, and sends the message to home's daemon. Holds `send_lock` throughout,
+    /// so that another thread cannot send newer information in between.
     fn build_and_send<T: Borrow<FromDeputy>>(
         &self,
         id: u64,
@@ -262,8 +262,8 @@ impl Deputy {
         })
     }
 
-    /// Runs `pass_on`, which dequeues and forwards signals or readiness events. The agent is notified before
-    /// and after, so that it does not let later events overtake them.
+    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. Notifies
+    /// the daemon before and after, so that no later event reaches the guest ahead of these.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

@@ -35,7 +35,7 @@ pub struct MainLoop {
 
 /// How the main loop continues after handling a message.
 pub(crate) enum Next {
-    /// Continue the main loop in this process, which has not become a newly forked child.
+    /// Continue serving the same guest.
     Same,
     /// Continue as a newly forked child deputy.
     Child(Arc<Deputy>, Box<MainLoop>),

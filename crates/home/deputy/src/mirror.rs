@@ -162,8 +162,8 @@ impl Mirror {
         }
     }
 
-    /// Makes the guest's duplicate of `handle` visible to tools such as `lsof`, by opening an `O_PATH`
-    /// descriptor at `number` in the deputy.
+    /// Opens the deputy's file `handle` again with `O_PATH`, as descriptor `number`. Tools such as `lsof`
+    /// then show the duplicate descriptor that the guest has at that number.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
         let Some(object) = lock(&deputy.handles).get(handle) else {
             return;

@@ -113,7 +113,8 @@ impl Operation {
         self.handle.file.as_fd()
     }
 
-    /// Returns the data to write or send: the shared-memory range if there is one, otherwise `own`.
+    /// Returns the data that the guest wants to write or send. It is either in memory shared with the node,
+    /// or else in `own`, the bytes that arrived with the request.
     pub(crate) fn contents<'a>(&'a self, own: &'a [u8]) -> RawSlice<'a> {
         let shared = self.shared.as_ref();
         shared
@@ -359,7 +360,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Runs `execute` on a worker thread and replies with its outcome, retrying after a spurious `EINTR`.
+    /// Performs a guest's descriptor operation by calling `execute` on a worker thread, and sends the result
+    /// to the node. Calls `execute` again after a spurious `EINTR`.
     pub(crate) fn in_worker(
         self: &Arc<Self>,
         operation: Operation,
@@ -385,7 +387,8 @@ impl Deputy {
         );
     }
 
-    /// Replies to an operation, including the file's current readiness.
+    /// Sends the node the result of a guest's descriptor operation, together with the poll events that are
+    /// now ready on the descriptor.
     pub(crate) fn reply_with_readiness(&self, operation: &Operation, outcome: Outcome) {
         effects::after(operation, &outcome);
         let known = self
@@ -404,8 +407,8 @@ impl Deputy {
         }
     }
 
-    /// Validates and returns the shared-memory range of an operation's data, if any. Regular files never use
-    /// shared memory.
+    /// Locates and validates the buffer of a guest's read or write in the memory shared with the node.
+    /// Returns `None` if the request does not use that memory; I/O on regular files must not.
     fn shared_memory(
         &self,
         header: &HandleHeader,
@@ -661,7 +664,8 @@ impl Deputy {
         }
     }
 
-    /// Runs `access`, subject to job control if the operation's file is a terminal.
+    /// Runs `access`, which performs a guest's I/O or `ioctl` on an open file. If the file is a terminal, the
+    /// job-control signals `SIGTTIN` and `SIGTTOU` apply as they would to the guest.
     fn with_terminal<T>(&self, operation: &Operation, access: impl FnOnce() -> T) -> T {
         if operation.handle.kind != FileKind::Terminal {
             return access();
@@ -711,8 +715,9 @@ impl Deputy {
         self.answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
     }
 
-    /// Opens `file` as `handle` on a worker thread, since opening may block (a FIFO, for example). If `flags`
-    /// is `None`, `file` is already open.
+    /// Reopens the `O_PATH` descriptor `file` with `flags` for the guest, and stores the result under the id
+    /// `handle`. Without `flags`, stores `file` itself. Uses a worker thread, since opening a file such as a
+    /// FIFO may block.
     pub(crate) fn open(
         self: &Arc<Self>,
         id: u64,

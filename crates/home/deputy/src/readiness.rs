@@ -36,7 +36,8 @@ pub struct Readiness {
     delegated: Mutex<HashSet<u64>>,
 }
 
-/// The set of watched files. Its lock is held while readiness is sampled, so that samples are ordered.
+/// The files whose poll events the deputy reports to the node. This set stays locked while a file is polled,
+/// so that the results are numbered in the order in which they were obtained.
 #[derive(Debug, Default)]
 struct Watched {
     objects: HashMap<u64, Watch>,
@@ -152,7 +153,8 @@ impl Readiness {
         }
     }
 
-    /// Adds `events` to the watch on `file`. Returns whether they will all be reported.
+    /// Makes the deputy's epoll instance watch `file` for `events`, in addition to those already watched.
+    /// Returns `false` if it cannot.
     fn arm(
         &self,
         watched: &mut Watched,
@@ -206,8 +208,8 @@ impl Readiness {
         *lock(&self.delegated) = left;
     }
 
-    /// Delegates watching a connection to the agent. The deputy then reports only explicitly requested
-    /// events.
+    /// Stops watching a connected socket, because home's daemon now reports its poll events to the node. From
+    /// then on, the deputy reports only the events that the node explicitly asks for.
     pub fn delegate(&self, handle: u64, file: BorrowedFd<'_>) {
         self.forget(handle, file);
         lock(&self.delegated).insert(handle);

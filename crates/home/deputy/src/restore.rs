@@ -153,7 +153,8 @@ struct PreparedExec {
     /// Files with record locks, each with its descriptor number in the restored program. The deputy's
     /// original descriptors stay open too, since closing them would release the locks.
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
-    /// All of the deputy's descriptors of locked files. None may be closed or overwritten.
+    /// All of the deputy's descriptors of files with record locks. Closing or overwriting any of them would
+    /// release the locks.
     pinned: Vec<Arc<OwnedFd>>,
     /// Additional descriptors that the program needs for record-locked files, each with an `O_PATH`
     /// descriptor to open it from. They are opened last, directly at their target numbers, since moving or
@@ -288,8 +289,9 @@ impl PreparedExec {
         Ok(())
     }
 
-    /// Returns the deputy's existing descriptor for `object` if the file has record locks. `is_open` means
-    /// that the program has the file open, not just mapped.
+    /// Returns the descriptor that the deputy already has for `object`, a file of the guest that is migrating
+    /// home, if the guest holds record locks on it. `is_open` means that the guest has the file open, not
+    /// just mapped.
     fn find_locked(
         &self,
         deputy: &Deputy,

@@ -134,9 +134,10 @@ impl SignalDescriptor {
         }
     }
 
-    /// Runs a terminal access with those of `SIGTTIN` and `SIGTTOU` that are in `catch` unblocked. The kernel
-    /// uses this to decide whether background access is signalled, refused or allowed. The signals go to a
-    /// handler instead of the `signalfd` for the duration, so that they interrupt the access.
+    /// Runs `access`, a system call on a terminal, with `SIGTTIN` and `SIGTTOU` unblocked if they are in
+    /// `catch`. The signal mask determines whether the kernel signals, refuses or allows access from the
+    /// background. Meanwhile the unblocked signals go to a handler instead of the `signalfd`, so that they
+    /// interrupt the call.
     pub fn with_job_control<T>(&self, catch: Set, access: impl FnOnce() -> T) -> T {
         let catch = catch & BACKGROUND;
         if catch == 0 {
@@ -150,9 +151,9 @@ impl SignalDescriptor {
         result
     }
 
-    /// Applies `change` to the count of threads that have `SIGTTIN` or `SIGTTOU` unblocked, for each of the
-    /// two that is in `catch`. While its count is non-zero, a signal goes to a handler instead of the
-    /// `signalfd`.
+    /// For each job-control signal in `catch` (`SIGTTIN`, `SIGTTOU`), applies `change` to the number of
+    /// threads that have it unblocked. While that number is non-zero, the signal goes to a handler instead of
+    /// the `signalfd`.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
         let mut users = lock(&self.job_control);
         let mut caught = 0;
@@ -236,7 +237,8 @@ impl Dispositions {
         self.sigchld_flags & libc::SA_NOCLDSTOP == 0
     }
 
-    /// Installs these dispositions in a process that was forked before they were set.
+    /// Applies the guest's signal dispositions to the calling process, a pre-forked deputy that was forked
+    /// too early to inherit them.
     pub fn install(mut self) {
         for signal in [libc::SIGCHLD, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
             let kept = if signal == libc::SIGCHLD {

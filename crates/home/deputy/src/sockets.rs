@@ -181,7 +181,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Builds the reply from the received messages, or fails with `errno` if there are none.
+    /// Builds the result of a guest's receive call from the messages read from the socket, and keeps any
+    /// descriptors passed with them. If no message was read, the result is `errno`.
     fn deliver(&self, wanted: &ReceiveRequest, receiving: ReceiveState, errno: i32) -> Outcome {
         let ReceiveState {
             messages: boxes,
@@ -263,7 +264,8 @@ fn interrupted(mut outcome: Outcome, operation: &Operation, direction: i32) -> O
 }
 
 impl SendState {
-    /// Sends as much as possible, adding `additional` to the request's flags.
+    /// Sends as much of the guest's remaining data on the socket as possible. `additional` holds `MSG_*`
+    /// flags to add to the guest's.
     fn advance(&mut self, operation: &Operation, flag: &Flag, additional: u32) -> Step<Outcome> {
         // Cannot fail: `begin_send` already decoded this frame.
         let (messages, _) = message::decode_outgoing(operation.data()).unwrap_or_default();
@@ -379,8 +381,8 @@ impl SendState {
 }
 
 impl ReceiveState {
-    /// Receives as much as possible, adding `additional` to the request's flags. `Step::Done` carries the
-    /// errno to report if nothing was received.
+    /// Receives as many of the socket messages that the guest asked for as possible. `additional` holds
+    /// `MSG_*` flags to add to the guest's. `Step::Done` carries the errno to report if nothing was received.
     fn advance(
         &mut self,
         operation: &Operation,

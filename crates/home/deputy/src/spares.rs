@@ -57,8 +57,9 @@ const TITLE: &[u8] = b"afield: ready for a fork\0";
 #[derive(Debug, Default)]
 pub(crate) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
 
-/// The state that a pre-forked deputy receives from its parent when the guest forks. The message is followed
-/// by the descriptors of `objects`, then that of the working directory.
+/// The message in which a deputy whose guest has forked sends the child's inherited state to a pre-forked
+/// deputy. It is followed by a descriptor for each open file in `objects`, then one for the working
+/// directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inheritance {
     objects: Vec<(u64, RawFd, handles::FileKind, bool)>,
@@ -92,8 +93,8 @@ struct IdleSpare {
     /// The socket connected to the parent deputy.
     parent: OwnedFd,
     signals: OwnedFd,
-    /// Signals that this pre-forked deputy dequeued in its latest poll. They are kept because the node may
-    /// already have forked the guest that they are meant for.
+    /// The signals that this pre-forked deputy read most recently while waiting for a guest. They are kept
+    /// for that guest, which the node may have forked before the deputy learns of it.
     early: Vec<[u8; INFO_BYTES]>,
     /// Sockets to the deputies that this pre-forked deputy has pre-forked in turn, by pid.
     spares: HashMap<u32, OwnedFd>,
@@ -211,8 +212,8 @@ impl IdleSpare {
         Ok(false)
     }
 
-    /// Forks this unused pre-forked deputy, so that its future guest's child also has a deputy ready. Sends
-    /// the new pid to the agent in reply to request `id`.
+    /// Makes this idle pre-forked deputy pre-fork a child of its own, in case its future guest forks too.
+    /// Sends the child's pid to home's daemon in reply to request `id`.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {

@@ -23,7 +23,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::Deputy;
 
-/// Maximum time to wait for child deputies after a failure that makes them exit too.
+/// Maximum time that a deputy waits for its child deputies to exit after their job has failed.
 const CHILDREN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Size of the kernel's `struct termios2`.

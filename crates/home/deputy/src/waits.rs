@@ -39,8 +39,9 @@ pub struct Children {
 struct ChildTable {
     /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
-    /// Children that the guest's `wait` must not report, such as those of undone forks. Entries outlive the
-    /// child, because a worker whose wait returned it may check late.
+    /// The deputy's children that the guest's `wait` must not report, such as those of cancelled forks. A pid
+    /// stays listed after it is reaped, because the thread whose `wait` returned it may not have checked this
+    /// set yet.
     hidden: HashSet<u32>,
     /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
     /// signal.
@@ -199,7 +200,7 @@ enum WaitOutcome {
     Nothing,
     /// The wait call's return value, which can be sent to the guest unchanged.
     Result(i64),
-    /// The return value and the pid of a child that was reaped.
+    /// The wait call reaped a child. Holds the call's return value and the child's pid.
     Ended(i64, u32),
     /// The wait call returned a child of the deputy that the guest's program does not know about.
     Hidden,
@@ -253,7 +254,8 @@ impl Wait {
         }
     }
 
-    /// Replies with a child's exit, after waiting for its resource usage.
+    /// Replies to a guest's `wait4` or `waitid` that has reaped child `pid`. First waits for the node to
+    /// report that child's resource usage, which is part of the reply.
     fn answer_end(&mut self, deputy: &Deputy, id: u64, (result, pid): (i64, u32)) {
         // The child has been reaped, so its pid may be reused.
         let usage = deputy.children.reap(pid);

@@ -20,7 +20,7 @@ const TASKS_MAX: usize = 8192;
 /// A task for a worker thread. The closure must send its own reply.
 pub type Work = Box<dyn FnOnce(&mut Worker<'_>) + Send>;
 
-/// A request that is queued for, or running on, a worker thread.
+/// A guest's potentially blocking call that is queued for, or running on, one of the deputy's worker threads.
 #[derive(Debug)]
 struct Task {
     /// The request id, by which the request can be cancelled.
@@ -97,7 +97,8 @@ impl Workers {
         Hold(lock(&self.queue))
     }
 
-    /// Interrupts all requests. Returns whether they ended within `timeout`.
+    /// Interrupts all of the guest's calls that are queued or running on worker threads. Returns whether they
+    /// all ended within `timeout`.
     pub fn cancel_all(&self, timeout: Duration) -> bool {
         for task in &lock(&self.queue).tasks {
             task.flag.interrupt(task.tid);

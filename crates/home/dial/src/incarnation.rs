@@ -12,7 +12,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
-/// Identifies one run of a home's agent.
+/// Identifies one run of home's daemon, so that a node can tell a restarted daemon from its predecessors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
     /// Random identifier of the home.
@@ -27,7 +27,7 @@ const FILE: &str = "incarnation";
 /// Path of the kernel's boot id, which changes on every boot.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The home identifier and epoch of this process.
+/// Identifies this run of home's daemon, by a random id for home and a count of daemon starts.
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {

@@ -249,7 +249,8 @@ impl Dialer {
         Ok((stream, peer))
     }
 
-    /// Reconnects an existing session. `refused_since` tracks the first of consecutive refusals.
+    /// Opens a new connection to the node to resume `session`. `refused_since` records since when all
+    /// attempts have failed with `ECONNREFUSED`; if that lasts too long, the node counts as gone.
     fn reconnect(
         &self,
         session: SessionId,
@@ -305,7 +306,8 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> C
 }
 
 /// Connects to a node daemon, authenticating as `identity`. A lost connection may be re-established within
-/// `grace`. The session counts as still being set up until the returned guard is dropped.
+/// `grace`. Hold the returned guard until the session is set up, so that a shutdown of home's daemon can
+/// close the connection meanwhile.
 pub fn connect(
     reach: Connector,
     name: &str,
@@ -386,8 +388,8 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
 }
 
-/// Redeems an invitation, so that the node admits this home under `remark`. Returns the first of the
-/// invitation's addresses at which the node answered.
+/// Sends a node the secret from an invitation that it issued, so that it authorizes this home's key, labelled
+/// with `remark`. Tries the invitation's addresses in turn, and returns the first at which the node answered.
 pub fn redeem(
     invitation: &Invitation,
     name: &str,
@@ -453,11 +455,12 @@ pub struct EmbeddedLink {
     pub fd_channel: FdChannel,
 }
 
-/// Creates the link to a node on the home machine. The descriptors of the shared memory and the
-/// descriptor-passing socket are sent first, with one byte each.
+/// Creates the socket pair that connects home's daemon to a node process on the same machine. The first two
+/// bytes sent to the node each carry a descriptor: a memfd to share, and a socket for passing further
+/// descriptors.
 ///
-/// If the shared memory cannot be created, all data uses the link. This happens under a file size limit that
-/// the agent cannot raise, which also applies to memfds.
+/// If the memfd cannot be created, all data goes through the socket pair. That happens under an
+/// `RLIMIT_FSIZE` that the daemon cannot raise.
 pub fn embedded_link() -> io::Result<EmbeddedLink> {
     let (ours, theirs) = UnixStream::pair()?;
     let area = match Area::create() {

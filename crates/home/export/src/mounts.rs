@@ -220,7 +220,8 @@ fn device(mount: &Mount<'_>) -> Option<u64> {
 }
 
 impl FileSystems {
-    /// Builds the table from `mountinfo` contents. Devices in `before` keep their indices.
+    /// Builds the list of home's file systems from the text of `mountinfo`. `before` holds the device numbers
+    /// of the previous list, which keep their positions.
     fn of(list: &[u8], before: &[u64], device: impl Fn(&Mount<'_>) -> Option<u64>) -> Self {
         let mounts: Vec<_> = parse(list).collect();
         let mut children: HashMap<u32, Vec<&Mount<'_>>> = HashMap::new();

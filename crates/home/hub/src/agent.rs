@@ -1,5 +1,5 @@
-//! The interface through which the lock and mailbox service uses home's per-user daemon, in which it runs,
-//! and that daemon's connections to nodes.
+//! Traits through which the lock and mailbox service accesses home's per-user daemon and its connections to
+//! nodes.
 
 use std::path::Path;
 use std::sync::Arc;

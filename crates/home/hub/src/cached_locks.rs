@@ -1,5 +1,5 @@
-//! Locks shared between homes and cached by the home that last held them ([`afield_client::keep`]). Each has
-//! a thread while it is in use.
+//! Caching of distributed locks: a home keeps a lock after use, until another home wants it
+//! ([`afield_client::keep`]). Each lock in use is managed by its own thread.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -14,8 +14,8 @@ use afield_link::secure::{Fingerprint, Identity};
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// The distributed locks that a thread is caching at home: maps each local lock name to a count of the
-/// requests to cache it.
+/// The distributed locks that this home keeps until another home wants them. Maps each lock's local name to
+/// the number of times that clients have asked again to keep it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 
@@ -27,11 +27,11 @@ struct Authority {
 }
 
 impl CachedLocks {
-    /// Starts a thread that acquires a distributed lock from nodes and holds it for this home's programs
-    /// until another home wants it, unless that thread is already running.
+    /// Starts a thread that acquires a distributed lock from nodes and keeps it for this home's programs
+    /// until another home wants it. Each lock gets at most one thread.
     ///
-    /// The request, sent by [`afield_client::TokenLock`], is `travel HERE name=THERE nodes=ADDRESS/KEY,...`,
-    /// with the lock's names at home and on the nodes.
+    /// `line` is the request from [`afield_client::TokenLock`]: `travel HERE name=THERE
+    /// nodes=ADDRESS/KEY,...`. `HERE` is the lock's name at home, and `THERE` its name on the nodes.
     pub fn start_caching(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();

@@ -38,16 +38,17 @@ use super::client::{Client, Role};
 use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
 
-/// Number of messages through home after which the nodes deliver a mailbox's messages directly. The threshold
-/// doubles each time home takes the mailbox back, unless a client has migrated.
+/// Number of a mailbox's messages that home relays before it lets the writer's node send directly to the
+/// reader's. The threshold doubles each time home has to resume relaying, unless the writer or reader has
+/// migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
 /// Timeout for each of two steps in handing a mailbox reader's connection to its node: waiting until no
 /// message is in flight, and waiting for the node's confirmation.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Maximum number of sequence numbers queued for relaying to one node. Home relays them so that direct
-/// node-to-node messages cannot overtake earlier traffic through home.
+/// Maximum number of barrier messages queued for one node. Nodes send each other barriers through home, so
+/// that their direct messages cannot overtake earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
 /// A node's message about a mailbox connection that it serves in place of home, or about its direct
@@ -56,9 +57,9 @@ const MARKS_MAX: usize = 4096;
 pub struct CircuitMessage {
     /// Number of the sending node's session.
     pub session: u64,
-    /// The connection that the message is about. For a node-to-node connection, this is its number. For a
-    /// mailbox route `n` that bypasses home, it is `2 * n` for the writer's end and `2 * n + 1` for the
-    /// reader's.
+    /// The ID of the node-to-node connection or mailbox connection that the node reports on. If a mailbox's
+    /// direct route between nodes has number `n`, the writer's connection has ID `2 * n` and the reader's `2
+    /// * n + 1`.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -73,8 +74,8 @@ pub enum CircuitEvent {
     MessageRead(u32),
     /// The node has returned the mailbox connection, with its state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
-    /// A numbered barrier for home to relay to the other end of a node-to-node connection. That node delays
-    /// the sender's later direct messages until the barrier arrives, so that they cannot overtake traffic
+    /// A node asks home to relay this barrier number to a directly connected peer node. The peer holds back
+    /// the node's later direct messages until the barrier arrives, so that they cannot overtake traffic
     /// through home.
     Mark(u64),
     /// The node-to-node connection was lost.
@@ -91,8 +92,9 @@ type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
-    /// Number of queued barriers, which keep node-to-node messages from overtaking traffic through home. Only
-    /// barriers are limited, since there are just a few other messages per mailbox.
+    /// Number of barrier messages queued for this node. Barriers keep node-to-node messages from overtaking
+    /// traffic through home. Other queued messages need no count or limit, since each mailbox causes only a
+    /// few.
     marks: Arc<AtomicUsize>,
 }
 
@@ -190,9 +192,9 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Relays barrier number `mark` to a node, which may then deliver the messages that another node sent it
-    /// directly after that barrier. If too many barriers are queued, this one is dropped, and those messages
-    /// are lost with it.
+    /// Relays barrier number `mark` from one node to its peer, which holds back that node's later direct
+    /// messages until the barrier arrives. If too many barriers are queued, drops the barrier, and the held
+    /// messages are lost.
     fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -278,8 +280,9 @@ impl Circuits {
 }
 
 impl Service {
-    /// Lets the nodes deliver a mailbox's messages directly, bypassing home, if worthwhile. `back` is the
-    /// client that has just read a message from it.
+    /// Lets a mailbox's messages bypass home if its only clients are one writer and one reader, both on
+    /// nodes, and they have exchanged enough messages. `back` is the client number of the reader, which has
+    /// just read a message.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;

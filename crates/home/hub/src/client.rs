@@ -61,7 +61,7 @@ pub(super) struct Client {
     pub role: Role,
     /// The mailbox whose socket the client connected to, if any.
     pub mailbox: Option<Arc<str>>,
-    /// Number of messages that the client has written or read through home.
+    /// Number of mailbox messages that home has relayed from or to this client.
     pub messages: u64,
     /// Number of messages after which home lets the nodes deliver this client's mailbox messages directly,
     /// bypassing home.
@@ -124,8 +124,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns whether the client has changed nodes: its mailbox connection was last handed over to a node
-    /// other than that of `session`.
+    /// Returns true if this mailbox client has migrated: it now runs on the node of `session`, but another
+    /// node last served its connection.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -373,7 +373,8 @@ mod tests {
         assert_eq!(buffer[..count], [2]);
     }
 
-    /// However early the disconnect is noticed, the unread message must remain available to other receivers.
+    /// If a receiver disconnects without reading a mailbox message, the message stays available to other
+    /// receivers, however early home notices the disconnect.
     #[test]
     fn unread_messages_are_not_acknowledged_on_exit() {
         let mut buffer = [0; 8];

@@ -15,9 +15,9 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Limits on each node's messages that wait to be handled at home, so that one node cannot crowd out others.
-/// The lower limit applies to reports that are only logged. The higher applies to messages that control
-/// direct mailbox delivery between nodes.
+/// Maximum number of one node's messages queued for home's mailbox thread, so that one node cannot crowd out
+/// others. This limit applies to read receipts, which are only logged. The higher `MESSAGES_MAX` applies to
+/// messages that control direct delivery between nodes.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 

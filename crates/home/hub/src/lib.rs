@@ -78,7 +78,8 @@ const FIRST_NUMBER: u64 = 2;
 /// The current use of locks, mailboxes and service names, published for other threads.
 #[derive(Debug, Default)]
 pub struct CoordinationUsage {
-    /// The service has clients or stored messages, so the agent is not idle.
+    /// True while the lock and mailbox service has clients or stored messages, so that home's daemon does not
+    /// count as idle.
     pub in_use: AtomicBool,
     /// Total number of held locks, published services and stored messages.
     pub count: AtomicUsize,
@@ -108,8 +109,8 @@ pub struct Service {
     /// Receive buffer for one packet.
     buffer: Vec<u8>,
     next_number: u64,
-    /// No locks are granted before this time, so that the lock holders of a previous agent can notice that it
-    /// is gone.
+    /// The time before which no locks are granted, if home's previous daemon was killed. The delay lets
+    /// programs notice that they have lost the locks that it granted.
     closed_until: Option<Instant>,
     started: Instant,
     last_checked: Instant,

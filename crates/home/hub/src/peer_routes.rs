@@ -40,8 +40,9 @@ pub(super) struct PeerRoutes {
 }
 
 impl PeerRoutes {
-    /// Returns the number of the open connection between two sessions' nodes, or 0 if the sessions are the
-    /// same. If there is none, returns `None` and starts connecting unless a retry delay applies.
+    /// Returns the ID of the direct connection between two sessions' nodes, or 0 if both are the same
+    /// session. If the nodes are not connected, returns `None` and starts connecting them, unless their
+    /// connection failed recently.
     pub fn between(&mut self, one: &Arc<dyn Session>, other: &Arc<dyn Session>) -> Option<u64> {
         if Arc::ptr_eq(one, other) {
             return Some(0);
@@ -83,7 +84,8 @@ impl PeerRoutes {
         None
     }
 
-    /// Looks up a node-to-node connection of `session`. Also returns both node names and the peer session.
+    /// Returns the node-to-node connection with ID `number`, the names of its two nodes, and home's session
+    /// with the other node. Returns `None` unless the node of `session` is one of the two.
     fn find(
         &mut self,
         number: u64,

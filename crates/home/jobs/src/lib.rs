@@ -26,7 +26,7 @@ pub struct Guest {
     pub job: u32,
     /// The node's name as the user gave it.
     pub node: String,
-    /// Whether it is neither stopped by job control nor frozen to disk.
+    /// True unless the guest is stopped by job control, or frozen with its memory swapped out to disk.
     pub is_running: bool,
 }
 
@@ -34,8 +34,8 @@ pub struct Guest {
 pub trait Cluster: Send + Sync {
     /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
-    /// Lists the devices of a node whose load has just been queried. Each absolute path in `names` is listed
-    /// as a device too.
+    /// Lists the devices that a node offers to jobs, and those that `names` specifies by absolute path. Call
+    /// right after querying the node's load.
     fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
     /// Lists the guests that have executed their program.
     fn guests(&self) -> Vec<Guest>;

@@ -7,8 +7,8 @@ use std::path::Path;
 
 use afield_checkpoint::{Reader, Writer};
 
-/// The ID under which a frozen process's memory is stored in its swap file. The file has the checkpoint
-/// format, which can hold several numbered sequences of chunks.
+/// The stream ID of a frozen process's memory in its swap file. An ID is needed because swap files use the
+/// checkpoint format, which can hold several data streams.
 const STREAM: u64 = 1;
 
 /// A callback that receives chunks of memory.

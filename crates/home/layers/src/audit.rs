@@ -27,7 +27,8 @@ use serde::Serialize;
 /// Maximum number of lookups buffered before they are written to the audit log.
 const PENDING_MAX: usize = 1 << 16;
 
-/// Number of paths that are remembered to suppress duplicates. Beyond it, lines may repeat.
+/// Maximum number of paths remembered to avoid duplicate lines in the audit log. At this limit all are
+/// forgotten, so an access may be logged again.
 const SEEN_MAX: usize = 1 << 21;
 
 pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
@@ -178,8 +179,8 @@ impl Audit {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records the result of a request and returns it. If the log cannot be written, the request fails, so
-    /// that a job does not continue unrecorded.
+    /// Writes a successful or denied access to `path` to the audit log, and returns `result`. Fails with
+    /// `EIO` if the log cannot be written, so that a job does not continue unrecorded.
     fn record<T>(&self, next: Next<'_>, path: PathBuf, access: Use, result: Result<T>) -> Result<T> {
         let access = match result {
             // The service reopens files, and the node reads some to build its sandbox.

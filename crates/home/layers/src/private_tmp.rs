@@ -48,7 +48,7 @@ pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
 #[derive(Debug)]
 struct Private {
     stored: File,
-    /// For the private directory itself, home's directory that it replaces.
+    /// Home's real `/tmp`, if this file is the root of the job's private `/tmp`; otherwise `None`.
     covered: Option<File>,
 }
 
@@ -64,8 +64,8 @@ impl Object for Private {
     }
 }
 
-/// Returns `stored`, a file found or created in `directory`, tagged as part of the job's private `/tmp` if
-/// the directory is part of it.
+/// Marks the file `stored` as part of the job's private `/tmp` if its parent `directory` is. Otherwise
+/// returns the file unchanged.
 fn inherit(directory: &File, stored: File) -> File {
     match directory.is_private() {
         true => Arc::new(Private {

@@ -46,7 +46,8 @@ pub struct Traffic {
     pub received_bytes: u64,
 }
 
-/// An entry that a job's supervisor adds to the agent's event log, with the pid and the text.
+/// An event that a job's supervisor process sends to home's daemon for the event log. Each variant holds the
+/// pid of the process concerned and the text to log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogEntry {
     /// A machine was chosen for a program.
@@ -55,7 +56,8 @@ pub enum LogEntry {
     End(u32, String),
 }
 
-/// Returns `at home` or `on NODE`, with which the log's texts about processes begin.
+/// Formats where a process runs as `at home` or `on NODE`. Event log messages about processes begin with this
+/// phrase.
 pub fn location(machine: &str) -> String {
     match machine {
         HOME => "at home".to_owned(),

@@ -22,7 +22,8 @@ pub const RESUME_SUBCOMMAND: &str = "resume-job";
 pub enum CheckpointRequest {
     /// Take one checkpoint. Disconnecting cancels it.
     Save(SaveRequest),
-    /// Restore a checkpoint on a node. One empty frame per deputy follows, which carries its channel.
+    /// Restore a checkpoint on a node. For each saved process, the client then sends an empty frame with a
+    /// socket attached, which is connected to that process's new deputy.
     Restore(RestoreRequest),
     /// Replace or cancel the periodic checkpoints of a process and its descendants.
     Schedule(u32, Option<Schedule>),
@@ -54,9 +55,11 @@ pub struct RestoreRequest {
     pub environment: Vec<Vec<u8>>,
     /// Restore even if the node's CPU lacks features that the programs may use.
     pub force: bool,
-    /// The current path of each of the checkpoint's files.
+    /// The current paths of the files that the saved processes use, in the order in which the checkpoint
+    /// lists them.
     pub paths: Vec<OsString>,
-    /// One entry for each of the checkpoint's processes. If empty, the agent only connects to the node.
+    /// The new deputy for each process in the checkpoint. If the list is empty, home's daemon connects to the
+    /// node but restores nothing.
     pub deputies: Vec<NewDeputy>,
 }
 
@@ -77,13 +80,15 @@ pub struct Schedule {
     pub interval: Duration,
     /// The absolute path of the checkpoint file.
     pub file: OsString,
-    /// Whether the file stays when the job ends.
+    /// Whether to keep the checkpoint file after the job ends.
     pub is_kept: bool,
-    /// Whether the job was resumed from the file, which is therefore valid before the first new checkpoint.
+    /// True if the job was resumed from the checkpoint file, so that the file already holds a usable
+    /// checkpoint.
     pub is_resumed: bool,
-    /// The job's `--config` option, for finding another node.
+    /// The job's `--config` option, used to find another node on which to resume the job from its checkpoint.
     pub config: Option<OsString>,
-    /// The node on which the job was started, with its name. It may be missing from the configuration.
+    /// The address and name of the node on which the job was started. They are stored here because the
+    /// configuration file may not list that node.
     pub node: Option<(Place, String)>,
 }
 
@@ -107,9 +112,9 @@ pub enum Reply {
     Failed(String),
     Saved(Saved),
     Restored,
-    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if the
-    /// job is known not to have read its input pipe since the last checkpoint, so that resuming from it loses
-    /// no input.
+    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if
+    /// resuming from the last checkpoint would lose no input, because the job is known not to have read its
+    /// input pipe since.
     Scheduled {
         is_input_unread: bool,
     },
@@ -142,7 +147,8 @@ pub fn save(
     }
 }
 
-/// Restores a checkpoint on a node. `channels` lead to the future deputies. Requires a running agent.
+/// Asks home's daemon, which must be running, to restore a checkpoint on a node. `channels` are sockets
+/// connected to the processes that will be the restored guests' deputies.
 pub fn restore(
     runtime: &RuntimeDir,
     request: RestoreRequest,

@@ -67,8 +67,8 @@ pub enum Stopped {
     Ended,
     /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
     Busy(u32),
-    /// The agent keeps running because its coordination service holds this many locks, services and messages
-    /// for programs. `force` would discard them.
+    /// Home's daemon refused to stop, because programs have this many locks, service names and mailbox
+    /// messages in it. Stopping with `force` would discard them.
     Holds(u32),
 }
 
@@ -166,8 +166,8 @@ pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, S
     }
 }
 
-/// Lists the devices of a node that [`nodes`] has just reached. Each absolute path in `names` is listed as a
-/// device too.
+/// Lists the devices that a node offers to jobs, and those that `names` specifies by absolute path. Call
+/// right after [`nodes`] has connected to the node.
 pub fn devices(
     runtime: &RuntimeDir,
     node: &(Place, String),
@@ -182,9 +182,10 @@ pub fn devices(
     }
 }
 
-/// Queues a job until capacity is available and returns the outcome. If the job may start, the calling
-/// process must itself become the job. `waits` is called whenever the queue position or length changes.
-/// Requires a running agent.
+/// Queues a job with home's daemon, which must be running, and blocks until the job may start or is removed
+/// or refused. Calls `waits` whenever the job's position or the queue's length changes.
+///
+/// The caller must then run the job in its own process, not in a child.
 pub fn await_turn(
     runtime: &RuntimeDir,
     queue_request: QueueRequest,
@@ -315,7 +316,8 @@ pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
     }
 }
 
-/// Measures the latency breakdown of null RPCs to a node. Requires a running agent.
+/// Makes `calls` empty RPCs to a node, and returns the time that each spent in each stage. Home's daemon must
+/// be running.
 pub fn measure(
     runtime: &RuntimeDir,
     place: Place,

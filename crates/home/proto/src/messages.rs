@@ -74,8 +74,9 @@ pub enum Request {
         /// Number of remote procedure calls to time.
         calls: u32,
     },
-    /// Subscribe to node updates, sent as [`ToSupervisor`] until the connection closes. The client may send
-    /// [log entries](crate::activity::LogEntry).
+    /// Subscribe the supervisor of a `--spread` job to updates about its nodes and guests, sent as
+    /// [`ToSupervisor`] until the connection closes. The supervisor may send [log
+    /// entries](crate::activity::LogEntry) on the same connection.
     Spread {
         /// The nodes to monitor, each with its user-visible name.
         nodes: Vec<(Place, String)>,
@@ -94,8 +95,8 @@ pub enum Request {
         /// Timeout after which a node is reported as unreachable.
         time_max: Duration,
     },
-    /// List the devices of a connected node. Each absolute path in the second field is listed as a device
-    /// too. Answered by [`Answer::Devices`].
+    /// List the devices that a connected node offers to jobs, and those that the second field specifies by
+    /// absolute path. Answered by [`Answer::Devices`].
     Devices((Place, String), Vec<String>),
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<QueueRequest>),
@@ -131,20 +132,22 @@ pub enum Request {
     Freeze(u32, crate::freeze::Freeze),
     /// Take, schedule or restore checkpoints. Answered by [`Reply`](crate::checkpoint::Reply).
     Checkpoint(Box<crate::checkpoint::CheckpointRequest>),
-    /// Precedes [`Run`](Self::Run) for a job that may have to run again. Carries the memfd in which the agent
-    /// records the job's effects.
+    /// Record the job's side effects in the attached memfd, so that the job can be restarted if its node is
+    /// lost. The client sends this before [`Run`](Self::Run).
     Journal,
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
-    /// Ends a program of the sender's spread job as if its node were lost, provided that all of its effects can be
-    /// undone. There is no answer.
+    /// Terminate a slow program of the client's `--spread` job as if its node were lost, because a duplicate
+    /// run has finished first. Ignored unless all of the program's side effects can be undone. No reply is
+    /// sent.
     Supersede {
         /// The pid of the slow program to end, whose duplicate on another machine has finished first.
         pid: u32,
     },
 }
 
-/// Maximum number of sessions, and thus sandboxes, per node.
+/// Maximum number of sandboxes on one node in which home tries to start a job, each with its own connection.
+/// The next sandbox is tried if the job's pid is already in use.
 pub const SANDBOXES_MAX: u32 = 4;
 
 /// A request to run a job on a node.
@@ -156,8 +159,7 @@ pub struct RunRequest {
     pub place_name: String,
     /// Whether the user chose the node for this job explicitly, rather than as a default.
     pub is_named: bool,
-    /// Number of nodes that can be started with the login command configured in `place`. The job may run on
-    /// any of them.
+    /// Number of nodes that the shell command in `place` can provide. The job may run on any of them.
     pub instances: u32,
     /// Index of the sandbox on the node in which the job is to run. Each sandbox has its own session. The
     /// index is 0 unless the job's pid is already in use in all lower-numbered sandboxes.
@@ -171,19 +173,22 @@ pub struct RunRequest {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// Whether the job may start at home instead and dispatch its programs to the node.
+    /// Whether the job's first process may run at home, with only the programs that it launches sent to the
+    /// node.
     pub may_start_at_home: bool,
     /// Whether the client can restart the job as the child of a supervisor process. Migrating the job home
     /// needs this on systems where only ancestors may trace a process.
     pub may_have_parent: bool,
-    /// The job's supervisor, if any: a parent process that may trace the job in order to migrate it home. If
-    /// set, an empty frame follows this request. It carries the socket on which the agent notifies the
-    /// supervisor of processes that migrate home.
+    /// The job's supervisor, if any: a parent process that may trace the job in order to migrate it home.
+    ///
+    /// If set, the client follows this request with an empty frame that has a socket attached. Home's daemon
+    /// uses that socket to tell the supervisor which processes migrate home.
     pub parent: Option<ParentSupervisor>,
-    /// Whether a descriptor of the working directory is attached, because no path leads to it.
+    /// True if this request carries a descriptor of the job's working directory, which is needed when no path
+    /// leads to that directory.
     pub directory: bool,
-    /// The program to start. The agent replaces the pid with the socket's peer pid, and renumbers the handles
-    /// of open files, which start at 0 here, into a range that it allocates.
+    /// The program to start, with its open files' handles numbered from 0. Home's daemon shifts the handles
+    /// into a range that it allocates, and replaces the pid with that of the connected client.
     pub spawn: Spawn,
 }
 
@@ -198,7 +203,7 @@ pub enum Answer {
     Links(Vec<Link>),
     /// The agent's status.
     Status(Status),
-    /// The timing breakdown of each call, or an error message.
+    /// The time that each test RPC to the node spent in each stage, or an error message.
     Measured(Result<Vec<Measured>, String>),
     /// The state of each node, in request order.
     Nodes(Vec<NodeState>),
@@ -248,8 +253,8 @@ pub enum ToSupervisor {
     MissingInstruction(u32),
     /// The process with this pid, or a descendant, must migrate home because it shares memory or IPC objects.
     Shares(u32),
-    /// The resource usage of an exiting guest whose parent runs at home, to be added to the child usage that
-    /// its ancestors see.
+    /// A guest whose parent runs at home is exiting. The supervisor must add the guest's resource usage to
+    /// the totals that its ancestors see for their children.
     Charge {
         /// Pid and start time of the process, then of each ancestor.
         lineage: Vec<(u32, u64)>,
@@ -269,7 +274,8 @@ pub struct Capacity {
     pub cpu: afield_sched::CpuMatch,
     /// Number of CPUs available to programs on the node.
     pub cpus: u32,
-    /// The link's minimum round-trip time, if measured. Other samples include queueing delay.
+    /// The lowest round-trip time measured between home and the node, if any. The minimum is used because
+    /// higher samples include queueing delay.
     pub round_trip: Option<Duration>,
     /// The node's load, once reported.
     pub load: Option<Load>,
@@ -294,7 +300,7 @@ pub struct RemoteUsage {
     pub executes: bool,
     /// Number of the program's descendants that have exited.
     pub descendants: u32,
-    /// CPU time of the descendants that were waited for.
+    /// Total CPU time of the program's descendants that have exited and been reaped.
     pub descendants_cpu: Duration,
     /// Peak resident set size of the largest descendant.
     pub descendants_memory_bytes: u64,
@@ -325,8 +331,8 @@ pub enum ToDeputy {
         /// Total bytes to send in order to copy the afield binary to the node.
         total: u64,
     },
-    /// The job is about to start on the node. The handles that identify its inherited open files are numbered
-    /// from `handle_first`.
+    /// Home's daemon has accepted the job and is about to start it on the node. The deputy must number the
+    /// handles of the job's inherited open files from `handle_first`.
     Accepted {
         /// The first handle that the agent allocated for the job's open files. The handles in the run request
         /// are relative to it.
@@ -364,8 +370,8 @@ pub enum ToDeputy {
     },
     /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
     Prepare,
-    /// Tells a spare deputy, forked in advance, that a guest has now forked the child that it will serve. The
-    /// state that the child inherits comes separately from the parent's deputy.
+    /// Tells a pre-forked deputy to start serving a newly forked guest. The parent's deputy sends it the
+    /// inherited state, such as open files, separately.
     Begin,
     /// The guest has forked, and the given pre-forked deputy is to serve the child. Answered by
     /// [`FromDeputy::Activated`].
@@ -380,7 +386,8 @@ pub enum ToDeputy {
     },
     /// Terminate all unused pre-forked deputies without the guest noticing.
     EndSpares,
-    /// Register a new child that an existing child created with `CLONE_PARENT`.
+    /// Tells the deputy that it has a new child, because one of its children called `clone` with
+    /// `CLONE_PARENT`.
     SiblingForked {
         /// The new child's pid.
         pid: u32,
@@ -410,8 +417,8 @@ pub enum ToDeputy {
     Name(Vec<u8>),
     /// The guest overwrote its command line. Carries the new NUL-separated arguments.
     Title(Vec<u8>),
-    /// The thread that forked the guest has exited while its process lives on. Triggers the parent-death
-    /// signal.
+    /// The thread that forked the guest has exited, although the parent process is still running. This
+    /// triggers the guest's parent-death signal (`PR_SET_PDEATHSIG`).
     ParentThreadExited,
     /// Terminate with the given wait status.
     Exit {
@@ -442,8 +449,8 @@ pub enum ToDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Open the file given by the attached `O_PATH` descriptor. The reply has the same `id`, and the format
-    /// used for operations on open files.
+    /// Open for the guest the file behind the attached `O_PATH` descriptor. The deputy replies with the same
+    /// `id`, in the same format as for a forwarded read or write.
     Open {
         /// The handle to assign to the file.
         handle: u64,
@@ -455,20 +462,23 @@ pub enum ToDeputy {
         /// it without reopening it, which preserves its locks.
         is_open: bool,
     },
-    /// Enforce these access restrictions on all later requests.
+    /// Tells the deputy to enforce these access restrictions on everything that it does for its guest from
+    /// now on.
     Confine(Box<View>),
-    /// Carries an `O_PATH` descriptor that the deputy must use instead of resolving a path argument itself.
-    /// These messages precede the system call request with the same `id`, in the order of its paths.
+    /// Carries an `O_PATH` descriptor that the deputy must use instead of resolving a path argument of a
+    /// forwarded system call. One such message per path precedes the call, in argument order and with the
+    /// call's `id`.
     Resolved {
         /// The name of the file to create, if the attached descriptor refers to its parent directory.
         name: Option<Vec<u8>>,
     },
     /// The attached descriptor is the guest's new working directory.
     Directory,
-    /// Map the attached descriptor, the memory shared with the node. Precedes any operation that uses it.
+    /// Tells the deputy to map the attached descriptor, which refers to memory shared with the node. This
+    /// message precedes any read or write whose data passes through that memory.
     Area,
-    /// A record lock request, with the file's descriptor attached if the request says so. Answered by
-    /// [`FromDeputy::Locked`] (same `id`).
+    /// Acquire, test or release a POSIX record lock for the guest. The file's descriptor is attached if the
+    /// `descriptor` field is set. Answered by [`FromDeputy::Locked`] (same `id`).
     Lock(LockRequest),
     /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
     /// [`FromDeputy::Unlocked`] (same `id`).
@@ -476,17 +486,17 @@ pub enum ToDeputy {
         /// The file's inode id in the file service.
         node: u64,
     },
-    /// The guest has migrated to another node. Carries the `(old, new)` inode ids of the files on which it
-    /// may hold record locks.
+    /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
+    /// `(old, new)` IDs of the files on which the guest may hold record locks.
     LocksMoved(Vec<(u64, u64)>),
     /// Send the agent a duplicate of a handle's descriptor. Answered by [`FromDeputy::Shared`] (same `id`).
     Share {
         /// The handle of the open file whose descriptor the agent needs.
         handle: u64,
     },
-    /// Send the agent a connection's descriptor, so that it takes over sending the connection's data and
-    /// readiness to the node. Answered by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the
-    /// handle is closed.
+    /// Asks the deputy for the descriptor of a guest's connection, so that home's daemon can take over
+    /// sending its incoming data and readiness to the node. Answered by [`FromDeputy::ReadAhead`], or by
+    /// [`FromDeputy::Shared`] if the handle is closed.
     ReadAhead {
         /// The connection's handle.
         handle: u64,
@@ -515,8 +525,8 @@ pub enum ToDeputy {
     Notice(String),
     /// Print a message on the job's terminal, if it has one.
     TerminalNotice(String),
-    /// The session has ended: print the reason and exit. A job that was not yet [`Spawned`](Self::Spawned)
-    /// may be retried.
+    /// Home's connection to the node has ended, so the deputy must print this reason and exit. If it has not
+    /// yet received [`Spawned`](Self::Spawned), it may instead try to start the job again.
     SessionEnded(String),
     /// Print this message about the node's reachability on the job's standard error, unless that is the job's
     /// terminal.
@@ -534,8 +544,8 @@ pub struct LockRequest {
     /// The access mode (`O_ACCMODE` bits) of the descriptor to lock through. The guest may have the same file
     /// open in several modes.
     pub access: u32,
-    /// Whether the file's descriptor is attached. It is sent only once, since closing a duplicate would
-    /// release all locks.
+    /// Whether a descriptor of the file to lock is attached. The deputy is sent the descriptor only once,
+    /// because closing a second copy would release all its record locks on the file.
     pub descriptor: bool,
     /// Only test for a conflicting lock (`F_GETLK`).
     pub test: bool,
@@ -590,18 +600,19 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the pre-forked deputy's
     /// channel is attached.
     Spare(Result<u32, i32>),
-    /// Reply to [`ToDeputy::Activate`], sent after all signals that arrived earlier.
+    /// Reply to [`ToDeputy::Activate`]: the parent's deputy has done its part of the guest's fork, and has
+    /// forwarded all signals that it received before then.
     Activated {
         /// The child's pid.
         pid: u32,
     },
-    /// The deputy's first message. Carries a semaphore `eventfd` that the deputy increments before it
-    /// dequeues signals or readiness events, so that the agent knows that some are on their way.
+    /// The deputy's first message, with a semaphore `eventfd` attached. The deputy increments the `eventfd`
+    /// before dequeuing signals or readiness events, to tell home's daemon that it is about to forward some.
     EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
-    /// The deputy has forwarded the signals and readiness events that it dequeued. It announced them
-    /// beforehand by incrementing an `eventfd` shared with the agent.
+    /// The deputy has finished forwarding a batch of signals and readiness events to home's daemon. The
+    /// daemon expects this message whenever the deputy increments their shared `eventfd`.
     EventsFlushed,
     /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
     /// while events are pending.
@@ -620,8 +631,9 @@ pub enum FromDeputy {
     },
     /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
     Shared(Result<(), i32>),
-    /// The guest has a connected or connecting TCP or Unix socket. Sent before the reply through which the
-    /// guest learns of it.
+    /// The guest has a TCP or Unix socket that is connected or connecting. The deputy sends this before the
+    /// result of the guest's system call, so that home's daemon learns of the connection before the guest
+    /// does.
     Connected {
         /// The socket's handle.
         handle: u64,
@@ -635,8 +647,8 @@ pub enum FromDeputy {
         /// The inherited file's handle.
         handle: u64,
     },
-    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor attached. Carries the connection's
-    /// state when the deputy stopped watching it.
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`): the deputy has stopped polling a guest's connection, so
+    /// that home's daemon can take over. Carries the connection's descriptor and its state at that moment.
     ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
@@ -653,8 +665,9 @@ pub enum FromDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Reply to [`ToDeputy::PrepareRestore`]: the deputy's credentials, or an error message. On success, a
-    /// socket is attached. It leads to a child that the deputy forked to test restoring the guest at home.
+    /// Reply to [`ToDeputy::PrepareRestore`]: the deputy's credentials if it is ready for its guest to
+    /// migrate home, or an error message. On success, the attached socket connects to a child that the deputy
+    /// forked for a trial restore of the guest.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
@@ -681,8 +694,8 @@ impl FromDeputy {
 /// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// The guest's descriptors. A file's `node` field is an index into the files that the agent sent
-    /// beforehand.
+    /// The guest's open descriptors. For a file, the `node` field is an index into the `O_PATH` descriptors
+    /// that the deputy received in earlier `RestoreFile` messages.
     pub descriptors: Vec<Descriptor>,
     /// The files that the guest has mapped, encoded like `descriptors`. They are opened at descriptor numbers
     /// above all of the guest's own, starting at `afield_deputy::restore::first_mapped`.

@@ -39,8 +39,8 @@ pub enum QueueStatus {
     },
     /// The job was removed from the queue.
     Removed,
-    /// The job was refused because `limit` jobs are waiting. `lacks_files` means that the agent's limit on open
-    /// files has lowered that number.
+    /// The job was refused because the queue already holds its maximum of `limit` jobs. `lacks_files` is true
+    /// if that maximum was reduced to fit the `RLIMIT_NOFILE` of home's daemon.
     Full { limit: u64, lacks_files: bool },
 }
 

@@ -117,7 +117,7 @@ pub struct Explained {
     pub command: String,
     /// The node's name as the user gave it.
     pub node: String,
-    /// Why the process cannot leave its node, if its job has devices there.
+    /// A message that explains why the process cannot migrate. Set if its job uses devices on the node.
     pub pinned: Option<String>,
     /// Set if the job was started at home because the program was slow on the requested node before. Holds
     /// that node's name, and how long the program then waited for replies from home.
@@ -130,7 +130,7 @@ pub struct Explained {
     pub processes: u32,
     /// Smoothed round-trip time of the link, if measured.
     pub round_trip: Option<Duration>,
-    /// The process's total number of migrations and the most recent ones, oldest first.
+    /// How many times the process has migrated, and the records of its most recent migrations, oldest first.
     pub moves: (u32, Vec<Moved>),
     /// Round trips to home made by the queried process alone; `None` if it has ended.
     pub own: Option<Vec<Line>>,
@@ -188,8 +188,10 @@ impl Platform {
     }
 }
 
-/// Latency breakdown of one RPC, in nanoseconds. The node's stages are timed by its own clock; the remainder
-/// is split evenly between the two directions.
+/// The time spent in each stage of one RPC from home to a node, in nanoseconds.
+///
+/// The node times its stages with its own clock. Time outside all stages counts as network transit, half in
+/// each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {
     /// Time in the caller's stub, until the arguments are marshalled.

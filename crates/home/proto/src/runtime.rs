@@ -52,7 +52,8 @@ pub struct RuntimeDir {
     path: PathBuf,
     /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
     fallback_reason: Option<String>,
-    /// Whether clients use the agent in this directory even if it has another mount namespace or root.
+    /// If true, clients connect to the daemon in this runtime directory even if its mount namespace or root
+    /// differs from theirs.
     pub(crate) is_exact: bool,
 }
 
@@ -66,8 +67,8 @@ impl RuntimeDir {
         }
     }
 
-    /// Returns a copy whose clients use the agent in this directory, even if they are in a different mount
-    /// namespace.
+    /// Returns a copy of `self` that always selects the daemon in this runtime directory, even if the
+    /// daemon's mount namespace differs from the caller's.
     pub fn exact(&self) -> Self {
         Self {
             is_exact: true,
@@ -119,8 +120,8 @@ impl RuntimeDir {
             .collect()
     }
 
-    /// Returns whether this directory's agent has this process's mount namespace and root. Assumes so if they
-    /// are not recorded, as with an agent of another version.
+    /// Returns true if the daemon in this runtime directory has the caller's mount namespace and root. Also
+    /// returns true if the daemon has not recorded them, as may happen with another afield version.
     pub fn has_own_view(&self) -> bool {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
@@ -155,8 +156,8 @@ impl RuntimeDir {
         self.path.join("agent.lock")
     }
 
-    /// Returns the path of a file on which `afield node --share` holds a shared lock. If the file exists, the
-    /// agent exits once it is unlocked.
+    /// Returns the path of the file on which each `afield node --share` process holds a shared lock. If the
+    /// file exists, the daemon in this runtime directory exits when the last lock is released.
     pub fn owners_lock(&self) -> PathBuf {
         self.path.join("owners.lock")
     }
@@ -186,8 +187,8 @@ impl RuntimeDir {
         entries.filter(is_one).map(|entry| entry.path()).collect()
     }
 
-    /// Returns the directory for the core dump of deputy `pid`. The deputy must really dump core for its wait
-    /// status to show a dump.
+    /// Returns the directory for the core dump of deputy `pid`. When a guest dumps core, its deputy must do
+    /// so too, so that the parent's wait status shows a core dump.
     pub fn dump_of(&self, pid: u32) -> PathBuf {
         self.path.join(format!("{DUMP_PREFIX}{pid}"))
     }

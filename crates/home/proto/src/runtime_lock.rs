@@ -10,7 +10,7 @@ use rustix::fs::FlockOperation;
 
 use crate::runtime::RuntimeDir;
 
-/// The runtime directory lock, held by the agent that serves clients.
+/// The file lock that home's daemon holds to be the only daemon that serves its runtime directory.
 #[derive(Debug)]
 pub struct RuntimeLock {
     runtime: RuntimeDir,

@@ -341,13 +341,15 @@ pub fn await_other(runtime: &RuntimeDir) -> bool {
     false
 }
 
-/// Notifies the process that started this agent that it is listening.
+/// Reports that home's daemon now accepts connections. The daemon calls this to notify the process that
+/// started it.
 pub fn report_ready() {
     report(b"1");
 }
 
-/// Sends the reason why this agent cannot listen to the process that started it. That process could otherwise
-/// read the log before the reason is in it. Must not be called after [`report_ready`].
+/// Sends a startup error of home's daemon to the process that started the daemon. Logging is not enough,
+/// since that process could read the log before the error is written. Must not be called after
+/// [`report_ready`].
 pub fn report_failure(error: &impl std::fmt::Display) {
     report(crate::text::strip_os_error_codes(&error.to_string()).as_bytes());
 }

@@ -47,8 +47,8 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Returns the operation for a system call. Unknown numbers share one value, which bounds the number of
-    /// counters.
+    /// Returns the key under which round trips for system call `number` are counted. All unknown system calls
+    /// share one key, which bounds the number of counters.
     pub fn call(number: u32) -> Self {
         Self::Call(syscalls::row(number).map_or(u32::MAX, |_| number))
     }

@@ -50,7 +50,8 @@ impl Journal {
         }
     }
 
-    /// Records a signal that was sent on to the program's first process. A rerun would not receive it.
+    /// Records a signal forwarded to a program's first process as a reason not to restart the program, since
+    /// the new run would not receive it. Ignores job-control signals, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
     pub fn record_signal(&self, signal: i32) {
         let severity = match signal {
             libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return,

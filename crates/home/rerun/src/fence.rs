@@ -28,7 +28,7 @@ struct State {
     /// The guests that may not change home's files because they or an ancestor held a lock that has expired.
     /// Maps each pid to that of the lock's former holder.
     expired: HashMap<u32, u32>,
-    /// The pid and inode ID behind each FUSE handle that is writable or locked.
+    /// Maps the FUSE handle of each writable or locked open file to its guest's pid and the file's inode ID.
     handles: HashMap<u64, (u32, u64)>,
 }
 
@@ -90,7 +90,8 @@ impl Fence {
         lock(&self.0).expired.remove(&holder);
     }
 
-    /// Returns whether `pid` itself has lost a lock, as opposed to an ancestor.
+    /// Returns true if guest `pid` is barred from changing home's files because its own lock has expired,
+    /// rather than an ancestor's.
     pub fn has_lost_lock(&self, pid: u32) -> bool {
         lock(&self.0).expired.get(&pid) == Some(&pid)
     }
@@ -163,7 +164,8 @@ impl Fence {
     }
 }
 
-/// Returns a FUSE request's header, its opcode and its first word, which is the handle or the open flags.
+/// Returns a FUSE request's header, its opcode and the first 8 bytes of its body. Depending on the opcode,
+/// those bytes hold a file handle or `open` flags.
 fn parse(request: &[u8]) -> Option<(RequestHeader, Opcode, u64)> {
     let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
     let first = body.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));

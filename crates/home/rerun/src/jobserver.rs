@@ -20,7 +20,8 @@ const VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 pub struct JobServer {
     /// The pipe's device and inode number.
     pub id: FileId,
-    /// The FIFO's path, or that of the inherited write end in `/proc`.
+    /// A path that opens make's job server for writing: either its FIFO, or the `/proc` link to the inherited
+    /// write end of its pipe.
     path: String,
 }
 
@@ -35,8 +36,8 @@ impl JobServer {
         (FileType::from_raw_mode(status.st_mode) == FileType::Fifo).then_some(Self { id, path })
     }
 
-    /// Writes back the tokens that a lost program held. The inherited descriptors must have their original
-    /// numbers.
+    /// Returns to make's job server the tokens that a program held when its node was lost. The job server's
+    /// pipe must still be open under its inherited descriptor numbers.
     pub fn return_tokens(&self, journal: &Journal) {
         let held = (journal.word(Word::Tokens).swap(0, SeqCst) as i64).clamp(0, libc::PIPE_BUF as i64);
         let flags = OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;

@@ -18,7 +18,8 @@ use rustix::fs::{MemfdFlags, SealFlags};
 use crate::streams::{STREAM_BYTES, STREAMS_MAX};
 use crate::sys::{Mapping, WORDS_BYTES};
 
-/// Maximum number of automatic reruns of one program, which may itself be what kills the nodes.
+/// Maximum number of times that a program is restarted automatically after losing its node. A limit is needed
+/// because the program itself may be crashing the nodes.
 const AUTOMATIC_MAX: u64 = 8;
 
 /// Maximum length of the text that explains why a program cannot run again.
@@ -27,7 +28,8 @@ const REASON_BYTES: usize = 1024;
 /// Offset in the memfd at which the program's recorded input and output begin.
 pub(crate) const STREAMS_START: usize = 4096;
 
-/// Offset of the undo log in the memfd, and size of the mapping.
+/// Offset of the undo log in the memfd that records a program's side effects. Only the part before this
+/// offset is mapped into memory.
 pub(crate) const LOG_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
 
 /// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` needed to record a program's side effects. The mapped memfd that
@@ -59,8 +61,8 @@ pub(crate) enum Word {
     /// Length of the stored text that explains why a rerun would repeat a side effect, or 0 if there is none.
     NoticeableLength,
     FinalLength,
-    /// A bit mask of the `Severity` values for which there is a reason not to restart the program. A process
-    /// sets the bit before it stores the reason's text, so that only the first is stored.
+    /// A bit mask with one bit per `Severity`, set once there is a reason of that severity not to restart the
+    /// program. Only the first process to set a bit stores the text of its reason.
     ReasonsClaimed,
     /// Number of times that the program has been restarted.
     Attempt,

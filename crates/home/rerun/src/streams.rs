@@ -21,8 +21,9 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// Maximum number of bytes recorded for one stream. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Number of initial reads or writes on an inherited file that are recorded for a restart even if home's
-/// daemon is killed during one. Each costs a `vfork`, which suits a compiler's messages but not bulk data.
+/// Number of initial reads or writes on an inherited file that home's daemon makes in a `vfork` child. The
+/// child records the data for a restart of the program even if the daemon is killed. The cost is acceptable
+/// for a compiler's messages, but not for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -229,8 +230,8 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// Records the transfers that the agent makes on a stream for read-ahead or write-behind. The default
-/// records nothing.
+/// Records the data that home's daemon reads from or writes to an inherited file on a guest's behalf, in case
+/// the program must be restarted. The `Default` value records nothing.
 #[derive(Debug, Default)]
 pub struct Tap(Option<(Arc<Journal>, usize)>);
 
@@ -269,8 +270,9 @@ impl Tap {
         }
     }
 
-    /// Runs `transfer`, which reads into or writes from `buffer`, and records as many bytes as it returns.
-    /// It must neither allocate nor take a lock. The error is an errno.
+    /// Runs `transfer`, which reads into or writes from `buffer`, and records the transferred data in case
+    /// the program is restarted. `transfer` returns a byte count or an errno, and must neither allocate nor
+    /// take a lock.
     pub fn pass<B: AsRef<[u8]>>(
         &self,
         mut buffer: B,

@@ -54,7 +54,8 @@ impl Mapping {
         is_data.then(|| self.base.wrapping_add(offset))
     }
 
-    /// Copies `bytes` to `offset`, unless the range lies outside the data.
+    /// Copies `bytes` into the shared mapping at `offset`. Does nothing if they would overlap the atomic
+    /// counters or extend past the mapping.
     pub fn put(&self, offset: usize, bytes: &[u8]) {
         if let Some(start) = self.address(offset, bytes.len()) {
             // SAFETY: the range lies within the mapping, and no references to it exist.
@@ -62,7 +63,8 @@ impl Mapping {
         }
     }
 
-    /// Returns a copy of a range, or nothing if it lies outside the data.
+    /// Copies `length` bytes at `offset` out of the shared mapping. Returns an empty vector if they overlap
+    /// the atomic counters or extend past the mapping.
     pub fn get(&self, offset: usize, length: usize) -> Vec<u8> {
         let Some(start) = self.address(offset, length) else {
             return Vec::new();

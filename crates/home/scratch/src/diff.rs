@@ -27,8 +27,8 @@ pub fn printable(path: &Path) -> String {
     }
 }
 
-/// Returns the lines by which a file is compared, or `None` if it is binary. Terminal escape sequences count
-/// as binary, since they could conceal parts of the diff.
+/// Returns a file's text for a diff, or `None` if the file is binary. A file with terminal escape sequences
+/// counts as binary, since they could conceal parts of the diff.
 fn text(file: &Item) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     match file.file_type() {

@@ -260,7 +260,8 @@ impl Item {
         Ok(())
     }
 
-    /// Creates a private file of the same type in `directory`. A regular file or directory starts out empty.
+    /// Creates `name` in `directory` with the same file type as `self`, accessible only to its owner. A
+    /// regular file or directory starts out empty.
     pub fn create_like(&self, directory: &Self, name: &OsStr) -> Result<Self> {
         let (private, parent) = (Mode::RUSR | Mode::WUSR, &directory.fd);
         let device = fs::makedev(self.stat.stx_rdev_major, self.stat.stx_rdev_minor);
@@ -298,8 +299,9 @@ impl Item {
         Ok(())
     }
 
-    /// Returns whether a file in the store has the same type and data, link target or device number as
-    /// `other`. An unreadable file differs.
+    /// Returns true if this file in the copy-on-write store has the same type and contents as `other`.
+    /// Symlinks are compared by target, and devices by number. Returns false if either file's data is
+    /// unreadable.
     pub fn has_same_data(&self, other: &Self) -> bool {
         let summary = |stat: &Statx| {
             (

@@ -43,8 +43,8 @@ impl FileId {
         }
     }
 
-    /// Compares two IDs that were read from the same path. Ignores the device, whose number may differ after
-    /// a reboot.
+    /// Returns true if two file IDs, read from one path at different times, have the same inode number and
+    /// birth time. The device number is ignored, because a reboot may change it.
     pub(crate) fn matches(&self, other: &Self) -> bool {
         (self.inode, self.birth) == (other.inode, other.birth)
     }
@@ -266,7 +266,8 @@ impl Journal {
         self.hidden_links.get(original).copied().unwrap_or(0)
     }
 
-    /// Returns the record of the layer's copy of a file at home.
+    /// Returns the log record of the copy-on-write copy of home's file `original`, or `None` if it has not
+    /// been copied.
     pub fn copy_of(&self, original: &FileId) -> Option<&FileCopy> {
         self.copies.get(self.originals.get(original)?)
     }

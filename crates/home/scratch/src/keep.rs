@@ -53,8 +53,8 @@ struct Keeper<'a> {
     store: &'a Store,
     /// The changes to apply, sorted by path.
     changes: Vec<&'a Change>,
-    /// Maps an inode number in the copy-on-write store to the file at home that takes its contents. The
-    /// inode's other names are created as hard links to that file.
+    /// Maps the inode number of a file in the copy-on-write store to its destination file at home. If the
+    /// stored file has further hard links, they become hard links to that destination.
     placed: HashMap<u64, (PathBuf, FileId)>,
 }
 
@@ -131,7 +131,8 @@ impl Store {
 }
 
 impl Keeper<'_> {
-    /// Applies the changes. `postponed` lists the changed paths that must stay as they are at home.
+    /// Applies the selected changes of `--scratch` jobs to home's files. `postponed` lists the paths of the
+    /// unselected changes, which must stay as they are at home.
     fn apply(&mut self, postponed: &HashSet<&Path>) -> Result<(), Error> {
         let changes = self.changes.clone();
         let sources = || {

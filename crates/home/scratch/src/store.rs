@@ -24,7 +24,8 @@ use crate::{At, Error};
 const FORMAT_PREFIX: &str = "afield scratch ";
 const VERSION: &str = "1";
 
-/// How long to wait for the lock. A job's session releases it shortly after the job has exited.
+/// Timeout for locking the copy-on-write store. Waiting helps because the store stays locked for a moment
+/// after a `--scratch` job has exited.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The opened directory in which a copy-on-write layer (`--scratch`) stores its changes.

@@ -105,8 +105,8 @@ pub(crate) struct Survey {
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// Replacement records for the copy-on-write store's log, for directories that now exist both in the
-    /// store and at home.
+    /// Updated log records for the directories that now exist both in the copy-on-write store and at home.
+    /// They replace the old records when the store's log is rewritten.
     pub merged: Vec<Entry>,
 }
 

@@ -1,5 +1,5 @@
-//! Defers a guest's requests on a stream until home's kernel has accepted the data that was written before
-//! them.
+//! Defers a guest's operations on a socket, pipe, terminal or file until home's kernel has accepted the data
+//! of earlier writes to it.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const KEPT_MAX: usize = 4096;
 /// reading.
 const ORPHAN_MS: u32 = 120_000;
 
-/// A frame deferred until earlier writes to its stream have drained.
+/// A guest's request on a socket, pipe, terminal or file, queued until home's kernel has accepted the data of
+/// earlier writes to it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct DeferredFrame {
     pub kind: Kind,
@@ -25,13 +26,14 @@ pub struct DeferredFrame {
     pub payload: Vec<u8>,
 }
 
-/// How a request on a stream is to be handled.
+/// What home's daemon does with a guest's request on a socket, pipe, terminal or file: forward it to the
+/// deputy, defer it or fail it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Disposition {
     /// Forward the request to the deputy.
     Forward,
-    /// Forward the request to the deputy, and ask it for the stream's descriptor, so that the agent can start
-    /// read-ahead and write-behind.
+    /// Forward the guest's request to the deputy. Also ask the deputy for the descriptor that the request
+    /// uses, so that home's daemon can start read-ahead and write-behind on it.
     Begin,
     /// The request has been queued until the stream's earlier writes and requests are complete.
     Kept,
@@ -39,8 +41,8 @@ pub enum Disposition {
     TooMuch,
     /// Fail the request with this errno.
     Failed(i32),
-    /// The request is a `shutdown` that takes effect once buffered data is written. Holds the write requests
-    /// that were still queued, which must fail.
+    /// The guest called `shutdown`, which takes effect once home has written the socket's buffered data.
+    /// Holds the write requests that were still queued, which the caller must fail.
     Ended(Vec<DeferredFrame>),
 }
 
@@ -59,7 +61,8 @@ pub struct Request<'a> {
 }
 
 impl Flow {
-    /// Returns whether request `id` must wait behind buffered data or earlier deferred requests.
+    /// Returns true if the guest's request `id` must wait, because this socket, pipe, terminal or file has
+    /// unwritten data or earlier queued requests.
     pub fn keeps(&self, id: u64) -> bool {
         let busy = !self.is_drained() || !self.waiting.is_empty() || self.freed.is_some();
         busy && self.freed != Some(id)

@@ -22,8 +22,9 @@ use crate::input::Input;
 use crate::output::Output;
 use crate::readers::OtherReaders;
 
-/// Limit on read-ahead bytes that the node discards unread. Beyond it, home sends only readiness and no data.
-/// Such waste occurs when reads are larger than the read-ahead, or concurrent with writes.
+/// Once the node has discarded more than this many bytes of a socket's or pipe's read-ahead, home sends it
+/// only readiness and no data. The node discards read-ahead when a guest's read is larger than it, or
+/// concurrent with a write.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
 /// Maximum number of new bytes that one `MSG_PEEK` read fetches for read-ahead. Each such read also returns
@@ -53,8 +54,8 @@ struct ReportedState {
     behind: bool,
     /// Total bytes received since the connection was established.
     arrived: u64,
-    /// Number of bytes that a node on the home machine may read directly from the socket, counted from the
-    /// read position stored in `DirectRead::Since`.
+    /// Number of bytes that a node on home's machine may read through its own descriptor of the socket,
+    /// starting at the position in `DirectRead::Since`.
     available: u64,
     limit: u64,
     /// Bytes that the node could still write without waiting for home when this state was sent to it.
@@ -69,8 +70,8 @@ enum DirectRead {
     /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
     /// socket's state.
     Soon,
-    /// The node reads the socket through its own descriptor. Holds how many bytes had been read from the
-    /// socket when home last sent its full state; the amount that the node may read is counted from there.
+    /// The node reads the socket through its own descriptor. Holds the socket's read position, in bytes, at
+    /// home's last full state update to the node. The node's read limit is relative to this position.
     Since(u64),
 }
 
@@ -107,7 +108,8 @@ pub struct Flow {
     pub output: Option<Output>,
     /// Set if the stream is a read-only pipe.
     pub(crate) input: Option<Input>,
-    /// Bytes consumed on the guest's behalf, for non-TCP streams, where the kernel does not count them.
+    /// Total bytes that home's daemon has consumed from this pipe or Unix socket on the guest's behalf.
+    /// `None` for TCP, where the kernel counts received bytes.
     taken_locally: Option<u64>,
     /// Whether the node reads directly from the socket.
     here: DirectRead,
@@ -126,8 +128,9 @@ pub struct Flow {
     /// Total flow-control credit used by writes for which guests did not wait, in bytes. For a socket, it
     /// includes an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// Home has invalidated the node's cached state of the stream, and the node has made no request since.
-    /// Messages in which the node reports consumed read-ahead may still be in flight.
+    /// True from when home tells the node to discard this stream's cached data and readiness until the node's
+    /// next request on the stream. Meanwhile, the node's reports of earlier reads from that cache may still
+    /// arrive.
     invalidated: bool,
     /// Read-ahead and write-behind are disabled.
     disabled: bool,
@@ -145,8 +148,8 @@ pub struct Flow {
     /// Pids of the guests with unwritten data in `backlog`. A guest that exits is replaced by its parent
     /// process.
     pub writers: HashSet<u32>,
-    /// Deputies that must finish their guests' earlier operations before buffered data may be written: each
-    /// deputy's pid, and the sequence number of the command that it must complete.
+    /// The deputies that must finish their guests' earlier system calls before home writes this stream's
+    /// buffered data. Each entry is a deputy's pid and the sequence number that the deputy must acknowledge.
     pub awaited: Vec<(u32, u64)>,
     /// The errno of a failed write-behind, until it is reported.
     failed: Option<i32>,
@@ -257,9 +260,9 @@ impl Flow {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Appends a message for the node to `notes`: the stream's new data, readiness and write credit, or an
-    /// invalidation of them. `happened` means that home's kernel has signalled an event. Returns `false` if
-    /// more remains to be sent.
+    /// Appends to `notes` a message that updates or invalidates the node's copy of this stream's incoming
+    /// data, readiness and write credit. Set `happened` if home's kernel has signalled an event on the
+    /// stream. Returns `false` if more remains to be sent.
     pub fn write_update(
         &mut self,
         handle: u64,
@@ -439,8 +442,8 @@ impl Flow {
         true
     }
 
-    /// Returns a consistent snapshot of readiness and total bytes received, or `EAGAIN` if data arrives too
-    /// fast.
+    /// Returns the poll flags of the socket or pipe, and the total bytes that it had received at the same
+    /// instant. Fails with `EAGAIN` if new data arrives during every attempt.
     fn snapshot(&self) -> Result<(PollFlags, u64), i32> {
         const LOOKS: usize = 64;
         let mut before = self.arrived()?;
@@ -455,8 +458,8 @@ impl Flow {
         Err(libc::EAGAIN)
     }
 
-    /// Returns the total bytes received. For UNIX sockets and pipes, counts only unread bytes and those
-    /// consumed through read-ahead.
+    /// Returns the total bytes received on this socket or pipe. Except for TCP, counts only the bytes that
+    /// are still unread or that guests have read from the node's read-ahead copy.
     fn arrived(&self) -> Result<u64, i32> {
         match self.taken_locally {
             Some(taken) => stream::unread_bytes(self.file.as_fd()).map(|waiting| taken + waiting as u64),
@@ -555,8 +558,8 @@ impl Flow {
         }
     }
 
-    /// Discards `count` read-ahead bytes that the guest has read on the node. Returns whether more data may
-    /// be waiting to be sent.
+    /// Removes `count` bytes from the socket or pipe at home, because the guest has read the node's copy of
+    /// them. Returns true if there may be more data to send to the node.
     pub fn consume(&mut self, count: usize) -> Result<bool, i32> {
         if count > self.pushed {
             return Err(libc::EINVAL);
@@ -674,8 +677,8 @@ impl Flow {
         self.pieces.clear();
     }
 
-    /// Discards the backlog after a write error and saves the errno, which the kernel reports only once.
-    /// `EPIPE` is not saved, since every call gets it.
+    /// Discards the guests' buffered data after a write at home has failed. Saves the errno for the guest,
+    /// because the kernel reports it only once. `EPIPE` is not saved, since every later write gets it too.
     fn fail(&mut self, errno: i32) {
         self.abandon();
         if errno != libc::EPIPE {

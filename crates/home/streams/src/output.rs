@@ -28,8 +28,8 @@ const FILE_BYTES: usize = 4 << 20;
 /// Such a write stalls all guests of the node.
 const SLOW_FILE_BYTES: usize = 256 << 10;
 
-/// How long write-behind is suspended after a slow write. Deputies write meanwhile, blocking only their own
-/// guests.
+/// How long home's daemon stops writing to a file for guests after a write blocked on the disk. Meanwhile
+/// each deputy makes its own guest's writes, so that a slow write blocks only that guest.
 const SLOW_DISK_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,8 +93,8 @@ impl Output {
         self.sort != OutputKind::File
     }
 
-    /// Returns the output's `fstat` result, which programs query before printing. It is empty for a regular
-    /// file, whose size changes.
+    /// Returns the raw `fstat` result of a pipe or terminal for the node to cache, since programs query it
+    /// before printing. Returns an empty vector for a regular file, whose size changes.
     pub fn status(&self, file: BorrowedFd<'_>) -> Vec<u8> {
         match self.sort {
             OutputKind::File => Vec::new(),

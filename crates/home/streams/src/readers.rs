@@ -15,10 +15,12 @@ const WAITS: &[u8] = b"do_wait";
 /// work without read-ahead.
 const SEARCHES_MAX: usize = 16;
 
-/// Each search in progress holds one reference.
+/// Counts the running searches of `/proc` for a pipe's other readers: each search holds a clone of this
+/// `Arc`.
 static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
-/// The `/proc/PID/wchan` files of other processes that hold a pipe but are waiting for a child.
+/// The other processes at home that could read a guest's input pipe, but are waiting for a child. Holds their
+/// `/proc/PID/wchan` files, to check that they are still waiting.
 #[derive(Debug, Default)]
 pub struct OtherReaders(Vec<File>);
 

@@ -1,7 +1,8 @@
-//! Adds what programs have used on nodes to the resource usage that their ancestors at home read, as `time` does.
+//! Makes tools such as `time` at home include the resources that their descendants used on nodes.
 //!
-//! Home's kernel accounts only for the deputy. The filter reports `getrusage(RUSAGE_CHILDREN)`, and `wait4` with
-//! a usage argument. The supervisor traces the caller until the call returns, and corrects its result.
+//! Home's kernel accounts only for the deputy. A seccomp filter therefore intercepts
+//! `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. The job's supervisor process traces the
+//! caller until the call returns, and corrects the result.
 
 use std::collections::HashMap;
 use std::io;
@@ -28,8 +29,8 @@ struct Account {
     started: u64,
     parent: u32,
     total: Usage,
-    /// The part of `total` that reaped children used. A child's usage is added here when its own record is
-    /// removed.
+    /// The resources that this process's reaped children used on nodes, also included in `total`. A child's
+    /// usage is added here when the child's own record is removed.
     reaped: Usage,
 }
 

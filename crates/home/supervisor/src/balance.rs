@@ -24,8 +24,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
-    /// A planned migration that waits until the program allows the agent to trace it, with the id of the
-    /// thread that will be made to allow this.
+    /// A migration that cannot start until the program lets home's afield daemon trace it. The number is the
+    /// id of the program's thread into which `prctl(PR_SET_PTRACER)` will be injected.
     awaiting_permission: Option<(u32, PlannedMove)>,
 }
 
@@ -61,8 +61,8 @@ impl Balance {
         self.current.is_some() || self.awaiting_permission.is_some()
     }
 
-    /// Returns whether an `execve` by `process` is part of a migration home: `process` is the migrating
-    /// program's deputy, or the child in which that deputy first tests the restore.
+    /// Returns true if a guest is migrating home and `process` is its deputy, or the child in which that
+    /// deputy first tests restoring the guest. An `execve` by such a process is part of the migration.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());
@@ -72,8 +72,9 @@ impl Balance {
 }
 
 impl Supervisor {
-    /// Returns when the supervisor must wake up to run [`balance`](Self::balance). Returns `None` during a
-    /// migration, or if all programs run at home, where sampling them wakes it anyway.
+    /// Returns when the event loop must wake up to run [`balance`](Self::balance). Returns `None` during a
+    /// migration, and also if all programs run at home, since the loop then wakes anyway to sample their CPU
+    /// usage.
     pub(crate) fn next_balance(&self) -> Option<Instant> {
         let is_worth_it = !self.balance.is_moving() && self.running.any_remote();
         is_worth_it.then_some(self.balance.next)

@@ -13,8 +13,8 @@ use afield_sched::Program;
 use crate::commands;
 use crate::sys::{self, Notification};
 
-/// Maximum number of `execve` arguments to read. If `-march=native` comes after them, the node detects it
-/// instead and sends the program home.
+/// Maximum number of `execve` arguments examined when choosing a machine for a program. If this limit hides a
+/// `-march=native`, which needs home's CPU, the node detects the option and sends the program home.
 const ARGUMENTS_MAX: usize = 512;
 
 /// Maximum number of bytes read from a path or argument.
@@ -33,9 +33,11 @@ const EXECUTE_BITS: u32 = 0o111;
 /// correctly.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
-/// Reads a pending `execve` from the caller's memory. Returns the path, the program's identity, the file's
-/// metadata and the start of the command line.
-/// `with_files` decides whether the files that the arguments name are looked up too.
+/// Reads an intercepted `execve` from the calling process's memory. Returns the executable's path, a
+/// description of the program for the scheduler, the executable's metadata and the start of the command line.
+///
+/// If `with_files` returns true, the description also lists the input and output files named in the
+/// arguments.
 pub fn program(
     call: &Notification,
     with_files: impl FnOnce(&Program) -> bool,

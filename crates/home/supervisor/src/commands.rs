@@ -44,7 +44,8 @@ pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
         })
 }
 
-/// Returns whether a compiler's argument makes it create files that are used before it exits.
+/// Returns true if the compiler argument `word` makes the compiler write files that other processes may use
+/// before it exits, such as module files or Rust crate metadata.
 fn shares_files(word: &str) -> bool {
     const FORTRAN: [&str; 8] = ["f", "for", "ftn", "fpp", "f90", "f95", "f03", "f08"];
     // A duplicate would find the original's module files up to date, and lose them when the original is undone.

@@ -13,8 +13,8 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Limits two counts: the supervisors waiting to borrow one finished job's seccomp listener, and the
-/// listeners that one supervisor asks to borrow.
+/// Maximum number of jobs that may wait to borrow one finished job's seccomp listener. Also the maximum
+/// number of such listeners that one job asks to borrow.
 const PEERS_MAX: usize = 128;
 
 /// Returns the name prefix of the abstract sockets on which one agent's finished jobs offer their seccomp

@@ -243,8 +243,8 @@ struct InheritedSignals {
 }
 
 impl InheritedSignals {
-    /// Forks the job's first process. The child keeps the signal settings that the supervisor inherited,
-    /// closes the socket `ours`, and exits with the result of `first`.
+    /// Forks the job's first process. The child restores this process's original signal settings, closes the
+    /// parent's socket `ours`, runs `first` and exits with its result.
     fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
         let inherited = Self {
             mask: masks::set_blocked(masks::ALL),
@@ -291,8 +291,8 @@ fn occupy_standard_descriptors() -> io::Result<()> {
     }
 }
 
-/// What a job's first process sends to its supervisor: 0 or the errno from installing the seccomp filter, or else why
-/// it cannot enter its jail.
+/// The setup result that a job's first process sends to its parent. `Ok` holds 0, or the errno from
+/// installing the seccomp filter; `Err` says why the process could not enter its sandbox.
 type StartReport = Result<i32, String>;
 
 fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, SpreadError> {

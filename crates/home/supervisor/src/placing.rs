@@ -21,7 +21,8 @@ use home_load::{HomeLoad, spare_memory};
 /// Expected run time below which a program that stays at home is reported as too short for a node.
 const SHORT: Duration = Duration::from_millis(50);
 
-/// Time from a job's start during which compilers without a CPU wait for nodes that are still connecting.
+/// How long after a job's start a new compiler may be delayed, when all CPUs are busy, to wait for nodes that
+/// are still connecting.
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Name of the file, next to the profiles, that stores which nodes cache which files.
@@ -151,7 +152,8 @@ impl Placer {
         (placement.ticket, node, reason)
     }
 
-    /// Returns how much longer a compiler should wait for nodes to connect, if it would otherwise have no CPU.
+    /// Returns how much longer a new compiler may be delayed to wait for nodes to connect. Returns `None` if
+    /// a CPU is free, no node is connecting, or the time is up.
     pub fn connect_time_left(&self) -> Option<Duration> {
         let now = self.began.elapsed();
         CONNECT_TIME_MAX.checked_sub(now).filter(|_| {
@@ -173,7 +175,8 @@ impl Placer {
         self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
     }
 
-    /// Proposes a second copy of a slow program, on a machine for which `is_usable` holds.
+    /// Selects a slow program to race against a duplicate of itself, and a machine for the duplicate. Only
+    /// machines for which `is_usable` returns true are considered.
     pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool) -> Option<SecondCopy> {
         self.planner.second_copy(is_usable, self.began.elapsed())
     }
@@ -242,7 +245,8 @@ impl Placer {
         self.planner.record_load(Site::Home, home, self.began.elapsed());
     }
 
-    /// Re-enables nodes whose back-off has expired.
+    /// Makes nodes that rejected a program eligible for new programs again, once `REFUSAL_BACKOFF` has
+    /// passed.
     pub fn try_again(&mut self) {
         let (now, time) = (self.began.elapsed(), Instant::now());
         for node in &mut self.nodes {
@@ -356,7 +360,8 @@ pub fn read(file: &Path) -> Option<Profiles> {
     Profiles::decode(&std::fs::read(file).ok()?).ok()
 }
 
-/// Converts a node's report into the planner's `Load`, excluding the `taken` CPUs that this job uses.
+/// Converts a node's reported CPU and memory usage into the scheduler's `Load`. `taken` is the number of CPUs
+/// that this job itself uses there, which do not count as busy.
 fn node_load(state: &Capacity, taken: f64) -> Load {
     let round_trip = state.round_trip.unwrap_or(ROUND_TRIP);
     let Some(reported) = state.load else {

@@ -27,7 +27,8 @@ const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of exit events collected at once.
 const EXIT_BATCH: usize = 64;
 
-/// Number of ancestors searched for the program that has started a process, which may have used subshells.
+/// Maximum number of a process's ancestors that are searched to find the program that started it. The parent
+/// alone is not enough, since it may be a subshell.
 const ANCESTORS_MAX: usize = 4;
 
 /// A running program that the supervisor tracks.
@@ -116,7 +117,8 @@ impl Programs {
         self.running.get(&process)
     }
 
-    /// Returns the planner's id of the program that has started `process`.
+    /// Returns the scheduler's id for the program that started `process`, which is the nearest ancestor in
+    /// the table of running programs.
     pub fn ancestor_of(&self, process: u32) -> Option<Ticket> {
         let mut ancestor = process;
         for _ in 0..ANCESTORS_MAX {

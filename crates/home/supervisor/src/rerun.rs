@@ -1,8 +1,9 @@
 //! Finds another machine for a `--spread` program whose node was lost. Runs in the program's deputy.
 //!
-//! The deputy asks its supervisor with an `execve` that is bound to fail. That works while there is no agent,
-//! and presents the program to the planner like a new one. The supervisor writes the chosen node's
-//! [`Dispatch`] into the caller's memory, or the path of the result of a [second copy](crate::second_copy).
+//! The deputy asks for a machine by making a dummy `execve`, which the job's supervisor process intercepts.
+//! This works even while home's afield daemon is down, and lets the program be scheduled like a new one. The
+//! supervisor writes its answer into the deputy's memory: a [`Dispatch`] for the chosen node, or the path of
+//! the output of a [duplicate of the program](crate::second_copy) that has already finished.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -24,9 +25,10 @@ pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A deputy's request to the job's supervisor for a machine on which to rerun a program whose node was lost.
-/// The supervisor intercepts it as a dummy `execve`, whose unused fourth argument is an identifying token
-/// XORed with this value.
+/// The kind of machine that a deputy asks for in order to rerun a program whose node was lost.
+///
+/// The deputy sends this value in a dummy `execve` that the job's supervisor intercepts. The unused fourth
+/// argument holds the value XORed with a token that identifies such calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Asks for the machine best suited to rerun the program, whether a node or home.

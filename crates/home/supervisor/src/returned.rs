@@ -34,7 +34,7 @@ use crate::{Spread, caller};
 /// [`SupervisorArgs`], and its standard input is the channel from the agent.
 pub const SUBCOMMAND: &str = "supervise-returned";
 
-/// The startup parameters that the agent passes to the supervisor.
+/// The parameters with which home's afield daemon starts a process to supervise a job that has migrated home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SupervisorArgs {
     /// The node that the job migrated home from, and to which its CPU-bound programs are sent back.
@@ -59,7 +59,8 @@ impl SupervisorArgs {
     }
 }
 
-/// Announces a process that has migrated home but not yet resumed. Its seccomp listener is attached.
+/// A message from home's afield daemon to a job's supervisor, saying that a process has migrated home and is
+/// about to resume. The descriptor of that process's seccomp listener is sent with the message.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Returned {
     /// The migrated process's pid.
@@ -96,8 +97,8 @@ impl ReturnChannel {
         self.socket.as_fd()
     }
 
-    /// Receives the next notice that a process has migrated home, with that process's seccomp listener.
-    /// Returns `None` if no notice is waiting.
+    /// Receives the next message in which home's afield daemon reports that a process has migrated home.
+    /// Returns the message and that process's seccomp listener, or `None` if no message is waiting.
     fn next(&mut self) -> Result<Option<(Returned, OwnedFd)>, ChannelError> {
         loop {
             if let Some(frame) = self.incoming.next_frame()? {

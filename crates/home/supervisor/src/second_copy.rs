@@ -33,10 +33,12 @@ use crate::{caller, commands};
 /// a node.
 const COPIES_MAX: usize = 4;
 
-/// Environment variables that name the descriptors of a job server, which a copy does not inherit.
+/// Environment variables that name the descriptors of a `make` or Cargo jobserver. They are removed when a
+/// duplicate of a slow compiler is started, because the duplicate does not inherit those descriptors.
 const JOB_SERVER_VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 
-/// How a compiler was executed.
+/// A compiler's path and arguments, saved so that a duplicate can be started on another machine if the
+/// compiler is slow.
 #[derive(Debug)]
 pub struct Invocation {
     path: CString,
@@ -47,7 +49,8 @@ pub struct Invocation {
 }
 
 impl Invocation {
-    /// Describes the process `pid`, which has just executed `path`.
+    /// Reads from `/proc` what is needed to start a duplicate of the compiler process `pid`, which has just
+    /// executed `path`.
     pub fn of(pid: u32, path: &CString) -> Option<Self> {
         let stderr = proc::link(&format!("{pid}/fd/2")).ok()?;
         Some(Self {
@@ -82,7 +85,8 @@ struct Race {
     plan: SecondCopy,
     /// The pid of the slow compiler that was duplicated.
     process: u32,
-    /// The copy's deputy, until it has been reaped.
+    /// The child process that acts as deputy for the duplicate of a slow compiler. `None` once it has been
+    /// reaped.
     child: Option<Child>,
     /// The directory for the duplicate compiler's output: its file changes in `layer`, and its messages in
     /// `stdout` and `stderr`.
@@ -195,7 +199,8 @@ impl Supervisor {
         Some(race)
     }
 
-    /// Handles the exit of the supervisor's child `pid`, if it is a second copy.
+    /// Handles the exit of child `pid` if it ran the duplicate of a slow compiler. If the duplicate's output
+    /// is usable, asks home's afield daemon to end the original compiler; otherwise deletes that output.
     pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
         let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
         let Some(race) = self.copies.races.iter_mut().find(is_it) else {
@@ -234,7 +239,8 @@ impl Supervisor {
         Some(race.directory.clone().into())
     }
 
-    /// Kills the second copy of `process`, if there is one, and deletes its output.
+    /// Kills the duplicate that was started to race the slow compiler `process`, if there is one, and deletes
+    /// the duplicate's output.
     pub(crate) fn discard_copy(&mut self, process: u32) {
         for race in self.copies.races.extract_if(.., |race| race.process == process) {
             self.placing.forget(race.plan.reservation);
@@ -242,7 +248,8 @@ impl Supervisor {
     }
 }
 
-/// Creates the directory for the second copy of process `pid`, and removes those of processes that are gone.
+/// Creates a directory in `parent` for the output of a duplicate of the slow compiler `pid`. Also removes
+/// such directories left over from compilers that have exited.
 fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     // Machines and pid namespaces may share the cache directory.
     let boot = proc::read("sys/kernel/random/boot_id")?;

@@ -107,15 +107,16 @@ impl Signals {
         Some(Signal::GroupDirected)
     }
 
-    /// Returns the signals that are pending for the helper process. This does not need the helper to run, which
-    /// may take long on a busy machine.
+    /// Returns the pending signals of the helper process that detects signals sent to the whole process
+    /// group. Reads them from `/proc`, because on a busy machine the helper could be slow to answer a query.
     fn witness_pending(&self) -> Option<Set> {
         let status = proc::read(&format!("{}/status", self.witness)).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
         Set::from_str_radix(mask.trim(), 16).ok()
     }
 
-    /// Makes the helper process discard one pending instance of `signal`, and waits for its reply.
+    /// Tells the helper process that detects group-directed signals to discard one pending instance of
+    /// `signal`, and waits until it has done so.
     fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number, signal as u8])?;

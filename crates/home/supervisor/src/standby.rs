@@ -40,8 +40,8 @@ impl Standby {
         }
     }
 
-    /// Kills the standby process if no process uses the filter any more. Called when the supervisor is done
-    /// with `listener`.
+    /// Kills the process that is waiting to take over the seccomp `listener`, unless some process still runs
+    /// under that listener's filter. Call when this process stops serving `listener`.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

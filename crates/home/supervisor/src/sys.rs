@@ -43,8 +43,8 @@ struct Response {
 
 /// Returns the `waitpid` status of a process that its parent has reaped (Linux 6.15).
 pub fn reaped_status(pidfd: BorrowedFd<'_>) -> Option<i32> {
-    /// `PIDFD_GET_INFO` for the first version of `struct pidfd_info`, which begins with a mask of the wanted
-    /// fields and ends with the status.
+    /// The `PIDFD_GET_INFO` ioctl number for the original 64-byte `struct pidfd_info`. That struct begins
+    /// with a mask of the requested fields and ends with the exit status.
     const GET_INFO: libc::c_ulong = 0xc040_ff0b;
     let mut info = [0u32; 16];
     info[0] = libc::PIDFD_INFO_EXIT;
@@ -316,9 +316,9 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments that the kernel ignores. The seccomp filter or the supervisor
-/// recognizes the call by the token `fourth`; `fifth` is a message for the supervisor. Returns the errno on
-/// failure.
+/// Calls `execve` with two extra arguments that the kernel ignores, and returns the errno on failure.
+/// `fourth` is a token that marks the call as afield's own, and `fifth` is a message for the supervisor
+/// process that intercepts the call through seccomp.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],

@@ -90,7 +90,8 @@ pub struct Prepared {
     number: u32,
     registers: [u64; 6],
     memory: [Option<Memory>; 6],
-    /// Argument indices in the order of the request's buffers, which is also their order in the reply.
+    /// Indices of the system call's pointer arguments, in the order in which the node sent their buffers.
+    /// Output buffers are returned to the node in the same order.
     order: Vec<usize>,
     /// Which arguments are plain integers.
     numbers: [bool; 6],
@@ -103,7 +104,8 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Validates a forwarded call. `object` maps a handle to its descriptor.
+    /// Validates a system call that the node has forwarded, and prepares its arguments for execution.
+    /// Descriptor arguments arrive as handles, which `object` maps to the deputy's open files.
     pub fn new(
         number: u32,
         registers: [u64; 6],
@@ -246,7 +248,8 @@ impl Prepared {
             .map(|memory| memory.bytes.as_mut_slice())
     }
 
-    /// Supplies a scratch buffer for a NULL argument. The buffer is not included in the reply.
+    /// If the system call's pointer argument `index` is NULL, points it at a zeroed buffer of `bytes` bytes.
+    /// That buffer's contents are not returned to the node.
     pub fn provide_memory(&mut self, index: usize, bytes: usize) {
         if self.memory[index].is_none() {
             self.memory[index] = Some(Memory {

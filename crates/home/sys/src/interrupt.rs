@@ -67,7 +67,7 @@ unsafe extern "C" {
 pub struct Flag(AtomicU32);
 
 impl Flag {
-    /// Clears the cancellation request, so that the flag can be used for another call.
+    /// Resets this cancellation flag, so that it can be used for another system call.
     #[cfg(test)]
     pub fn clear(&self) {
         self.0.store(0, Ordering::SeqCst);
@@ -78,8 +78,8 @@ impl Flag {
         self.0.load(Ordering::SeqCst) != 0
     }
 
-    /// Interrupts the call that thread `tid` of this process is making, or is about to make, with this flag.
-    /// Pass 0 if no thread has started it yet.
+    /// Sets this cancellation flag and signals thread `tid`, to interrupt the system call that the thread is
+    /// making or about to make. Pass 0 for `tid` if no thread has taken on the call yet.
     pub fn interrupt(&self, tid: i32) {
         self.0.store(1, Ordering::SeqCst);
         if tid == 0 {

@@ -134,8 +134,8 @@ pub fn receive(
     Ok(count)
 }
 
-/// Takes ownership of the descriptors in ancillary data from [`receive`], in order. Each is replaced by its
-/// index, counting from `first`.
+/// Takes ownership of the descriptors in the ancillary data that [`receive`] wrote to `control`, and returns
+/// them in order. Overwrites each descriptor number in `control` with `first` plus its index in the result.
 pub fn take_descriptors(control: &mut [u8], first: usize) -> Vec<OwnedFd> {
     let mut taken = Vec::new();
     // Parsing cannot fail: the kernel wrote this data.

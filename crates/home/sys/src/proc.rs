@@ -10,7 +10,8 @@ use rustix::fs::{CWD, Mode, OFlags};
 /// A descriptor of `/proc`, opened before the first `chroot` and inherited by children.
 static PROC_DIR: OnceLock<OwnedFd> = OnceLock::new();
 
-/// Saves a descriptor of `/proc`. Call before `chroot`.
+/// Opens `/proc` and saves the descriptor, so that `/proc` stays accessible after a later `chroot`.
+/// `out_of_the_way` may move the descriptor to another number.
 pub fn save_dir(out_of_the_way: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<()> {
     if PROC_DIR.get().is_none() {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -84,8 +85,8 @@ pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
-/// If process `member` is in another pid namespace, maps the pids in that namespace to the caller's. Otherwise
-/// the map is empty.
+/// Returns a map from the pids in the pid namespace of process `member` to the same processes' pids in the
+/// caller's namespace. The map is empty if the two namespaces are the same.
 pub fn outer_pids(member: u32) -> std::collections::HashMap<u32, u32> {
     let namespace = |pid: u32| link(&format!("{pid}/ns/pid")).ok();
     let theirs = namespace(member).filter(|theirs| link("self/ns/pid").is_ok_and(|own| own != *theirs));
@@ -116,7 +117,8 @@ pub fn variable(pid: u32, name: &str) -> Option<Vec<u8>> {
     entries.find_map(|entry| Some(entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?.to_vec()))
 }
 
-/// Whether a process has more seccomp filters than this one, as those under `afield run --spread` do.
+/// Returns true if process `pid` has more seccomp filters than the calling process. For example, `afield run
+/// --spread` adds a filter to its job's processes.
 pub fn has_added_filter(pid: u32) -> bool {
     let count = |pid: u32| {
         let status = read(&format!("{pid}/status")).ok()?;

@@ -657,8 +657,8 @@ pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<
 
 /// Takes ownership of a raw descriptor.
 ///
-/// The descriptor must be open and have no other owner. Either the process inherited it at startup, or this
-/// is a forked child in which the parent's owning value is never dropped.
+/// The descriptor must be open, and no other code may close it. This holds if the process inherited it at
+/// startup, or is a forked child that never drops its copy of the original owner.
 pub fn adopt(descriptor: RawFd) -> OwnedFd {
     debug_assert!(descriptor >= 0);
     // SAFETY: the caller guarantees that the descriptor is open and unowned.

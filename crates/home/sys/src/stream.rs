@@ -54,9 +54,11 @@ pub fn unread_bytes(socket: BorrowedFd<'_>) -> Result<usize, i32> {
     usize::try_from(count).map_err(|_| libc::EIO)
 }
 
-/// Grows the receive buffer to hold up to `most` bytes if it is more than half full, because a distant guest
-/// leaves data queued for longer. The kernel's autotuning does not cover this: it measures the round trip to
-/// the nearby peer, not to the guest.
+/// Grows a socket's receive buffer to hold up to `most` bytes, if the buffer is more than half full. Received
+/// data stays queued for longer when its reader is a guest on a distant node.
+///
+/// The kernel's autotuning misses this delay, because it measures the round trip to the socket's peer, not to
+/// the guest.
 pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     let mut info = [0u32; MEMINFO_COUNT];
     if option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info).is_err() {

@@ -30,8 +30,9 @@ impl Guard {
         }
     }
 
-    /// Sets what a node with restricted access may treat as its own: `is_member` selects the pids that it may
-    /// see in `/proc`, and `temporary` records the files that it has created in directories such as `/tmp`.
+    /// Tells this access checker which processes and temporary files belong to a node whose access to home is
+    /// limited. `is_member` selects the pids that the node may see in `/proc`, and `temporary` records the
+    /// files that the node has created in directories such as `/tmp`.
     pub fn with_ownership(
         self,
         is_member: impl Fn(u32) -> bool + Send + Sync + 'static,
@@ -48,7 +49,8 @@ impl Guard {
         &self.view
     }
 
-    /// Returns the access to `path` without reporting anything, for directory listings and prefetching.
+    /// Returns the level of access that the job has to `path`, without reporting a denial to the user. Used
+    /// for directory listings and prefetching.
     pub fn access(&self, path: &Path) -> Access {
         if self.view.is_private(path) {
             return Access::Write;
@@ -102,8 +104,8 @@ impl Guard {
         }
     }
 
-    /// Returns whether `allows` is true for the restrictions of every restricted node that the job has used.
-    /// If not, reports `denial`.
+    /// Checks an action against the access limits of each node on which the job has run. Returns true if
+    /// `allows` accepts every node's limits; otherwise reports `denial` to the user.
     pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
         let cause = self
             .view

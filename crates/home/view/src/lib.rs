@@ -42,8 +42,8 @@ pub struct View {
     pub audit: Option<PathBuf>,
     /// Gives the job its own temporary directories on the node.
     pub private_tmp: Option<PrivateTmp>,
-    /// The access limits of each restricted node on which the job has run, and which may therefore have
-    /// altered its code. All of them apply.
+    /// The limits on access to home that are configured for the nodes on which the job has run. A node's
+    /// limits still apply after the job leaves it, because the node may have altered the job's code.
     pub restrictions: Vec<Restriction>,
     /// The node's devices that `--device` and `--gpus` ask for.
     pub devices: afield_link::devices::DeviceRequest,
@@ -60,7 +60,8 @@ pub struct Scratch {
     pub roots: Vec<PathBuf>,
     /// The directory at home that receives the job's file changes in place of the original files.
     pub store: PathBuf,
-    /// The trees in which a job may change other users' files as if they were its own.
+    /// Directory trees in which a `--scratch` job may modify even other users' files. The changes go to the
+    /// job's copy-on-write layer.
     pub writable: Vec<PathBuf>,
 }
 
@@ -116,8 +117,8 @@ impl View {
         !self.restrictions.is_empty()
     }
 
-    /// Returns true if these access settings equal `other`, or differ only by appended path rules and
-    /// per-node access limits.
+    /// Returns true if `self` has the same settings for access to home as `other`, apart from any extra
+    /// entries at the end of `rules` and `restrictions`.
     pub fn includes(&self, other: &View) -> bool {
         let mut original = self.clone();
         original.rules.truncate(other.rules.len());

@@ -15,7 +15,8 @@ const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_m
 const MACHINE_ENTRIES: &str = "cgroups cpuinfo filesystems loadavg meminfo mounts self stat swaps sys sysvipc \
     thread-self uptime version vmstat";
 
-/// Returns the access to `path`, which is relative to `/proc`. `is_member` tells whether a pid belongs to the job.
+/// Returns the level of access that a confined job has to `path`, which is relative to home's `/proc`. If
+/// `is_restricted` is set, the job sees only the processes whose pid `is_member` accepts.
 pub(crate) fn access(path: &Path, is_restricted: bool, is_member: impl Fn(u32) -> bool) -> Access {
     let names: Vec<&str> = path
         .iter()

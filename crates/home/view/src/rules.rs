@@ -10,8 +10,9 @@ use serde::{Deserialize, Serialize};
 pub enum Access {
     /// The file appears not to exist.
     Hidden,
-    /// A directory or symbolic link that leads to a visible file. It can be looked up and followed, and a listing has
-    /// only its visible entries. Contents and extended attributes cannot be read.
+    /// The file is a directory or symbolic link that may be used only to reach visible files. It can be
+    /// looked up and followed, and a directory lists only its visible entries. File contents and extended
+    /// attributes cannot be read.
     Traverse,
     Read,
     Write,

@@ -20,8 +20,8 @@ pub struct TemporaryNames(Mutex<HashMap<PathBuf, Claim>>);
 #[derive(Debug)]
 struct Claim {
     node: String,
-    /// True until the first `prune` after the node reserved this file name. That call keeps the record even
-    /// if the file is missing, since it may not have been created yet.
+    /// True if the node has reserved this temporary file name since `prune` last ran. `prune` then keeps the
+    /// reservation even if the file is missing, since the node may not have created it yet.
     is_new: bool,
 }
 

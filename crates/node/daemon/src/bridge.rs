@@ -41,7 +41,7 @@ use crate::{admission, journal, login_scope, logind, shutdown};
 /// How long an idle daemon keeps running.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Size of the relay buffer.
+/// Size of the buffer for copying data between a home's ssh connection and the node daemon.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// An error while connecting an ssh login to the node daemon.
@@ -130,8 +130,8 @@ impl Bridge {
             .map_err(|source| BridgeError::File { path, source })
     }
 
-    /// Admits `home` and connects to this account's daemon, starting it if necessary. The process must be
-    /// single-threaded.
+    /// Adds the key fingerprint `home` to `authorized_homes` and connects to this user's node daemon,
+    /// starting the daemon if necessary. The calling process must be single-threaded.
     pub fn reach(
         &self,
         identity: &Identity,
@@ -181,7 +181,8 @@ impl Bridge {
             && rustix::fs::flock(&state, FlockOperation::NonBlockingLockExclusive) == Err(Errno::WOULDBLOCK)
     }
 
-    /// Starts the daemon and waits until it listens. The daemon inherits the lock on `state`.
+    /// Forks the node daemon and waits until it is listening. The daemon inherits the caller's lock on the
+    /// file `state`, which shows other processes that a daemon is running.
     fn start(
         &self,
         state: File,
@@ -282,10 +283,11 @@ pub struct DaemonConnection {
     daemon: i32,
 }
 
-/// Relays bytes between the standard streams and the daemon until either side closes.
+/// Relays bytes between standard input and output and the node daemon, until either side closes.
 ///
-/// `SIGTERM`, `SIGUSR1` and an announced shutdown drain the daemon, since a batch system may signal only the
-/// process that it started. The bridge itself keeps running: homes need it to move their guests.
+/// On `SIGTERM`, `SIGUSR1` or a system shutdown, tells the daemon to evacuate its guests, since a batch
+/// system may signal only this process. Relaying continues meanwhile, because homes need the connection to
+/// migrate their guests.
 pub fn relay(way: &DaemonConnection) -> io::Result<()> {
     let DaemonConnection { stream, daemon } = way;
     let daemon = *daemon;
@@ -333,8 +335,8 @@ fn pass(from: impl AsFd, to: impl AsFd) {
     }
 }
 
-/// Removes other afield versions installed next to `program`, with their daemons' state directories, unless
-/// one of their daemons runs on any machine that shares the directory.
+/// Removes the other versions of afield installed next to `program`, and their state directories. A version
+/// is kept if its node daemon is running on any machine that shares the installation directory.
 pub fn remove_other_versions(program: &Path) {
     let (Some(folder), Some(own)) = (
         program.parent(),

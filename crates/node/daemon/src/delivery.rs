@@ -24,8 +24,8 @@ use crate::session::{SessionError, start};
 /// Number of threads that take turns reading frames from the connection to home.
 const READERS: usize = 3;
 
-/// Reads the link until it closes. The calling thread only waits, so that it can end the session even while
-/// readers are blocked on guest memory.
+/// Reads and dispatches frames from home until the connection closes. Separate threads do the reading, so
+/// that the calling thread can end the session even while they are blocked on guest memory.
 pub fn read(
     reader: Reader,
     endpoint: &Arc<Endpoint<Writer>>,
@@ -107,8 +107,10 @@ fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<
     }
 }
 
-/// Dispatches a frame from home. Must not block, since no other thread can read the link meanwhile. Work that
-/// accesses guest memory is returned to the caller.
+/// Delivers a frame from home to its handler, or queues it behind a pending cache invalidation.
+///
+/// Must not block, since no other thread can read from home meanwhile. Any access to guest memory, which may
+/// block, is therefore returned as a task for the caller.
 fn take(
     server: &Server,
     endpoint: &Arc<Endpoint<Writer>>,

@@ -53,8 +53,9 @@ pub fn set_home_key(key: &str) {
     }
 }
 
-/// Registers this process as a session of `home`, after killing the sessions left by that home's earlier
-/// agents (lower `epoch`). Returns `None` if the journal is not enabled.
+/// Records on disk that this process serves a session of `home`, for cleanup after a crash. First kills the
+/// sessions left from earlier runs of that home's afield daemon, which have a lower `epoch`. Returns `None`
+/// if `enable` has not been called.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {

@@ -93,7 +93,8 @@ pub struct Options {
 pub struct Idle {
     /// Time without any connection or session before the daemon exits.
     pub time_max: Duration,
-    /// A file that a client locks while it connects. The daemon does not exit while it is locked.
+    /// Path of a file that a home's ssh login locks while connecting to the node daemon. An idle daemon does
+    /// not exit while this file is locked.
     pub lock: PathBuf,
 }
 
@@ -146,13 +147,15 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
 struct PendingConnection {
     socket: TcpStream,
     peer: SocketAddr,
-    /// The preamble bytes received so far.
+    /// The bytes received so far of the connection's initial cleartext header, which selects a new or
+    /// existing session.
     preamble: Vec<u8>,
     until: Instant,
 }
 
 impl PendingConnection {
-    /// Reads without blocking and returns the preamble once it is complete. On error, drop the connection.
+    /// Reads more of a new connection's initial cleartext header without blocking, and returns the header
+    /// once it is complete. On error, the caller must drop the connection.
     fn read_pending(&mut self) -> Result<Option<Preamble>, PreambleError> {
         let mut bytes = [0; PREAMBLE_BYTES];
         // Do not read past the preamble: the rest belongs to the session.
@@ -186,7 +189,8 @@ struct Child {
     /// True if the home connected in order to run guests. False if it connected to use the locks and queues
     /// shared between homes, or to get its key authorized.
     runs_guests: bool,
-    /// The admitted homes and their limits when the session began.
+    /// The contents of `authorized_homes` when the session began, kept to detect later changes to its home's
+    /// resource limits.
     admissions: Admissions,
     /// When the session was asked to end.
     end_requested: Option<Instant>,
@@ -348,7 +352,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Reads the home keys that newly authenticated sessions report.
+    /// Reads the key fingerprint that each new session process sends to the daemon once it has authenticated
+    /// its home.
     fn read_pending(&mut self) {
         for child in self.sessions.iter_mut().filter(|child| child.key.is_none()) {
             let mut key = [0; 32];
@@ -469,7 +474,8 @@ impl Daemon<'_> {
             .then_some(Answer::Unknown)
     }
 
-    /// Passes a reconnection to its session process.
+    /// Passes the TCP socket of a home that has reconnected to the process that serves its existing
+    /// `session`.
     fn pass_on(&self, session: SessionId, socket: &TcpStream) {
         let child = self.sessions.iter().find(|child| child.session == session);
         if let Some(child) = child
@@ -649,7 +655,8 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     session::serve(reader, writer, &options.name, terms)
 }
 
-/// Accepts reconnections from the daemon until it exits. Only the session's own home may resume the session.
+/// Receives the sockets of reconnecting homes from the node daemon, until the daemon exits. The session
+/// resumes on such a socket only if the peer authenticates with the original home's `key`.
 fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identity, key: Fingerprint) {
     while let Ok(Received {
         count: 1, descriptor, ..

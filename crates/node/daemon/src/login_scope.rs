@@ -15,7 +15,8 @@ use crate::logind;
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Whether the user's service manager runs for longer than the login's scope.
+/// Returns true if processes under the user's service manager (`systemd --user`) survive a logout for longer
+/// than those in the login session's scope unit.
 fn manager_outlives_login() -> io::Result<bool> {
     // Root is exempt by default (`KillExcludeUsers`).
     let is_root = rustix::process::geteuid().is_root();

@@ -62,8 +62,8 @@ impl Container {
         }
     }
 
-    /// Formats advice on how to configure the container, choosing the option that fits this container
-    /// runtime.
+    /// Formats advice that tells the user which container option a node needs. The array spells that option
+    /// for each container runtime, and `self` selects one.
     fn remedy(self, [podman, docker, kubernetes]: [&str; 3]) -> String {
         match self {
             Self::Podman => format!("start the container with `{podman}`"),

@@ -40,7 +40,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Computes and sends a reply on a new thread.
+    /// Answers an RPC from home by running `find` on a new thread and sending its result, so that the thread
+    /// that reads from home does not block.
     fn reply_from_thread<T: Serialize + Send + 'static>(
         &self,
         answer: Answer<T>,

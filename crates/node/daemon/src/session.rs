@@ -129,7 +129,8 @@ pub struct SessionOptions {
     pub limits: Limits,
     /// The home's quota of guests.
     pub quota: Quota,
-    /// Control socket to the daemon. A message followed by EOF ends the session with that reason.
+    /// The socket on which the node daemon controls this session. To end the session, the daemon sends the
+    /// reason as text, followed by EOF.
     pub control: Option<UnixStream>,
     /// The home's key, if the link is authenticated.
     pub key: Option<Fingerprint>,
@@ -539,8 +540,9 @@ fn welcome(
     writer.write_frame(Kind::Welcome, 0, &[&wire::encode(&message)?])
 }
 
-/// Serves a local home over an inherited socket pair. The first two bytes carry the descriptors of the shared
-/// memory area and of the descriptor-passing channel.
+/// Runs a node session for a home on the same machine, over the inherited Unix socket `descriptor`. Home
+/// first passes two descriptors, each attached to one byte: a shared memory file for I/O buffers, and a
+/// socket for passing further descriptors.
 pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
     afield_guests::sys::namespaces::die_with_parent(None)?;
     let socket = UnixStream::from(descriptor);

@@ -40,7 +40,8 @@ const BUS: Target = [
     "org.freedesktop.DBus",
 ];
 
-/// Blocks until logind announces a shutdown. Returns the delay lock, if it was granted.
+/// Blocks until systemd-logind announces a system shutdown. Returns the inhibitor lock that delays the
+/// shutdown until it is closed, or `None` if logind did not grant one.
 pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
     watch(connect()?, || {
         logind::is_true(logind::MANAGER, "PreparingForShutdown")

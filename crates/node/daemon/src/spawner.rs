@@ -126,7 +126,8 @@ impl Spawner {
         );
     }
 
-    /// Starts a guest and reports any failure to home. The tracer reports success.
+    /// Starts a guest and reports any failure to home. A successful start is reported instead by the thread
+    /// that traces guests.
     fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: Option<OwnedFd>) {
         let start = || self.start((spawn, seekable), channel.as_ref(), self.admit()?);
         let result = match &self.ready {
@@ -175,8 +176,9 @@ impl Spawner {
         seat.map_err(|most| failure(&admission::limit_message(most), libc::EAGAIN))
     }
 
-    /// Creates a guest through init and runs the startup handshake. `channel`, if any, is passed to the
-    /// guest.
+    /// Has the sandbox's init process fork a guest, attaches to the guest with ptrace, and takes it through
+    /// its setup. In a pre-copy migration, `channel` is the socket on which the new process will receive its
+    /// descriptors.
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),

@@ -188,8 +188,9 @@ fn tell_early(writer: &Writer, name: &[u8]) {
     writer.write_frame(Kind::Prefetch, 0, &[&payload]).unwrap();
 }
 
-/// A prefetched lookup result is valid only at its position among home's messages. If it is queued behind a
-/// cache invalidation, later replies overtake it, and a guest may create the name that it reports missing.
+/// The node must discard a prefetched lookup result that was queued behind a cache invalidation. Later
+/// replies from home can overtake that result, so a guest may already have created a file that the result
+/// reports as missing.
 #[test]
 fn delayed_prefetch_replies_are_discarded() {
     let (mut child, mut reader, writer) = start();

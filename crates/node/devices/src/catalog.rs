@@ -15,7 +15,7 @@ pub(crate) struct Definition {
     pub description: String,
     /// The CDI spec that defines the device.
     pub spec: Option<PathBuf>,
-    /// Identifiers of the hardware that a job occupies by using the device.
+    /// Identifiers of the hardware, such as individual GPUs, that is reserved while a job uses this device.
     pub units: Vec<String>,
     pub edits: Edits,
 }

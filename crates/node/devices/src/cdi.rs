@@ -289,7 +289,8 @@ impl ContainerEdits {
 }
 
 impl DeviceNode {
-    /// Returns the device's file on the node. A path takes precedence over numbers, which can change at each boot.
+    /// Returns the node's path for a device file listed in a Container Device Interface (CDI) file. The
+    /// listed path is preferred to the major and minor numbers, which can change at each boot.
     fn source(&self) -> PathBuf {
         let by_number = || {
             let class = if self.kind.as_deref() == Some("b") {

@@ -151,7 +151,8 @@ fn nvidia() -> Vec<Definition> {
     found
 }
 
-/// Collects the control files, libraries and tools that belong to NVIDIA's loaded kernel module.
+/// Lists the driver files that a sandbox needs for any NVIDIA GPU: control devices such as `/dev/nvidiactl`,
+/// and the libraries and tools for the loaded kernel module.
 fn nvidia_driver() -> Edits {
     let mut edits = Edits::default();
     let optional = ["/dev/nvidia-uvm-tools", "/dev/nvidia-modeset"]

@@ -52,14 +52,15 @@ pub(crate) struct Edits {
     pub library_directories: Vec<PathBuf>,
     /// Assignments of the form `NAME=VALUE`.
     pub environment: Vec<String>,
-    /// Supplementary groups, as IDs of the node.
+    /// The node's group IDs that a guest needs as supplementary groups in order to open the device files.
     pub groups: Vec<u32>,
     /// If set, the error message that explains why the device cannot be added to a sandbox.
     pub obstacle: Option<String>,
 }
 
 impl Edits {
-    /// Appends the edits of `other` that are not present yet.
+    /// Adds the device files, mounts, links and other sandbox settings in `other` to `self`, skipping
+    /// duplicates.
     pub fn merge(&mut self, other: &Self) {
         fn append<T: Clone + PartialEq>(list: &mut Vec<T>, more: &[T]) {
             for item in more {

@@ -11,7 +11,8 @@ pub struct Grant {
 }
 
 impl Grant {
-    /// Grants every device that the node's user can open.
+    /// Returns permission for a home to use every device that the node daemon's user can open, as with
+    /// `devices=all`.
     pub fn all() -> Self {
         Self {
             patterns: vec!["all".to_owned()],
@@ -75,9 +76,9 @@ impl Grant {
             })
     }
 
-    /// Returns true if the home may use `device`: it is allowed by name, or gives no access beyond the
-    /// allowed paths and devices. Allowing a GPU by index thus also allows it by UUID or device file. `all`
-    /// lists the node's devices.
+    /// Returns true if the home's `devices=` options name `device`, or already allow everything that `device`
+    /// gives access to. A GPU allowed by index may thus also be requested by UUID or device file. `all` lists
+    /// the node's devices.
     pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
         if self.covers_name(device) {
             return true;

@@ -53,8 +53,9 @@ fn detach(path: &Path, is_writable: bool) -> io::Result<OwnedFd> {
     Ok(tree)
 }
 
-/// Creates copies of device files that any user can open, as detached mounts. The guests of a daemon that runs as root
-/// have IDs with no rights on the node.
+/// Recreates the device `files` with mode 0666, and returns them as detached mounts keyed by sandbox path.
+/// This is needed when the node daemon runs as root, because its guests then have user IDs with no rights to
+/// the originals.
 pub(crate) fn copy_device_files(files: &[Bind]) -> io::Result<HashMap<PathBuf, OwnedFd>> {
     let originals = files
         .iter()
@@ -93,7 +94,8 @@ pub(crate) fn copy_device_files(files: &[Bind]) -> io::Result<HashMap<PathBuf, O
 #[derive(Debug)]
 pub struct Sources<'a> {
     loan: &'a Loan,
-    /// Each mount with its path in the sandbox, parents first.
+    /// The sandbox path and detached bind mount of each device or driver file. A directory comes before the
+    /// files below it.
     trees: Vec<(&'a Path, OwnedFd)>,
 }
 

@@ -15,7 +15,8 @@ const NODE_SYSFS: &str = "/sys/.node";
 
 const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
 
-/// Number of `/dev/nvidiaN` files that are hidden unless they are lent. The driver supports no more GPUs.
+/// Maximum number of GPUs that NVIDIA's driver supports. For each `N` below this, `/dev/nvidiaN` is hidden in
+/// the sandbox unless the job was given that GPU of the node.
 const NVIDIA_GPUS_MAX: u32 = 32;
 
 /// The parts of home's `/dev`, `/sys` and `/proc` that are hidden or replaced in a sandbox, so that GPU

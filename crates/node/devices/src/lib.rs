@@ -56,7 +56,7 @@ fn link_name(link: impl AsRef<Path>) -> String {
     name_of(&std::fs::read_link(link).unwrap_or_default()).to_owned()
 }
 
-/// Describes an error without its number.
+/// Returns the message for an I/O error, without the `(os error N)` suffix.
 fn describe(error: &std::io::Error) -> String {
     error
         .raw_os_error()

@@ -15,7 +15,7 @@ use crate::{entries, name_of};
 pub(crate) struct Library {
     /// The name that programs ask for, such as `libcuda.so.1`.
     pub name: String,
-    /// The path in the sandbox.
+    /// The path at which guests see this shared library.
     pub path: PathBuf,
 }
 

@@ -23,7 +23,8 @@ const HWCAPS_SECTION: usize = 1;
 /// The flags of an entry for an x86-64 glibc library.
 const NATIVE: usize = 0x0303;
 
-/// Limit on the total size of the decoded strings. Entries can share them, so the file's size is no limit.
+/// Maximum total size of the library names and paths decoded from `ld.so.cache`. The file's size does not
+/// bound this total, because many entries can point to the same string.
 const STRING_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -115,7 +116,7 @@ impl LinkerCache {
         Some(cache)
     }
 
-    /// Returns the files that the cache lists for a 64-bit library.
+    /// Returns the paths that `ld.so.cache` lists for the 64-bit library `name`.
     pub fn paths_of(&self, name: &str) -> Vec<PathBuf> {
         let matching = self
             .entries
@@ -126,7 +127,7 @@ impl LinkerCache {
             .collect()
     }
 
-    /// Adds a 64-bit library in place of all others of its name.
+    /// Adds a 64-bit library to this copy of `ld.so.cache`, replacing any 64-bit entries with the same name.
     pub fn insert(&mut self, library: &Library) {
         let name = library.name.as_bytes();
         self.entries

@@ -92,7 +92,8 @@ impl Lender {
         Ok(loan)
     }
 
-    /// Claims all of the requested devices or none, and returns their names.
+    /// Reserves the node's devices that a job requests, and returns their names. If one is still busy after
+    /// `RELEASE_TIME_MAX`, fails without reserving any.
     fn claim(&self, catalog: &Catalog, request: &DeviceRequest) -> Result<Vec<String>, String> {
         let deadline = Instant::now() + RELEASE_TIME_MAX;
         loop {

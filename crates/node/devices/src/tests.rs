@@ -8,7 +8,8 @@ use crate::libraries::Library;
 use crate::linker_cache::{self, LinkerCache};
 use crate::{Grant, cdi, name_of};
 
-/// A GPU with an alias, and another that is divided into two partitions.
+/// A sample Container Device Interface (CDI) file that defines one GPU with two names, and a second GPU that
+/// is divided into two partitions.
 const SPEC: &str = "
 cdiVersion: 0.5.0
 kind: nvidia.com/gpu

@@ -115,7 +115,8 @@ impl Connections {
         self.devices.len()
     }
 
-    /// Returns the devices of the given connections, for writing notifications.
+    /// Returns the `/dev/fuse` descriptors of the FUSE connections in `of`, for sending notifications to the
+    /// kernel.
     pub fn select(&self, of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
         select(&self.devices, of)
     }
@@ -138,8 +139,8 @@ impl Connections {
             .collect())
     }
 
-    /// Returns the connections that have a pending request. Does not use the epoll instance, whose ready list
-    /// can appear empty while the waiting thread scans it.
+    /// Returns the FUSE connections on which a kernel request is waiting, without blocking. Uses `poll`
+    /// because epoll's ready list can appear empty while another thread scans it in `epoll_wait`.
     fn pending(&self) -> Result<ConnectionSet, Errno> {
         let mut polled: Vec<_> = self
             .devices
@@ -156,10 +157,14 @@ impl Connections {
             .collect())
     }
 
-    /// Calls `serve` for up to `most` pending requests, passing any write data in shared memory separately.
-    /// Reads the connections in `ready`, or all if it is `None`. Returns true if no requests remain.
+    /// Reads up to `most` pending FUSE requests from the connections in `ready` (all connections if `None`),
+    /// and calls `serve` for each. Returns true if no requests remain.
+    ///
+    /// If a write's data was read into memory shared with home, `serve` receives that data as its second
+    /// argument.
     ///
     /// # Errors
+    ///
     /// Fails if the root file system is no longer mounted.
     pub fn drain(
         &self,
@@ -268,7 +273,8 @@ pub fn select(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = Bo
         .map(|(_, device)| device.as_fd())
 }
 
-/// Tags the kernel-assigned IDs in a request with the connection index.
+/// Stores the index of a FUSE request's connection in the upper bits of its request IDs and poll handle, so
+/// that these are unique across connections.
 fn tag_request(request: &mut [u8], connection: usize) {
     let tag = (connection as u64) << SHIFT;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {

@@ -42,7 +42,8 @@ pub struct Graft {
 /// The type of a directory entry that the node overlays on home's file tree to provide a device or driver.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GraftKind {
-    /// An empty directory, or a mount point for a file with this type (`S_IFMT`).
+    /// The directory entry is an empty directory, or an empty file that serves as a mount point. The value is
+    /// its file type (`S_IFMT` bits).
     Placeholder(u32),
     /// A symbolic link with this target.
     Link(Vec<u8>),
@@ -84,7 +85,8 @@ enum Pending {
 #[derive(Debug, Clone, Copy)]
 struct Listing {
     directory: u64,
-    /// The size of the lookup reply that precedes each entry; zero for `READDIR`.
+    /// Size of the `fuse_entry_out` that precedes each directory entry in a `READDIRPLUS` reply. Zero for
+    /// `READDIR`.
     prefix_bytes: usize,
     bytes_max: usize,
 }

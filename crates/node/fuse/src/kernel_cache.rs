@@ -19,8 +19,8 @@ const NAMES_MAX: usize = 1 << 20;
 /// parent.
 const PARENTS_MAX: usize = 8;
 
-/// Maximum number of cached entries in a directory for it to be scanned when checking that an inode has only
-/// one name. In a larger directory, the check fails.
+/// Maximum number of a directory's cached entries that are scanned to verify that an inode has no second name
+/// there. In a larger directory, the inode is assumed to have one.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
@@ -38,13 +38,14 @@ pub enum Invalidation {
     /// Makes the kernel revalidate a directory entry that has a mount on or below it. Dropping the entry
     /// would detach the mount, so that must happen only if the name now resolves differently.
     Anchor { directory: u64, name: Box<[u8]> },
-    /// Supplies a file's current attributes. The kernel accepts attributes only in a reply, so a lookup is
-    /// triggered.
+    /// Replaces the attributes that the node's kernel has cached for a file. The kernel accepts attributes
+    /// only in a FUSE reply, so a helper process looks the file up to provoke a request.
     Revalidate { node: u64, attributes: Attributes },
 }
 
 impl Invalidation {
-    /// Returns the inode that the kernel must have cached for this invalidation to have an effect.
+    /// Returns the ID of the inode to which this cache invalidation applies. For a directory entry, that is
+    /// the parent directory.
     pub fn node(&self) -> u64 {
         match self {
             Self::Attributes { node, .. }
@@ -61,7 +62,8 @@ impl Invalidation {
 struct Inode {
     /// The kernel's FUSE lookup count for the inode.
     lookups: u64,
-    /// The part of `lookups` that the session answered itself, which home does not count.
+    /// Number of the inode's FUSE lookups that the node answered without asking home. They are included in
+    /// `lookups`, but not in home's lookup count.
     own_lookups: u64,
     /// Whether the kernel's cached file size is current.
     length: SizeState,
@@ -69,7 +71,8 @@ struct Inode {
     parents: Vec<u64>,
     /// The kind of contents that the kernel may have cached for the inode.
     contents: Contents,
-    /// Home sends an invalidation when the inode changes.
+    /// True if home watches this inode, and will tell the node to invalidate its cached copy when the inode
+    /// changes.
     watched: bool,
     /// The FUSE connections on which the kernel has received the inode.
     connections: ConnectionSet,
@@ -158,8 +161,8 @@ impl KernelCache {
         self.nodes.get(&node).is_some_and(|known| known.lookups > 0)
     }
 
-    /// Increments an inode's lookup count and records its parent `directory`, if given. `lasting` means that
-    /// the kernel may cache its attributes.
+    /// Increments the FUSE lookup count of inode `node` and records its parent `directory`, if given.
+    /// `lasting` means that the kernel may cache the inode's attributes until home invalidates them.
     pub fn count(&mut self, node: u64, directory: Option<u64>, lasting: bool) {
         let known = self.nodes.entry(node).or_default();
         known.lookups += 1;
@@ -172,8 +175,8 @@ impl KernelCache {
         }
     }
 
-    /// Counts a lookup that the session answers on `connection` without involving home. Returns false if the
-    /// kernel does not know the inode.
+    /// Increments the FUSE lookup count of inode `node` for a lookup on `connection` that is answered without
+    /// asking home. Returns false, counting nothing, if the kernel has not cached the inode.
     pub fn count_own(&mut self, node: u64, connection: usize) -> bool {
         let Some(known) = self.nodes.get_mut(&node) else {
             return false;
@@ -233,8 +236,8 @@ impl KernelCache {
         })
     }
 
-    /// Returns whether an absolute path resolves to `node` through cached entries, each of which is the only
-    /// known name of its inode.
+    /// Returns true if the kernel's cached directory entries resolve the absolute `path` to inode `node`, and
+    /// no inode along the path is known under a second name.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let Some(names) = path.strip_prefix(b"/") else {
             return false;

@@ -30,7 +30,8 @@ pub struct SharedBuffers {
     area: Area,
     /// For each fixed-size slot of the memory shared with home, whether it is allocated to a buffer.
     allocated: Mutex<[bool; SLOTS]>,
-    /// The buffers of in-flight operations, by frame ID.
+    /// The shared memory buffers of the reads and writes that home has not answered yet, by the ID of the
+    /// frame that carried each request.
     in_flight: Mutex<HashMap<u64, SharedBuffer>>,
 }
 
@@ -78,12 +79,14 @@ impl SharedBuffers {
         })
     }
 
-    /// Keeps a buffer allocated for the operation with frame ID `id`.
+    /// Keeps the shared memory buffer `lease` allocated while home serves the read or write request with
+    /// frame ID `id`.
     pub fn keep(&self, id: u64, lease: SharedBuffer) {
         lock(&self.in_flight).insert(id, lease);
     }
 
-    /// Takes the buffer of an operation that home has answered or that could not be sent.
+    /// Removes and returns the shared memory buffer of the read or write request with frame ID `id`. Call
+    /// once home has answered the request, or if sending it failed.
     pub fn take(&self, id: u64) -> Option<SharedBuffer> {
         lock(&self.in_flight).remove(&id)
     }

@@ -28,9 +28,11 @@ pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
 pub const HANDLE: u64 = 1 << 63;
 /// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
 pub const HIDDEN: u64 = 1 << 62;
-/// Inode ID bit that marks special files opened at home.
+/// Inode ID bit that marks a FUSE file as a proxy for a special file, such as a terminal, that is opened at
+/// home.
 pub const SPECIAL: u64 = 1 << 61;
-/// Inode ID bit that marks `/proc` entries that depend on the caller.
+/// Inode ID bit that marks symbolic links in `/proc`, such as `/proc/self`, whose target depends on the
+/// process that reads them.
 pub const PROC: u64 = 1 << 60;
 /// The inode ID bits reserved for the session. Home must not use them.
 pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;

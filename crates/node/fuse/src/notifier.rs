@@ -28,7 +28,8 @@ pub struct NotifierDescriptors {
 }
 
 impl NotifierDescriptors {
-    /// Returns the raw descriptors, for [`NotifierDescriptors::keep_only`].
+    /// Returns the numbers of the descriptors used to invalidate the kernel's FUSE caches, in the order that
+    /// [`NotifierDescriptors::keep_only`] expects.
     pub fn numbers(&self) -> Vec<RawFd> {
         let devices = self.devices.iter().map(AsRawFd::as_raw_fd);
         let others = [self.liveness.as_raw_fd(), self.revalidator.as_raw_fd()];
@@ -49,7 +50,8 @@ impl NotifierDescriptors {
     }
 }
 
-/// A dummy name. Invalidating it makes the kernel wait for all lookups in the directory.
+/// An arbitrary file name, used to wait for the FUSE lookups in progress in a directory. Invalidating any
+/// name in a directory blocks until those lookups have finished.
 const ANY_NAME: &[u8] = b"\x7f";
 
 /// Sends notifications to the node's kernel through one of the sandbox's FUSE devices.
@@ -102,7 +104,8 @@ impl KernelNotifier<'_> {
         self.invalidate_entry(directory, ANY_NAME, EXPIRE_ONLY);
     }
 
-    /// Applies an invalidation if that cannot block. Returns whether it is complete.
+    /// Sends a cache invalidation to the node's kernel if that cannot block, which is so only for inode
+    /// attributes. Returns false if the caller must still pass `notice` to the blocking `invalidate`.
     pub fn try_invalidate(&self, notice: &Invalidation) -> bool {
         match notice {
             // An uncached inode may be in the middle of a lookup; finding out requires the parent directory's

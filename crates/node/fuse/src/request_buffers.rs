@@ -33,7 +33,8 @@ pub struct RequestBuffer {
 }
 
 impl RequestBuffer {
-    /// Creates buffers that fit any request. `leases` allocates memory shared with home.
+    /// Creates a buffer large enough for any FUSE request. If home is on the same machine, `leases` allocates
+    /// memory shared with home for the data of large writes.
     pub fn new(leases: Option<Arc<SharedBuffers>>) -> Self {
         Self {
             buffer: vec![0; REQUEST_BYTES].into_boxed_slice(),
@@ -42,10 +43,11 @@ impl RequestBuffer {
         }
     }
 
-    /// Reads one request. The data of a large write to a home file is returned separately if it is in shared
-    /// memory.
+    /// Reads one FUSE request from `device`. For a large write to one of home's files, the data is returned
+    /// separately in memory shared with home, if such memory is available.
     ///
     /// # Errors
+    ///
     /// Returns the error from reading the device.
     pub fn read(&mut self, device: &OwnedFd) -> Result<(&mut [u8], Option<SharedBuffer>), Errno> {
         if self.spare.is_none() {

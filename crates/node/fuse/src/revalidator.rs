@@ -23,8 +23,8 @@ use crate::connections::{self, ConnectionSet};
 /// refresh an inode's attributes. The inode ID follows the prefix.
 pub const REVALIDATE_PREFIX: &str = "look-";
 
-/// A request to revalidate an inode. It is sent as raw bytes, since the session and the helper are the same
-/// executable.
+/// A message that asks a helper process to look up an inode, so that the kernel refreshes the inode's cached
+/// attributes. It is sent as raw bytes, since both processes run the same executable.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct RevalidateRequest {

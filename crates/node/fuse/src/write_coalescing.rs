@@ -46,7 +46,8 @@ struct Head {
 }
 
 impl Head {
-    /// Parses the headers of the complete request `bytes`, if it is a write that can be coalesced.
+    /// Parses the headers of the FUSE write request `bytes`. Returns `None` unless it is a small asynchronous
+    /// write, which may be merged with adjacent writes.
     fn of(bytes: &[u8]) -> Option<Self> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).ok()?;
         let (record, data) = WriteRequest::read_from_prefix(body).ok()?;
@@ -84,11 +85,13 @@ impl Head {
 }
 
 impl WriteCoalescer {
-    /// Queues an asynchronous write to be sent shortly, appending it to the previous one if possible. `bytes`
-    /// is the complete request. Returns false, without sending, if the write is not eligible.
+    /// Queues the asynchronous FUSE write request `bytes` to be sent to home shortly, merging it into the
+    /// previous write if possible. Returns false, queuing nothing, if the write's size or flags rule out
+    /// merging.
     ///
     /// # Errors
-    /// Fails if writing to the link fails.
+    ///
+    /// Fails if sending to home fails.
     pub fn send(&self, writer: &Writer, bytes: &[u8], now: Instant) -> Result<bool, LinkError> {
         let Some(head) = Head::of(bytes) else {
             return Ok(false);
@@ -110,7 +113,8 @@ impl WriteCoalescer {
     }
 }
 
-/// Appends a write's data to `frame` if that holds the directly preceding write. Returns whether it did.
+/// Appends the data of the FUSE write request `bytes` to the unsent `frame`, if that frame holds the directly
+/// preceding write and has space. Returns true if the two writes were merged.
 fn extend(frame: &mut Frame, next: &Head, bytes: &[u8]) -> bool {
     let length = frame.payload.len() + next.record.size as usize;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(&mut frame.payload) else {

@@ -23,7 +23,8 @@ pub struct Slot {
     cpu_next: AtomicU32,
     /// Non-zero if the node accepts no new programs. Node-wide, so stored only in the table's first slot.
     draining: AtomicU32,
-    /// Non-zero once the session's home has evacuated all the guests it can.
+    /// Non-zero once this session's home, having been asked to evacuate the node, has migrated away every
+    /// guest that can be moved.
     vacated: AtomicU32,
 }
 
@@ -56,7 +57,7 @@ impl QuotaTable {
         }
     }
 
-    /// Frees the slot of a session that has ended, normally or not.
+    /// Clears slot `place` in the table of per-session guest counts, after its session has ended or crashed.
     pub fn close(self, place: usize) {
         self.slots[place].key.store(0, Ordering::SeqCst);
         self.slots[place].guests.store(0, Ordering::SeqCst);

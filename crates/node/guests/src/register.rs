@@ -54,9 +54,8 @@ pub struct Process {
     /// True if the process runs a known compiler such as `cc1` or `clang`. These open hundreds of headers, so
     /// they may close cached files without a FUSE `FLUSH` request.
     pub is_compiler: bool,
-    /// Pairs of home's `st_dev` and the number that `stat` reports instead, which keep this process's device
-    /// numbers stable across migrations. `None` means that it sees the numbers assigned by this node's
-    /// kernel.
+    /// Maps home's `st_dev` values to those that `stat` reports to this process, so that the process sees the
+    /// same device numbers after a migration. If `None`, it sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
     /// The open files held at home for which the process may have several descriptors.
     pub duplicates: Duplicates,
@@ -68,9 +67,10 @@ pub struct Process {
     /// True if the process has closed a terminal since it last signalled another process. Its next signal
     /// then goes through home, so that it cannot overtake a hangup caused by the close.
     pub closed_terminal: bool,
-    /// Whether the process has moved away. Descriptors closed here must then stay open in the deputy.
+    /// True if the process has migrated to another machine. When its leftover copy on this node closes
+    /// descriptors, the deputy must keep them open.
     pub has_left: bool,
-    /// The parent's thread that forked this process, unless it was the leader.
+    /// The tid of the thread that forked this process, or `None` if that was the parent's main thread.
     pub forking_thread: Option<i32>,
     /// Whether the process is moving in order to call `execve` elsewhere. A `vfork` child then takes a copy
     /// of its parent's memory, and close-on-exec descriptors are left behind.
@@ -148,7 +148,8 @@ impl Duplicates {
         self.any || self.handles.contains(&handle)
     }
 
-    /// Forgets `handle` after its last descriptor is closed.
+    /// Removes `handle`, an open file held at home, from the set of files for which the process may have
+    /// several descriptors. Call when its last descriptor is closed.
     pub fn remove(&mut self, handle: u64) {
         self.handles.remove(&handle);
     }
@@ -181,7 +182,7 @@ pub struct Guests {
 }
 
 impl Guests {
-    /// Locks the registry.
+    /// Locks the registry of the session's guest processes and threads.
     pub fn lock(&self) -> MutexGuard<'_, Registry> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -219,8 +220,9 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.departing)
     }
 
-    /// Runs `work`, in which the tracer injects system calls into threads of a guest while its other threads
-    /// are stopped.
+    /// Runs `work`, which injects system calls into guest `pid` with ptrace while the guest's other threads
+    /// are stopped. Meanwhile the guest is flagged so that its system calls run in the node's kernel instead
+    /// of at home.
     pub fn inject<T>(&self, pid: u32, work: impl FnOnce() -> T) -> T {
         self.lock().set_injected(pid, true);
         let result = work();

@@ -21,8 +21,8 @@ const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
 impl SyscallSupervisor {
-    /// Handles a guest's `ptrace` request. It accesses the memory of caller and target, so it runs on the
-    /// thread dedicated to guest memory access.
+    /// Handles a guest's `ptrace` call. Emulating the call accesses the memory of caller and target, so that
+    /// work is queued for the thread that accesses guest memory.
     pub(super) fn trace(
         &self,
         notification: &Notification,

@@ -21,8 +21,8 @@ const ERESTARTSYS: i64 = 512;
 pub(crate) const ERESTARTNOINTR: i64 = 513;
 const ERESTARTNOHAND: i64 = 514;
 
-/// Handles home's reply to a forwarded call. Work that accesses guest memory is returned as a task, because
-/// the thread that reads from home must not do it.
+/// Handles home's reply to the forwarded system call `id`. If completing the call needs access to guest
+/// memory, returns that work as a task, because the thread that receives home's messages must not do it.
 pub fn reply(
     supervisor: &SupervisorState,
     id: u64,
@@ -54,8 +54,8 @@ pub fn reply(
     finish(supervisor, call, reply)
 }
 
-/// Handles home's reply to an intercepted system call that was sent as an operation on a file or socket open
-/// at home.
+/// Handles the deputy's reply to a file or socket operation (`HandleOp`) that the node sent to serve the
+/// intercepted system call `id`.
 pub fn handle_reply(
     supervisor: &SupervisorState,
     id: u64,
@@ -168,7 +168,8 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
     outcome
 }
 
-/// Fills in the caller's own CPU times in a `times` result. Home knows only the times of its children.
+/// Writes the guest's own user and system CPU time into the `struct tms` that `times` returned at home. Home
+/// knows only the times of the guest's children.
 fn add_own_times(call: &Call, times: &mut [u8]) {
     let Ok(text) = afield_link::machine::read_proc(format!("/proc/{}/stat", call.tid)) else {
         return;

@@ -68,8 +68,9 @@ impl SyscallSupervisor {
         self.operate(notification, (tid, pid), op, handle, what, answer)
     }
 
-    /// Sets `O_DIRECT` on a splice source that has no size. The kernel otherwise splices through the page
-    /// cache, where such a file is always at EOF.
+    /// Sets `O_DIRECT` on a descriptor that a guest splices from, if its file has no size, like a pipe at
+    /// home or a `/proc` file. The kernel would otherwise read through the page cache, where such a file
+    /// appears empty.
     pub(super) fn bypass_page_cache(&self, tid: i32, pid: u32, number: u32) {
         let is_unsized = match descriptor_kind(tid, number) {
             Some(DescriptorKind::Handle(handle)) => !self.supervisor.mount.files.handles.is_seekable(handle),
@@ -190,7 +191,8 @@ impl SyscallSupervisor {
         later(self.supervisor.begin(call, false, send))
     }
 
-    /// Returns true for files that `epoll` would reject at home but accepts on any FUSE file system.
+    /// Returns whether a guest's descriptor refers to an ordinary file at home, which `epoll_ctl` must
+    /// reject. The node's kernel would accept it, because all FUSE files are pollable.
     pub(super) fn is_plain_file(&self, tid: i32, number: u32) -> bool {
         let Some(descriptor) = look_up(tid, number) else {
             return false;

@@ -23,8 +23,8 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 const UNCHANGED: u32 = u32::MAX;
 
 impl SyscallSupervisor {
-    /// Notifies the tracer if a call may drop `CAP_IPC_OWNER`, because the node's kernel checks access to
-    /// System V IPC objects.
+    /// If a guest's system call may give up `CAP_IPC_OWNER`, asks the tracer to drop that capability on the
+    /// node too. This is needed because the node's kernel, not home's, checks access to System V IPC objects.
     pub(super) fn track_ipc_owner(&self, call: &InterceptedCall) {
         /// The capability number of `CAP_IPC_OWNER`.
         const CAP_IPC_OWNER: u64 = 15;
@@ -50,7 +50,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Handles the `setuid` family. Both kernels execute the call, unless it changes nothing.
+    /// Handles `setuid` and related system calls. They run both at home and on the node, or only on the node
+    /// if they change no id.
     pub(super) fn change_user(&self, call: &InterceptedCall) -> Option<Verdict> {
         if changes_nothing(&self.supervisor, call.tid, call.number, &call.arguments) {
             return Some(EXECUTE);

@@ -86,8 +86,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Serves an intercepted call by having the deputy perform `op` on a file or socket open at home. Only
-    /// for calls that never block natively.
+    /// Serves an intercepted system call by asking the deputy to perform `op` on the file or socket `handle`.
+    /// Signals do not interrupt the wait, so use this only for system calls that never block natively.
     pub(super) fn operate(
         &mut self,
         notification: &Notification,

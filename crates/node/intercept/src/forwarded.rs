@@ -57,13 +57,14 @@ pub struct Call {
     pub cancelled: bool,
     /// Handle of the file or socket at home that the call operates on, if any.
     pub object: Option<u64>,
-    /// How the reply affects the node's cache of call results.
+    /// How home's reply to this call affects the node's cached results of system calls such as `getpgrp` and
+    /// `uname`.
     pub cache_effect: CacheEffect,
 }
 
 impl Call {
-    /// Returns true for a `sendmsg` or `sendmmsg` on a socket of the node's kernel, which may still perform
-    /// the send after home has replied.
+    /// Returns whether this call is a `sendmsg` or `sendmmsg` on a node-local socket. The node's kernel may
+    /// still execute such a call after home has replied.
     fn sends_locally(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
@@ -105,7 +106,8 @@ pub struct Reply {
     pub notes: u32,
     /// The reply's payload.
     pub data: Vec<u8>,
-    /// Shared-memory buffer that holds the contents in place of `data`, if any.
+    /// A buffer in memory shared with home. If present, home has put the received bytes there instead of in
+    /// `data`.
     pub lease: Option<SharedBuffer>,
 }
 
@@ -128,11 +130,12 @@ impl SupervisorState {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers a call and invokes `send` with its frame id. `waits` means that the call may block at home,
-    /// where signals must interrupt it.
+    /// Records a guest's system call as awaiting home's reply, then calls `send` with a new frame id to send
+    /// it. `waits` is true if the system call may block at home, so that signals must be able to interrupt
+    /// it.
     ///
     /// # Errors
-    /// The errno from `send`, together with the call, which is no longer registered.
+    /// If `send` fails, removes the record and returns it with the errno.
     pub fn begin(
         &self,
         call: Call,
@@ -209,8 +212,8 @@ impl SupervisorState {
         }
     }
 
-    /// Interrupts a forwarded call if its cancellation was requested. Such a request can arrive before the
-    /// call has been sent to home.
+    /// Interrupts the forwarded system call `id` if it is marked as cancelled. Also called after sending a
+    /// call, because a signal can cancel the call before it is sent.
     pub fn cancel_if_wanted(&self, id: u64) {
         let pid = self
             .calls()

@@ -29,8 +29,8 @@ impl SyscallSupervisor {
         handle.is_some_and(|handle| !self.supervisor.mount.files.handles.is_seekable(handle))
     }
 
-    /// Checks for a free descriptor slot before forwarding `accept`, because an accepted connection cannot be
-    /// put back.
+    /// Fails `accept` on a socket at home with `EMFILE` if the guest's descriptor table is full. This is
+    /// checked before forwarding, because an accepted connection cannot be returned to the listen queue.
     pub(crate) fn accept(&self, call: &InterceptedCall) -> Result<Option<Verdict>, i32> {
         let is_homes = self.home_handle(call.tid, call.arguments[0] as u32).is_some();
         match is_homes && !has_free_descriptor(call.tid) {

@@ -25,8 +25,8 @@ use crate::installer::{HeldDescriptor, Installer};
 /// Maximum number of descriptors that guests have sent to each other (`SCM_RIGHTS`) but not yet received.
 const IN_FLIGHT_MAX: usize = 4096;
 
-/// Descriptors in transit between guests. They stay on the node, indexed by an id that travels through home's
-/// socket in their place.
+/// Descriptors that one guest has sent to another (`SCM_RIGHTS`) over a socket at home, and that have not
+/// been received yet. Each stays on the node; the message carries only an id for it.
 #[derive(Debug, Default)]
 pub struct DescriptorsInFlight {
     waiting: Mutex<HeldDescriptors>,

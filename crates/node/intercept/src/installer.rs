@@ -34,13 +34,15 @@ struct InitRequest {
     listener: u32,
     /// Notification id of the blocked call.
     notification: u64,
-    /// Handle of the file or socket that is open at home. Some opcodes give this field another meaning.
+    /// For `INSTALL`, the id of the file or socket at home for which the guest gets a descriptor. Other
+    /// opcodes may use this field differently.
     handle: u64,
     /// The file's offset; negative for none.
     offset: i64,
     /// Open flags.
     flags: u32,
-    /// 1 if the blocked call returns the new descriptor number.
+    /// For `INSTALL`, 1 if init must also complete the guest's blocked system call, with the new descriptor
+    /// number as its result.
     answers: u32,
 }
 
@@ -53,7 +55,8 @@ const REMOVE_LISTENER: u32 = 3;
 /// Request to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the descriptor number and
 /// `notification` the sandbox pid. Replies like [`INSTALL`].
 const SET_DIRECT: u32 = 4;
-/// Writes back dirty mapped pages on the FUSE connections in the bit set `handle`. Replies like [`INSTALL`].
+/// Asks the sandbox's init to write back the dirty pages of memory-mapped files. The `handle` field is a bit
+/// mask of the FUSE connections to sync. The reply is as for [`INSTALL`].
 const WRITE_OUT: u32 = 5;
 
 /// Request to hold a copy of a guest's descriptor under the id in `handle`. The `listener` field carries the
@@ -143,7 +146,7 @@ pub struct ExpectedFile<'a> {
 /// sandbox's init has kept open meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldDescriptor {
-    /// The id under which init holds the descriptor.
+    /// The id under which the sandbox's init holds the descriptor that one guest is sending to another.
     pub placeholder: u64,
     /// Whether to install the descriptor as close-on-exec.
     pub cloexec: bool,
@@ -212,11 +215,14 @@ impl Installer {
         }
     }
 
-    /// Installs a descriptor in a process blocked on a seccomp notification, and returns its number there.
-    /// Blocks on init and the FUSE server, but not on anything that they wait for.
+    /// Gives the guest blocked on seccomp notification `notification` a descriptor for a file or socket open
+    /// at home. Returns the descriptor's number in the guest.
+    ///
+    /// Blocks until the sandbox's init and the FUSE server have responded; neither has to wait for anything
+    /// else to do so.
     ///
     /// # Errors
-    /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process is gone.
+    /// `EMFILE` if the guest's descriptor table is full, `ENOENT` if the guest is gone.
     pub fn install(&self, listener: &Listener, notification: u64, gift: NewDescriptor) -> io::Result<i32> {
         let request = InitRequest {
             opcode: INSTALL,
@@ -241,8 +247,10 @@ impl Installer {
         .map(drop)
     }
 
-    /// Makes the kernel reveal to the FUSE server which open file a guest's descriptor refers to
-    /// ([`LockedFiles`](afield_mount::fs::home::LockedFiles)). Blocks on init and the FUSE server.
+    /// Asks the sandbox's init to make a dummy lock test on descriptor `number` of guest `pid`, so that the
+    /// FUSE server learns the descriptor's file handle
+    /// ([`LockedFiles`](afield_mount::fs::home::LockedFiles)). Blocks until init and the FUSE server have
+    /// responded.
     pub fn identify_file(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
         self.ask(InitRequest {
             opcode: IDENTIFY_FILE,
@@ -622,8 +630,9 @@ fn open_object(request: &InitRequest, hidden: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(file)
 }
 
-/// Installs a file in a blocked process. Seccomp cannot install `O_PATH` descriptors, so those are delivered
-/// inside a socket.
+/// Installs a duplicate of `file` in a guest that is blocked on a seccomp notification. Seccomp cannot
+/// install an `O_PATH` descriptor, so if `only_path` is set, the guest gets a socket from which to receive
+/// `file` (`SCM_RIGHTS`).
 fn give(listener: &Listener, request: &InitRequest, file: &OwnedFd, only_path: bool) -> io::Result<i32> {
     let cloexec = request.flags & libc::O_CLOEXEC as u32 != 0;
     if only_path {

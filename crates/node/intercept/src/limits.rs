@@ -1,5 +1,5 @@
-//! Resource limits. `RLIMIT_FSIZE` belongs to the deputy: home's kernel validates and reports it, and the
-//! node's kernel gets only the effective value (see [`afield_trace`]).
+//! Handles guests' system calls on resource limits. `RLIMIT_FSIZE` is set on and read from the deputy, so
+//! that home's kernel validates it. The node's kernel gets only the effective limit (see [`afield_trace`]).
 
 use std::sync::Arc;
 
@@ -48,7 +48,8 @@ fn file_limit_of(call: &InterceptedCall) -> Result<Option<FileLimit>, i32> {
 }
 
 impl SyscallSupervisor {
-    /// Handles the `getrlimit`, `setrlimit` and `prlimit64` calls that involve home.
+    /// Handles a guest's intercepted `getrlimit`, `setrlimit` or `prlimit64`. A new `RLIMIT_FSIZE` is set at
+    /// home first, and on the node only if that succeeds.
     pub(super) fn limit(&mut self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
         threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
         if let Some(limit) = file_limit_of(call)? {

@@ -101,12 +101,11 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl SyscallSupervisor {
-    /// Handles `readlink` in `/proc/PID/fd`, so that files and sockets open at home show the target that they
-    /// have at home.
+    /// Handles `readlink` in `/proc/PID/fd`, so that a file or socket open at home shows the same link target
+    /// as it does there.
     ///
-    /// `found` is true if the node's kernel has already read such a link, and the call was reissued through
-    /// ptrace to correct the result. It then has a fake system call number, so it cannot be left to the
-    /// kernel.
+    /// `found` is true if the tracer has reissued the guest's call to correct a result from the node's
+    /// kernel. A reissued call has a fake system call number, so the kernel cannot execute it.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,
@@ -189,8 +188,8 @@ impl SyscallSupervisor {
         Verdict::Later
     }
 
-    /// Forwards calls on extended attributes that the node's kernel would not pass to the FUSE server. The
-    /// deputy uses the guest's path, or the path of its descriptor.
+    /// Forwards `getxattr`, `setxattr` or `removexattr` to the deputy if the node's kernel would not pass
+    /// that attribute to the FUSE server. Calls that take a descriptor are converted to use the file's path.
     pub(super) fn attribute(
         &mut self,
         notification: &Notification,
@@ -243,9 +242,11 @@ impl SyscallSupervisor {
         grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
     }
 
-    /// If `getxattr` asks for a POSIX ACL, returns the cached FUSE inode id of `path`; otherwise, or if it is
-    /// not cached, zero. Home uses the id to report which files in the same directory have no ACL, since
-    /// directory listings query every file.
+    /// Returns the FUSE inode id of `path`, to be sent with a `getxattr` for a POSIX ACL. Returns zero for
+    /// other attributes, or if the id is not cached.
+    ///
+    /// Given the id, home also reports which other files in the directory have no ACL, because programs such
+    /// as `ls` query every file.
     ///
     /// # Errors
     /// The cached errno, if home has already reported that the file lacks this ACL.
@@ -373,8 +374,9 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Handles `chown` in a sandbox that maps a single user. The node's kernel can change the owner to that
-    /// user. Other owners would need a privileged home user, and fail with `EPERM`.
+    /// Handles `chown` when the sandbox's user namespace maps only one user. A change to that user is left to
+    /// the node's kernel. A change to any other owner fails with `EPERM`, since it would need privileges at
+    /// home.
     pub(super) fn change_owner(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let place = if call.number == nr::FCHOWNAT { 2 } else { 1 };
         let owner = (call.arguments[place] as u32, call.arguments[place + 1] as u32);
@@ -410,8 +412,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Handles `getcwd`. The result is the deputy's working directory, unless the guest is in a node-local
-    /// directory.
+    /// Handles `getcwd` by returning the deputy's working directory. If the guest is in a directory that the
+    /// node provides, such as the sandbox's `/proc`, returns that directory's path instead.
     pub(super) fn working_directory(
         &mut self,
         notification: &Notification,
@@ -455,9 +457,10 @@ impl SyscallSupervisor {
         self.forward(notification, tid, pid, nr::GETCWD, arguments, ReplyAction::Answer)
     }
 
-    /// Returns a thread's working directory, NUL-terminated, if the node's lookup cache confirms every
-    /// component and home would report changes to them. `path` is the name according to the node's kernel,
-    /// which may be stale after a rename or removal.
+    /// Returns `path` with a NUL appended if it is certain to still name the working directory of thread
+    /// `tid`. That requires every component to be cached on the node and watched for changes by home.
+    ///
+    /// `path` comes from the node's kernel, and may be stale after a rename or removal.
     fn cached_working_directory(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
         let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
         let (mount, node) = fuse_inode(&place("cwd")?)?;

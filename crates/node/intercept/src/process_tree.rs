@@ -21,13 +21,14 @@ use afield_link::wire::Usage;
 #[derive(Debug, Default)]
 pub struct SharedProcessTree {
     register: Mutex<ProcessTree>,
-    /// Orders messages to home about children: held from reaping a child until home has been notified, and
-    /// while forwarding wait calls. The thread that reads from home must not take it.
+    /// A lock that keeps messages to home about guests' child processes in order. It is held from reaping a
+    /// child until home has been notified, and while forwarding `wait4` or `waitid`. The thread that receives
+    /// home's messages must not take this lock.
     order: Mutex<()>,
 }
 
 impl SharedProcessTree {
-    /// Locks the process tree. Nothing may be sent while the guard is held.
+    /// Locks the guests' process tree. The caller must not send messages while it holds the lock.
     pub fn lock(&self) -> MutexGuard<'_, ProcessTree> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -114,7 +115,7 @@ pub struct Wait {
 /// A pending `wait4` or `waitid` call.
 #[derive(Debug)]
 pub struct PendingWait {
-    /// The call's frame id.
+    /// The id of this `wait4` or `waitid` call in the table of pending calls and in messages to home.
     pub id: u64,
     /// The call's parameters.
     pub wait: Wait,
@@ -140,7 +141,8 @@ pub enum WaitOutcome {
     Transient(WaitResult),
     /// The call blocks on the node until a child exits.
     Later,
-    /// These calls must be forwarded to home: the guest's blocked wait calls, then the new call.
+    /// The node cannot answer the new `wait4` or `waitid` call. Holds the calls to forward to home: those in
+    /// which the guest was already blocked, then the new one.
     Home(Vec<PendingWait>),
 }
 
@@ -170,7 +172,8 @@ impl ProcessEntry {
         }
     }
 
-    /// Stops answering this guest's wait calls locally. Returns the blocked calls for forwarding.
+    /// Leaves this guest's `wait4` and `waitid` calls to home from now on. Returns those currently blocked on
+    /// the node, which the caller must forward.
     fn defer_to_home(&mut self) -> Vec<PendingWait> {
         self.is_local = false;
         self.children.clear();
@@ -243,8 +246,8 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of `pid` as orphans. The guest has exited, or will before any other guest receives
-    /// another message from home.
+    /// Marks the children of guest `pid` as orphans. Call when `pid` has exited, or is certain to exit before
+    /// any other guest receives another message from home.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -268,8 +271,8 @@ impl ProcessTree {
         !children.unwrap_or_default().iter().any(lives)
     }
 
-    /// Returns whether home's `SIGCHLD` for `child` duplicates a signal that the node sent, and removes that
-    /// record.
+    /// Returns true if the node has already sent guest `pid` a `SIGCHLD` for `child`, so that the one from
+    /// home is a duplicate. Returns true only once for each signal sent.
     pub fn take_signalled(&mut self, pid: u32, child: u32) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;
@@ -292,8 +295,9 @@ impl ProcessTree {
             .collect()
     }
 
-    /// Records that a guest's uid may change, so that only home can report it. Stops answering the wait calls
-    /// of the guest and its parent locally, and returns the blocked calls.
+    /// Records that the uid of guest `pid` may change, after which only home knows it. From now on, home
+    /// answers the `wait4` and `waitid` calls of the guest and its parent. Returns those currently blocked on
+    /// the node, which the caller must forward.
     pub fn change_user(&mut self, pid: u32) -> Vec<PendingWait> {
         let Some(family) = self.families.get_mut(&pid) else {
             return Vec::new();

@@ -15,7 +15,8 @@ use crate::forwarded::ReplyAction;
 const NAME_BYTES_MAX: usize = 15;
 
 impl SyscallSupervisor {
-    /// Answers a query about a process from the cache, if home's earlier reply is still valid.
+    /// Answers a system call such as `getppid` or `getpgrp` without asking home. Returns `None` if the node
+    /// has no valid cached result.
     pub(crate) fn answer_from_cache(&self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
         threads::targets_single_thread(self, call.number, &mut call.arguments, call.tid);
         let (tid, pid) = call.caller();

@@ -14,7 +14,8 @@ use super::notify::{SyscallSupervisor, Verdict};
 impl SyscallSupervisor {
     /// Handles `mq_notify`, replacing the netlink socket that `SIGEV_THREAD` uses with a node-local socket.
     pub(super) fn notify_of_message(&self, call: &InterceptedCall) -> Result<Verdict, i32> {
-        /// Size of the leading fields of `struct sigevent`: value, signal or socket, and notification method.
+        /// Size of the first three fields of `struct sigevent`: `sigev_value`, `sigev_signo` (a socket
+        /// descriptor for `SIGEV_THREAD`) and `sigev_notify`.
         const EVENT_BYTES: usize = 16;
         let place = call.arguments[1];
         if place == 0 {

@@ -1,7 +1,9 @@
-//! Detects signals that arrived before a thread was registered as blocked at home.
+//! Detects signals that reach a guest thread just before the node records its system call as forwarded to
+//! home.
 //!
-//! Such a signal does not interrupt the call, so each blocked thread must be checked once. A check costs as
-//! much as a fast call, and most calls are fast, so the supervisor delays it until most calls have completed.
+//! Such a signal does not interrupt the forwarded call, so each blocked thread must be checked once for
+//! pending signals. The check costs as much as a fast call, so it is made after a delay within which most
+//! calls complete.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;

@@ -45,9 +45,9 @@ impl SyscallSupervisor {
             .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
     }
 
-    /// Handles `rt_sigaction` for a signal whose disposition matters to home's kernel, and reports changes to
-    /// home. Only `SIGCHLD` waits for the reply, because a child's deputy that exits or stops can depend on
-    /// it immediately.
+    /// Handles `rt_sigaction` for a signal whose disposition home's kernel must know, and reports the new
+    /// disposition to home. The guest waits for home's reply only for `SIGCHLD`, whose disposition matters as
+    /// soon as a child's deputy exits or stops.
     pub(super) fn set_action(
         &mut self,
         notification: &Notification,
@@ -168,8 +168,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Passes to the tracer the siginfo that a guest is about to send with `rt_sigqueueinfo` or
-    /// `rt_tgsigqueueinfo`.
+    /// Tells the tracer which `siginfo_t` to expect for guest `target`, if the intercepted call is
+    /// `rt_sigqueueinfo` or `rt_tgsigqueueinfo`.
     fn expect_queued(&self, notification: &Notification, target: u32) {
         let (signal, address) = match (notification.number as u32, notification.arguments) {
             (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])
@@ -184,8 +184,9 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Lets the node's kernel deliver a signal to a guest, and ensures that it interrupts a thread blocked at
-    /// home.
+    /// Lets the node's kernel execute an intercepted call that signals guest `target`. If a thread of
+    /// `target` is blocked in a forwarded system call, asks the tracer to watch for the signal and interrupt
+    /// that call.
     pub(super) fn signal_natively(&self, notification: u64, target: u32) {
         // The signal becomes pending only some time after this answer.
         self.answer(notification, Answer::Continue);

@@ -1,4 +1,5 @@
-//! Calls whose pid argument may be a thread id. At home, a guest's deputy represents only its main thread.
+//! Handles system calls whose pid argument may be a thread id. Home does not know the ids of a guest's
+//! additional threads, because the deputy represents only the main thread.
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::signals;
@@ -10,8 +11,11 @@ use crate::forwarded::ReplyAction;
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
 const WHICH_PROCESS: [u32; 2] = [0, 1];
 
-/// Returns whether a call applies to one non-leader thread, which only the node's kernel knows. In
-/// process-wide calls, rewrites a thread id argument to its process's pid.
+/// Returns true if a system call such as `setpriority` targets a guest thread other than the main thread.
+/// Only the node's kernel knows such threads.
+///
+/// For a process-wide call such as `kill`, replaces a thread id in `arguments` with the pid of the thread's
+/// process.
 pub(super) fn targets_single_thread(
     syscalls: &SyscallSupervisor,
     number: u32,

@@ -188,8 +188,8 @@ pub(crate) fn kill(supervisor: &SupervisorState, pid: u32) -> bool {
     leader.is_some()
 }
 
-/// Records that `maker` has created guest `pid`: a child with the given exit signal, or a sibling if that is
-/// `None`.
+/// Adds guest `pid`, forked by guest `maker`, to the process tree. `exit_signal` is the signal that `maker`
+/// gets when `pid` exits, or `None` if the two are siblings (`CLONE_PARENT`).
 pub fn record_fork(supervisor: &SupervisorState, maker: u32, pid: u32, exit_signal: Option<i32>) {
     let keeps = |child: &Process| child.sigchld.keeps_zombies();
     let keeps = supervisor.mount.guests.lock().process(pid).is_some_and(keeps);
@@ -240,8 +240,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) {
     }
 }
 
-/// Completes `PR_SET_PDEATHSIG` after home's reply. The tracer starts watching the parent thread before the
-/// guest resumes.
+/// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`: asks the tracer to watch for the exit of the
+/// guest's parent thread, and only then to answer the call.
 pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply: Reply) {
     if let Some(process) = supervisor.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;
@@ -257,8 +257,8 @@ pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply:
     });
 }
 
-/// Answers a wait call, notifying home of a reaped child. Work that accesses guest memory is returned as a
-/// task.
+/// Completes a guest's `wait4` or `waitid` with the result `found`, and notifies home if the call reaped a
+/// child. If guest memory must be written, returns a task that does so.
 fn answer(supervisor: &SupervisorState, pid: u32, id: u64, found: WaitResult) -> Option<MemoryTask> {
     if let WaitResult::Ended(end, true) = found
         && let Err(error) = supervisor.mount.home.reap(pid, end.pid)

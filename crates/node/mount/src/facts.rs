@@ -81,8 +81,8 @@ pub enum CacheEffect {
     /// The call does not affect the cache.
     #[default]
     None,
-    /// The reply can be cached unless the cache has been invalidated since the query was sent, at the given
-    /// generation number.
+    /// The system call's result can be cached. The number is the cache's generation when the call was sent to
+    /// home; if that has changed when home replies, the result is not cached.
     Query(FactQuery, u64),
     /// The call may change cached system call results, as `setsid` does, at any time until it returns. The
     /// cache is cleared again when home replies.
@@ -136,8 +136,8 @@ impl Facts {
         }
     }
 
-    /// Returns the tag with which to cache home's answer to `question`; the answer is not cached if the cache
-    /// is invalidated in between. Call before sending a query other than a forwarded system call.
+    /// Returns `question` tagged with the cache's current generation, so that home's answer is not cached if
+    /// an invalidation comes first. Call before asking home; for a forwarded system call, use `sent` instead.
     pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
         CacheEffect::Query(question, self.lock().generation)
     }

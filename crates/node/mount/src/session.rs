@@ -59,12 +59,12 @@ pub trait Session: Debug + Send + Sync {
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Offers the session an operation on a descriptor held at home, in case the node can serve it itself.
-    /// `id` is the request's frame ID. Returns false if it must be sent to home.
+    /// Tries to serve a guest's I/O on a mailbox socket on the node, without contacting home. `id` identifies
+    /// the I/O request. Returns false if it must be sent to home, as for any other descriptor held there.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts request `id` if it is a mailbox socket operation that the node serves itself. Returns false
-    /// if the request was sent to home and must be cancelled there.
+    /// Interrupts a guest's I/O request `id` on a mailbox socket, if the node is serving it. Returns false if
+    /// the request was sent to home and must be cancelled there.
     fn interrupts(&self, id: u64) -> bool;
 }
 
@@ -140,7 +140,8 @@ impl Shared {
         self.leases.as_ref()?.take(id)
     }
 
-    /// Asks home to interrupt a request.
+    /// Interrupts a guest's pending system call or FUSE request `id`. Sends a cancellation to home unless the
+    /// node is serving it locally.
     pub fn cancel(&self, id: u64) {
         if self.session.interrupts(id) {
             return;

@@ -81,8 +81,9 @@ impl Assembler {
             .collect()
     }
 
-    /// Frees memory by removing and returning the second buffered chunk of the file that has the most. The
-    /// first is spared unless it is the only one, since headers are often written last.
+    /// Frees memory by removing and returning one chunk of written data from the file with the most buffered
+    /// chunks. Takes the file's second chunk if there is one, since headers in the first are often written
+    /// last.
     fn evict(&mut self) -> Option<Vec<u8>> {
         let file = self.files.values_mut().max_by_key(|file| file.chunks.len())?;
         let index = *file.chunks.keys().take(2).max()?;

@@ -1,15 +1,16 @@
-//! Decides whether home's description of a file can be older than the session's own writes. Does no I/O.
+//! Decides whether home's information about a file's contents may predate writes by this session's guests.
+//! Does no I/O.
 //!
-//! Home does not send a session invalidations for that session's writes. A description is therefore usable
-//! only if it was requested after the last writer on the node had closed the file.
+//! Home sends a session no cache invalidations for that session's own writes. The information is therefore
+//! usable only if it was requested after the last writer on the node had closed the file.
 
 use std::collections::HashMap;
 use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of requests to truncate the file or open it for writing that have not produced a FUSE file
-    /// handle. While it is nonzero, the file counts as being written.
+    /// Number of truncations and opens for writing for which no FUSE file handle has been recorded. While
+    /// this is nonzero, guests are assumed to be modifying the file.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
@@ -74,15 +75,17 @@ impl Writers {
         file.handles.is_empty()
     }
 
-    /// Records that home has answered a request that was sent after the last change to a file.
+    /// Records that home has executed all of the guests' changes to a file, as proved by its reply to a later
+    /// FUSE request.
     pub fn confirm(&mut self, inode: u64) {
         if let Some(file) = self.0.get_mut(&inode) {
             file.is_confirmed = file.unbound == 0 && file.handles.is_empty();
         }
     }
 
-    /// Returns whether home's reply to a request reflects all of the session's writes to a file.
-    /// `requested_at` is `None` for a prefetched reply, whose age is unknown.
+    /// Returns whether information about a file, requested from home at `requested_at`, reflects all writes
+    /// by this session's guests. Pass `None` if home sent the information unasked, so that its age is
+    /// unknown.
     pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
         self.0.get(&inode).is_none_or(|file| {
             let is_later = requested_at.map_or(file.is_confirmed, |at| file.closed_at < Some(at));

@@ -162,8 +162,9 @@ impl Tracer {
         threads.any(|thread| thread.attached.as_ref().is_some_and(runs))
     }
 
-    /// Completes guests' `wait4` calls for `ptrace`-attached threads that have now stopped. Attached threads
-    /// still blocked in a call at home are transparently interrupted.
+    /// Checks whether the threads that guests have attached to with `ptrace` have stopped, and if so
+    /// completes the attaching guest's `wait4`. A thread still blocked in a system call at home is
+    /// transparently interrupted so that it can stop.
     pub(super) fn check_attached(&mut self) {
         for (&tid, thread) in &mut self.threads {
             let Some(attached) = thread.attached.as_mut().filter(|attached| !attached.stopped) else {

@@ -12,8 +12,8 @@ use super::{Resume, Tracer, resume};
 pub(super) enum CpuRequest {
     #[default]
     None,
-    /// The thread stays stopped until home decides whether to migrate it to a different CPU model. Holds the
-    /// address of the faulting instruction, if any.
+    /// The thread stays stopped until home decides whether to migrate the guest to a different CPU model. The
+    /// value is the address of the instruction that raised `SIGILL`, if any.
     Pending(Option<u64>),
     /// Home has declined to migrate the guest to a CPU that supports the instruction at this address. The
     /// next `SIGILL` there is delivered to the guest.

@@ -39,8 +39,8 @@ pub(super) enum Death {
 }
 
 impl Tracer {
-    /// If `signal` would dump core, leaves it pending and asks home to take the process back. Returns whether
-    /// it did.
+    /// If `signal` would make a guest dump core, leaves the signal pending and requests migration, so that
+    /// the core is dumped at home. Returns false if the signal is to be delivered on the node.
     pub(super) fn dies_at_home(&mut self, tid: i32, pid: u32, signal: i32) -> bool {
         if bit(signal) & DUMPING == 0 || self.is_vfork_child(pid) {
             return false;

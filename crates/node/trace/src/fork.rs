@@ -504,7 +504,8 @@ impl Tracer {
     }
 }
 
-/// Restores the signal mask of a forking thread. Returns that mask if it had been replaced.
+/// Restores and returns the signal mask that a thread had before the tracer blocked its signals for a fork.
+/// Returns `None` if no mask was saved.
 fn unblock(tid: i32, fork: &mut Fork) -> Option<u64> {
     let blocked = fork.blocked.take()?;
     if let Err(error) = ptrace::set_blocked(tid, blocked) {

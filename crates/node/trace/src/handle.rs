@@ -30,8 +30,8 @@ pub struct Handle {
     /// The deputies that home has forked in advance for guests' future children, so that a guest's `fork`
     /// need not wait for home.
     pub(super) spares: Spares,
-    /// The threads that have been made to issue a blocking system call, so that descriptors can be installed
-    /// in their processes.
+    /// The current wait, if any, for guest threads to block in system calls injected by the tracer. While a
+    /// thread is blocked, seccomp can install descriptors in its process.
     pub(super) forced: Mutex<Option<PendingInjections>>,
     /// Where to report whether each starting guest has started successfully, by pid.
     pub(super) starting: Mutex<HashMap<u32, StartWaiter>>,

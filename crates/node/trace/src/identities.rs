@@ -11,8 +11,8 @@ use afield_link::wire::DeviceNumbers;
 use super::Tracer;
 
 impl Tracer {
-    /// Returns the `st_dev` that `stat` must report to thread `tid` for the file system whose device number
-    /// at home is `home`. Returns `None` if the thread's process sees the node's own device numbers.
+    /// Translates a file system's device number at `home` into the `st_dev` that `stat` must report to thread
+    /// `tid`. Returns `None` if the thread's process sees the node's own device numbers.
     pub(super) fn device_for(&self, tid: i32, home: u64) -> Option<u64> {
         let register = self.mount.guests.lock();
         let numbers: &DeviceNumbers = register.process(self.threads.get(&tid)?.pid)?.devices.as_ref()?;

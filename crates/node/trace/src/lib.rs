@@ -83,11 +83,12 @@ struct Thread {
     /// The registers and signal mask to restore at a new child's first stop, if the tracer rewrote its fork
     /// into `clone3`.
     child_fixup: Option<fork::ChildFixup>,
-    /// A FUSE request was answered with `EINTR`, which must be turned into a syscall restart.
+    /// Whether the thread's system call got `EINTR` from the FUSE server, which the tracer must change to
+    /// `ERESTARTSYS`.
     restart: bool,
     /// Fix-up to apply to the result of the current system call.
     correction: Option<Correction>,
-    /// The operation in progress that needs a syscall-exit stop.
+    /// The system call, made by the guest or injected, whose syscall-exit stop the tracer is waiting for.
     operation: Option<PendingOperation>,
     /// System calls to start tracing, through a seccomp filter installed at the thread's next stop.
     pending_filter: Option<&'static [u32]>,
@@ -147,7 +148,8 @@ impl Thread {
     }
 }
 
-/// An operation for which the tracer awaits a thread's syscall-exit stop.
+/// The reason why the tracer waits for a thread's syscall-exit stop, with the state needed to handle that
+/// stop.
 #[derive(Debug)]
 enum PendingOperation {
     /// `rt_sigtimedwait`, with the address of its siginfo buffer.
@@ -185,7 +187,8 @@ struct Process {
     held: bool,
     /// The reasons, other than job control, for which the process is paused.
     pauses: Vec<Pause>,
-    /// The process has executed its program. An earlier exit is not reported as a guest's exit.
+    /// Whether the process has started running a guest's program. If it exits before that, the tracer does
+    /// not report a guest exit to home.
     executed: bool,
     /// True once a new guest has reached its first `execve`. If it dies before that call completes, only the
     /// tracer can tell home that it failed to start.
@@ -194,7 +197,8 @@ struct Process {
     killed: bool,
     /// Signals that arrived before the process existed or had executed its program.
     early_signals: Vec<[u8; 128]>,
-    /// Whether the process's reads stop in the tracer, which they do once it has had a signalfd.
+    /// Whether the tracer intercepts the process's reads. It does so from the process's first signalfd on, to
+    /// correct the siginfos that are read.
     reads_stop: bool,
     /// Writes are traced because the process has an `RLIMIT_FSIZE`.
     writes_stop: bool,
@@ -204,7 +208,7 @@ struct Process {
     exempt: limits::Exempt,
     /// Counts the process against the node's limit on guests from this home.
     seat: QuotaPermit,
-    /// The thread that counts as this process's parent for `PR_SET_PDEATHSIG`, if it belongs to a guest.
+    /// The guest thread, if any, whose exit triggers this process's `PR_SET_PDEATHSIG` signal.
     parent_thread: Option<i32>,
     /// The process's migration state.
     migration: MigrationState,
@@ -253,7 +257,7 @@ pub struct Tracer {
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
     early: HashMap<i32, Early>,
-    /// Pending state of guests whose deputy exists but which the node's kernel has not created yet.
+    /// The state, such as early signals, of guests that have a deputy but no process on the node yet, by pid.
     unborn: HashMap<u32, Process>,
     /// Child pids of forks whose caller was killed. The kernel may have created these children without
     /// reporting them.
@@ -273,7 +277,7 @@ pub struct Tracer {
     /// The pids of guests whose threads are stopped, or being stopped, to replace their descriptors or to
     /// migrate them.
     quiesced: HashSet<u32>,
-    /// Paused guests whose threads have yet to be interrupted.
+    /// The pids of guests that are marked as paused, but whose threads the tracer has yet to stop.
     pausing: HashSet<u32>,
     quiesce_request: Option<quiesce::QuiesceRequest>,
 }
@@ -601,8 +605,8 @@ impl Tracer {
         self.resume_or_park_at(tid, how, false);
     }
 
-    /// Resumes a stopped thread, unless it must stay paused. `calm` means that it is about to return to user
-    /// mode with no operation in progress.
+    /// Resumes a thread from a ptrace stop, unless it must stay paused. `calm` is true if the thread is about
+    /// to return to user mode, with no system call in progress.
     fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -680,7 +684,8 @@ impl Tracer {
         }
     }
 
-    /// Cleans up the operations that an exited thread had in progress.
+    /// Cleans up after a thread that exited during a fork, an injected system call or a write exempt from
+    /// `RLIMIT_FSIZE`.
     fn abandon(&mut self, tid: i32, thread: Thread) {
         match thread.operation {
             Some(PendingOperation::Exempt) => self.end_exemption(thread.pid, tid),
@@ -692,8 +697,8 @@ impl Tracer {
         }
     }
 
-    /// Reports that a guest was killed before executing its program. Does nothing if its start was already
-    /// reported.
+    /// Reports that guest `pid` failed to start because it was killed before executing its program. Does
+    /// nothing if the outcome of the start has already been reported.
     fn killed_at_its_start(&self, pid: u32) {
         self.handle.started(pid, Err(died()));
     }

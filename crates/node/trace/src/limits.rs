@@ -29,8 +29,8 @@ const BEGIN_MAX: Duration = Duration::from_millis(20);
 /// `RLIMIT_FSIZE` is lifted.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
-    /// The threads for whose writes `RLIMIT_FSIZE` is lifted. Each has its voluntary context switch count
-    /// from the start of the write, to detect whether it has blocked since.
+    /// The threads currently in a write that is exempt from `RLIMIT_FSIZE`. Each is paired with its voluntary
+    /// context switch count at the start of the write; a higher count shows that it has blocked.
     threads: Vec<(i32, Option<u64>)>,
     /// The process's soft `RLIMIT_FSIZE`, saved while the limit is lifted.
     soft: u64,
@@ -56,7 +56,8 @@ pub(super) struct FilterInstallation {
     begun: bool,
 }
 
-/// Returns whether system call `number` can write to a descriptor held at home.
+/// Returns whether system call `number` is one of the writes that the tracer intercepts in a process with an
+/// `RLIMIT_FSIZE`.
 pub(super) fn is_write(number: u64) -> bool {
     FILE_WRITES.iter().any(|&call| u64::from(call) == number)
 }
@@ -68,7 +69,8 @@ fn set(tid: i32, soft: u64) {
 }
 
 impl Tracer {
-    /// Applies a new `RLIMIT_FSIZE` and answers the call that set it.
+    /// Sets the soft `RLIMIT_FSIZE` of guest `target` on the node, and completes the intercepted system call
+    /// that requested the change.
     pub(super) fn limit_files(&mut self, target: u32, soft: u64, answer: &CallAnswer) {
         let leader = self.mount.guests.leader_of(target);
         if let (Some(process), Some(leader)) = (self.processes.get_mut(&target), leader) {

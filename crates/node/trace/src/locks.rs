@@ -37,7 +37,8 @@ impl Tracer {
         }
     }
 
-    /// Restores the original registers after a rewritten `flock`, so that a restart also repeats `flock`.
+    /// Restores a thread's registers after a directory `flock` that the tracer rewrote into an `ioctl`. If
+    /// the call is restarted, it thus restarts as `flock`.
     pub(super) fn lock_ended(&self, tid: i32, before: &Registers) {
         let restored = ptrace::registers(tid).and_then(|after| {
             let registers = Registers {

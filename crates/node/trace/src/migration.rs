@@ -18,7 +18,8 @@ use super::{Resume, Thread, Tracer, siginfo};
 pub enum CaptureError {
     /// A thread has not yet stopped where its state can be saved; a retry may succeed.
     Busy(String),
-    /// The guest cannot be captured in its current state. It must be resumed before the next attempt.
+    /// The guest cannot be checkpointed in its current state. A retry may succeed, but only after the guest
+    /// has run again.
     Later(String),
     /// The guest cannot be captured, and retrying will not help.
     Never(String),
@@ -34,8 +35,8 @@ pub(crate) enum MigrationState {
     Departing,
     /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
-    /// The process will receive a migrating guest's image after its `execve`. Until then it is resumed from
-    /// any stop.
+    /// The process was created to become a guest that is migrating to this node. The tracer does not keep it
+    /// stopped until it has completed `execve`.
     Arriving,
     /// An arriving process is being restored from its image.
     Restoring,
@@ -184,8 +185,9 @@ impl Tracer {
         true
     }
 
-    /// Starts restoring a guest's image into a new process that is stopped after `execve`. `files` are
-    /// descriptors of the files to map, and `closed` the descriptors to mark close-on-exec.
+    /// Starts restoring a migrating guest's checkpoint `image` into a new process that is stopped after
+    /// `execve`. `files` lists the descriptors of the files to map, and `closed` lists the descriptors to
+    /// mark close-on-exec.
     pub fn begin_restore(
         &mut self,
         pid: u32,

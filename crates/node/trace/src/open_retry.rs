@@ -34,7 +34,8 @@ fn flags(registers: &mut Registers) -> Option<&mut u64> {
 }
 
 impl Tracer {
-    /// Schedules a retry of a finished `open` that failed on a symlink or opened the link itself.
+    /// Arranges to repeat a thread's `open` without `O_NOFOLLOW`, if it failed on a `/proc` symlink or opened
+    /// the link itself.
     pub(crate) fn note_opening(&mut self, tid: i32, registers: Registers) {
         let link = (registers.rax as i64 >= 0).then_some(registers.rax);
         if (link.is_some() || IS_LINK.contains(&(registers.rax as i64)))
@@ -48,7 +49,8 @@ impl Tracer {
         }
     }
 
-    /// Injects the next call of an `open` retry: closing the link's descriptor, or the `open` itself.
+    /// Makes a thread repeat its `open` without `O_NOFOLLOW`. If the first attempt opened the symlink itself,
+    /// first injects a `close` of that descriptor.
     pub(crate) fn open_again(&mut self, tid: i32, opening: Box<OpenRetry>) {
         let mut registers = opening.registers;
         match opening.link {

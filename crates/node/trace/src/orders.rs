@@ -24,7 +24,8 @@ pub enum Order {
     /// A job's first process is about to be created as guest `pid`. Until it exists, save any signals and
     /// stop or kill commands for it.
     Expect { pid: u32 },
-    /// The guest announced by `Expect` could not be started; stop buffering events for it.
+    /// Discard the signals and commands saved for guest `pid` since `Expect`, because its process could not
+    /// be created.
     Unexpect { pid: u32 },
     /// The new guest `pid` has reached its first `execve`, and may already have died in it. From now on, only
     /// the tracer tells home whether the guest started.
@@ -87,19 +88,19 @@ pub enum Order {
         soft: u64,
         answer: CallAnswer,
     },
-    /// Answer a call that received descriptors over a socket, when the tracer must finish installing them in
-    /// the guest.
+    /// Complete a guest's socket receive call that delivers descriptors. Before it returns, install any
+    /// `O_PATH` descriptors and, if needed, start intercepting `lseek`.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Start tracing `lseek` or `readlink` in a thread's process, since they may now refer to descriptors
-    /// held at home. The seccomp filter is installed when the thread's current call ends; `then` runs once
-    /// that is arranged.
+    /// Start intercepting `lseek` or `readlink` in a thread's process, because these calls may now refer to
+    /// descriptors held at home. Schedule a seccomp filter for the end of the thread's current system call,
+    /// and run `then`.
     Watch {
         tid: i32,
         watch: Watch,
         then: Task<OnWatched>,
     },
-    /// Stop all threads of the given guests except `sender`, whose blocked call caused the request, and then
-    /// run `then`.
+    /// Stop all threads of the given guests, and then run `then`. Skip thread `sender`, which is already
+    /// blocked in the system call that needs the others stopped.
     Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
@@ -167,8 +168,9 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// A callback that runs once the tracer has arranged to intercept `lseek` or `readlink` in a process. The
-/// thread is then certain to stop at the end of its current system call, to install the seccomp filter.
+/// A callback that runs once the tracer has scheduled a seccomp filter to intercept a guest's `lseek` or
+/// `readlink` calls. The guest's current system call can then no longer return before the filter is
+/// installed.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
 /// A closure to run on the tracer thread.

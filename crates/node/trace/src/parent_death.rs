@@ -118,8 +118,8 @@ impl Tracer {
         }
     }
 
-    /// Replaces thread `before` with `now` as the parent whose exit triggers its children's
-    /// `PR_SET_PDEATHSIG` signals. `now` is the surviving thread after an `execve`, or `None` if the parent
+    /// Reassigns the children of thread `before` to thread `now`, whose exit will trigger their
+    /// `PR_SET_PDEATHSIG` signals. `now` is the thread that survived an `execve`, or `None` if the parent
     /// process has exited.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();

@@ -25,8 +25,8 @@ pub(super) struct PartialWrite {
     done: u64,
     /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// The socket system call and flags with which to transfer the remaining data, or `None` to use `write`.
-    /// Even if the original call was a plain write, `sendto` is tried first.
+    /// The system call (`sendto` or `recvfrom`) and `MSG_*` flags with which to finish a partial transfer, or
+    /// `None` for `write`. Even a plain write is first continued with `sendto`, which can suppress `SIGPIPE`.
     message: Option<(i64, u64)>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -196,7 +196,8 @@ impl PartialWrite {
     }
 }
 
-/// Computes the remainder of a thread's finished call, if it was a blocking transfer that returned short.
+/// If a thread's blocking write or `MSG_WAITALL` receive has just returned a short count, returns what is
+/// left to transfer.
 fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<PartialWrite> {
     let done = u64::try_from(registers.rax as i64)
         .ok()

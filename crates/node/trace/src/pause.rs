@@ -11,7 +11,7 @@ use super::Tracer;
 /// Maximum number of simultaneous pauses that home can impose on one guest.
 const PAUSES_MAX: usize = 64;
 
-/// The reason for a pause. A guest runs again when all of its pauses have ended.
+/// A reason for keeping a guest paused. Several can apply at once, and the guest resumes when none is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pause {
     /// Home has requested the pause with this id.
@@ -62,7 +62,7 @@ impl Tracer {
         }
     }
 
-    /// Discards the memory of a captured guest, after home has saved it.
+    /// Frees the memory of a stopped, checkpointed guest on the node, after home has saved its contents.
     pub fn release_memory(&mut self, pid: u32, swap: &Swap) -> Result<(), String> {
         let released = self.mount.guests.inject(pid, || swap.release());
         released.map_err(|error| error.to_string())

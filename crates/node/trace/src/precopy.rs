@@ -12,11 +12,11 @@ use super::Tracer;
 /// been pre-copied.
 #[derive(Debug)]
 pub struct PrecopyState {
-    /// The descriptor number of a Unix socket in the process being restored. The migrating guest's
-    /// descriptors are queued on that socket.
+    /// The Unix socket from which the process being restored receives the migrating guest's descriptors, as a
+    /// descriptor number in that process.
     pub channel: u32,
-    /// Number of the guest's descriptors that are queued on `channel`. Once received, they get the numbers
-    /// from 0 upwards.
+    /// Number of descriptors that the process being restored must receive from the socket `channel`. They are
+    /// numbered from 0 as they arrive.
     pub count: u32,
     /// Numbers of dummy descriptors that only fill gaps in the guest's descriptor numbering. They are closed
     /// after being received.
@@ -31,7 +31,8 @@ pub struct PrecopyState {
 }
 
 impl Tracer {
-    /// Starts dirty page tracking for a guest that has just been captured and is still stopped.
+    /// Starts tracking which pages a guest modifies, for pre-copy migration. The guest must have just been
+    /// checkpointed and still be stopped.
     pub fn track(&mut self, pid: u32, image: &Image) -> Result<Tracking, String> {
         let leader = self.mount.guests.leader_of(pid).ok_or("it has ended")?;
         let id = ThreadId {
@@ -77,8 +78,8 @@ impl Tracer {
     }
 }
 
-/// Makes the process that will become a migrating guest receive the guest's descriptors. The kernel assigns
-/// the lowest free numbers, which are the intended ones.
+/// Installs a migrating guest's descriptors in the process being restored, by injecting `recvmsg` calls. They
+/// get their original numbers because the kernel assigns the lowest free ones in order.
 fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
     /// Offsets of the `struct iovec`, the data byte and the control buffer in the guest memory used for the
     /// injected `recvmsg`. They follow the `struct msghdr`.

@@ -27,17 +27,17 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// blocked in a call forwarded to home.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Callback that runs on a worker thread once all threads of the requested guests are stopped or blocked. The
-/// argument is false if the requesting thread has exited.
+/// A callback that runs on a worker thread once all threads of a set of guests are stopped or blocked. Its
+/// argument is false if the thread whose system call needed them stopped has since exited.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The guest thread whose system call caused the request to stop guests. It is already blocked in that
-    /// call.
+    /// The thread, if any, whose system call needs the other guest threads stopped. It is blocked in that
+    /// call, so it need not be stopped itself.
     sender: Option<i32>,
-    /// If set, the callback does not run before this time, even if all threads seem stopped. The delay is for
-    /// threads that have yet to reach their ptrace stop.
+    /// The earliest time at which to report that the guests have stopped. The delay covers threads that seem
+    /// stopped but have yet to reach their ptrace stop.
     from: Option<Instant>,
     then: OnQuiesced,
 }
@@ -201,9 +201,8 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest is a `vfork` child whose parent is suspended until the child calls `execve` or
-    /// exits. Returns false if the child is migrating, with a copy of its parent's memory, to call `execve`
-    /// elsewhere.
+    /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended. A child that is
+    /// migrating to call `execve` elsewhere does not count, since it takes a copy of the parent's memory.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register
@@ -350,7 +349,8 @@ impl Tracer {
         resume(tid, Resume::ToCallEnd);
     }
 
-    /// Handles the entry or exit stop of a call injected into a quiesced thread.
+    /// Handles the syscall-entry or syscall-exit stop of a system call that the tracer injected into one
+    /// thread of a stopped guest.
     pub(super) fn injected_call_stop(&mut self, tid: i32, mut forced: Box<Injection>) {
         if !forced.begun {
             forced.begun = true;

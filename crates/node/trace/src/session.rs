@@ -6,13 +6,14 @@ use std::fmt::Debug;
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 
-/// The callbacks through which the tracer reports guest events and controls intercepted system calls. Those
-/// calls are identified by the IDs stored in the node's table of guests.
+/// The callbacks through which the tracer reports guests' forks, signals and exits to the rest of the node,
+/// and cancels their forwarded system calls. Call IDs come from the node's table of guests.
 pub trait Session: Debug + Send + Sync {
     /// Records a signal from home for a guest. Returns false if the guest has already received it.
     fn record_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
 
-    /// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
+    /// Kills a guest, so that it cannot run again when home answers one of its pending system calls. Returns
+    /// whether the guest exists.
     fn kill(&self, pid: u32) -> bool;
 
     /// Records that process `maker` has created guest `pid`. `exit_signal` is `None` if the new guest is a
@@ -25,8 +26,8 @@ pub trait Session: Debug + Send + Sync {
     /// Removes an exited process without reporting its exit.
     fn forget(&self, pid: u32);
 
-    /// Returns whether a thread is blocked in an intercepted call that changes nothing on the node when
-    /// answered, such as one forwarded to home. Such a thread counts as stopped.
+    /// Returns whether a thread can be treated as stopped because it is blocked in an intercepted system
+    /// call, such as one forwarded to home. Only calls whose completion changes nothing on the node qualify.
     fn waits(&self, tid: i32) -> bool;
 
     /// Interrupts a forwarded call because its thread has a signal.

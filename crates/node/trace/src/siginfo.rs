@@ -18,9 +18,9 @@ const MARK: u64 = 0xaf1e_1d00 << 32;
 /// The kernel's first real-time signal number.
 const FIRST_REAL_TIME: i32 = 32;
 
-/// Maximum number of siginfos stored per process for one non-real-time signal. The kernel keeps only one
-/// instance pending, but which one is unknown: normally the first since the last delivery, or a later one if
-/// the process discarded the first.
+/// Maximum number of siginfos stored per process for one non-real-time signal. Several are stored because the
+/// tracer cannot tell which instance the kernel keeps pending: normally the first since the last delivery,
+/// but a later one if the process discarded the first.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
@@ -141,8 +141,9 @@ impl SignalInfos {
     }
 }
 
-/// Returns whether a signal came from a process outside the sandbox and was not relayed from home.
-/// Thread-directed signals do not count: only afield sends those from outside, on the kernel's behalf.
+/// Returns whether the siginfo `shown` describes a signal sent from outside the sandbox, other than one
+/// relayed from home. Returns false for thread-directed signals, whose only outside sender is afield acting
+/// for the kernel.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()

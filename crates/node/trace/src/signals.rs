@@ -73,8 +73,8 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Marks a signal as legitimate because a guest queued it, or because it was pending when guest `pid`
-    /// migrated here. Otherwise the tracer discards a signal without a sender pid as coming from outside the
+    /// Keeps the tracer from discarding a signal that a guest queued, or that was pending when guest `pid`
+    /// migrated here. If such a signal has no sender pid, it would otherwise seem to come from outside the
     /// sandbox.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
@@ -115,8 +115,8 @@ impl Handle {
     }
 }
 
-/// Returns whether the kernel would discard a signal immediately if the process were untraced. In a traced
-/// process, the signal would interrupt calls that it does not interrupt natively.
+/// Returns whether the kernel would discard `signal` at once if process `leader` were not traced. Such a
+/// signal must not be sent, because under ptrace it would interrupt system calls.
 fn is_dropped(leader: i32, signal: i32) -> bool {
     // `SIGCONT` and stop signals also discard each other when pending, even if ignored.
     if signal == libc::SIGCONT || bit(signal) & signals::STOPS != 0 {
@@ -240,9 +240,11 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a deferred signal to a guest, and immediately adds it to the recent signals that are replayed
-    /// to new children. Going through the tracer's command queue could delay this past home's reply to a
-    /// later fork, and that child would miss a process-group signal.
+    /// Delivers a signal from home that arrived before the guest had started, and records it in case a new
+    /// child must also get it as a process-group signal.
+    ///
+    /// This bypasses the tracer's command queue. Otherwise home's reply to a later fork could be handled
+    /// first, and that child would miss the signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {

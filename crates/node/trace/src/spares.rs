@@ -13,8 +13,8 @@ use super::{Handle, Order, Tracer};
 /// Maximum number of pre-forked deputies recorded for one guest's future children. Home creates only a few.
 const EACH_MAX: usize = 64;
 
-/// Pids of the deputies that home has pre-forked for future children, oldest first, by parent pid. The parent
-/// may itself be pre-forked.
+/// Maps a parent's pid to the deputies that home has forked in advance for its future children, oldest first.
+/// The parent is a guest or another such deputy.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, VecDeque<u32>>>);
 
@@ -61,8 +61,8 @@ impl Handle {
         self.spares.take_all(parent);
     }
 
-    /// Handles home's request to take back the deputies that it forked in advance for children of `parent`,
-    /// by telling it which are unused and can be discarded.
+    /// Gives up the unused deputies that home forked in advance for children of `parent`, and tells home to
+    /// discard them. Called when home asks for them back.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {

@@ -27,11 +27,11 @@ use super::{Resume, Tracer};
 /// home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
-    /// `lseek` on files whose offset is kept at home. The default seccomp filter intercepts `lseek` by the
-    /// descriptor numbers that the job inherited, but a file received over a socket can have any number.
+    /// Intercept `lseek`, because the process has received over a socket a file whose offset is kept at home.
+    /// The default seccomp filter covers only the descriptor numbers that the job inherited.
     Seeks,
-    /// `readlink` in a process whose working directory is `/proc/PID/fd`. Other processes need no tracing,
-    /// because the FUSE server sees their path lookups that lead to this directory.
+    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. From any other
+    /// directory, the FUSE server notices a `readlink` of a descriptor during path lookup.
     Links,
 }
 
@@ -65,8 +65,8 @@ impl Watches {
     }
 }
 
-/// Returns the afield-specific system call number under which a `readlink` or `readlinkat` of
-/// `/proc/PID/fd/N` is intercepted.
+/// Maps `readlink` or `readlinkat` to the fake system call number that makes afield answer the call instead
+/// of the node's kernel. Used for `/proc/PID/fd/N` links.
 pub(super) fn link_at_home(number: u64) -> Option<u32> {
     match u32::try_from(number).ok()? {
         nr::READLINK => Some(READLINK_AT_HOME),

@@ -38,7 +38,8 @@ pub struct FilterOptions {
     pub correct_owners: bool,
     /// Whether a file size limit applies, in which case calls that can exceed it stop in the tracer.
     pub limit_files: bool,
-    /// Whether [`IPC_CALLS`] raise a seccomp user notification.
+    /// Whether the System V IPC and POSIX message queue calls in [`IPC_CALLS`] raise a seccomp user
+    /// notification.
     pub notify_ipc: bool,
 }
 
@@ -71,8 +72,8 @@ pub const FILE_WRITES: [u32; 7] = [
     nr::FALLOCATE,
 ];
 
-/// Maximum number of [`FilterOptions::seekable`] entries that the filter checks individually. With more,
-/// every `lseek` is intercepted.
+/// Maximum number of descriptors in [`FilterOptions::seekable`] that the seccomp filter compares with the
+/// first argument of `lseek`. If there are more, it intercepts every `lseek`.
 pub const SEEKABLE_MAX: usize = 64;
 
 impl FilterOptions {
@@ -152,7 +153,8 @@ impl Action {
 enum Leaf {
     /// A fixed verdict, regardless of arguments.
     Return(Action),
-    /// The verdict depends on the argument rules of this table row.
+    /// The seccomp verdict depends on the call's arguments, as specified by this row of the system call
+    /// table.
     Rules(&'static Row),
     /// Intercept `lseek` only if its descriptor number is that of a file inherited from home.
     Seek,

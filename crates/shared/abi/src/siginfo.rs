@@ -12,14 +12,15 @@ const POLL_LAST: i32 = 6;
 /// A field's offset in `siginfo_t`, its offset in `signalfd_siginfo`, and its size.
 type Field = (usize, usize, usize);
 
-/// Sender's pid and uid.
+/// The location of the signal sender's pid and uid in `siginfo_t` and `signalfd_siginfo`.
 const SENDER: Field = (16, 12, 8);
-/// `si_value` as a pointer. `signalfd_siginfo` has a separate field for the integer form.
+/// The location of the pointer form of `si_value` in `siginfo_t` and `signalfd_siginfo`. The latter has a
+/// separate field for the integer form.
 const VALUE: Field = (24, 48, 8);
 const VALUE_NUMBER: Field = (24, 44, 4);
 
-/// Returns the valid fields for a signal and code, following the kernel's `siginfo_layout` and
-/// `signalfd_copyinfo`.
+/// Returns the siginfo fields that are valid for this signal number and `si_code`, following the kernel's
+/// `siginfo_layout` and `signalfd_copyinfo`.
 fn fields(signal: i32, code: i32) -> &'static [Field] {
     const SIGILL: i32 = 4;
     const SIGTRAP: i32 = 5;
@@ -45,8 +46,8 @@ fn fields(signal: i32, code: i32) -> &'static [Field] {
     }
 }
 
-/// Returns a new record with only the signal number, errno and code, which begin both `siginfo_t` and
-/// `signalfd_siginfo`. Also returns the list of fields left to convert.
+/// Starts a conversion between `siginfo_t` and `signalfd_siginfo` by copying their common prefix: signal
+/// number, errno and code. Returns the partly filled struct and the fields left to convert.
 fn head(info: &[u8; INFO_BYTES]) -> ([u8; INFO_BYTES], &'static [Field]) {
     let word = |at: usize| i32::from_le_bytes([info[at], info[at + 1], info[at + 2], info[at + 3]]);
     let mut other = [0; INFO_BYTES];

@@ -72,7 +72,7 @@ pub const SCM_PIDFD: i32 = 4;
 /// A control message within an ancillary data buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Control {
-    /// Offset of the message header in the buffer.
+    /// Offset of the control message's `cmsghdr` in the ancillary data.
     pub start: usize,
     /// Length in bytes, including the header.
     pub length: usize,
@@ -83,7 +83,7 @@ pub struct Control {
 }
 
 impl Control {
-    /// Returns the payload's range within the buffer.
+    /// Returns the byte range of this control message's payload within the ancillary data.
     pub fn data(&self) -> std::ops::Range<usize> {
         self.start + CONTROL_HEAD_BYTES..self.start + self.length
     }
@@ -131,7 +131,8 @@ pub const FILTER_INSTRUCTIONS_MAX: usize = 4096;
 pub enum OptionValue {
     /// The value is copied as plain bytes.
     Bytes,
-    /// A packet filter (`struct sock_fprog`). The instructions it points to are forwarded instead.
+    /// The option value is a `struct sock_fprog`. The BPF instructions that it points to are sent to home in
+    /// place of the struct.
     Filter,
     /// The value contains pointers or descriptors that cannot be forwarded.
     Refused,
@@ -139,8 +140,10 @@ pub enum OptionValue {
     Process,
 }
 
-/// Classifies an option value of `setsockopt` (if `set`) or `getsockopt`. Every option that contains pointers
-/// must be listed here, or home's kernel would dereference them in the deputy's memory.
+/// Returns how to forward the value of a socket option to home, for `setsockopt` (if `set`) or `getsockopt`.
+///
+/// This function must know every option that contains pointers, or home's kernel would dereference them in
+/// the deputy's memory.
 pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     const SO_ATTACH_BPF: i32 = 50;
     const SO_ATTACH_REUSEPORT_CBPF: i32 = 51;
@@ -174,8 +177,8 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     }
 }
 
-/// Returns true if a socket reports `errno` only once, to the next call that has not yet transferred any
-/// data.
+/// Returns whether `errno` is a socket error, such as `ECONNRESET`, that the kernel clears once reported.
+/// Such an error goes to the next call that has not yet transferred any data.
 pub fn is_reported_once(errno: i32) -> bool {
     const REPORTED_ONCE: [i32; 6] = [
         libc::ECONNRESET,

@@ -27,13 +27,13 @@ pub struct LockRequest {
     pub until: Option<Time>,
     /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
-    /// Number of consecutive fencing tokens that the holder gets in addition to the usual one. The grant
-    /// reports the highest of them.
+    /// Number of additional, consecutive fencing tokens to reserve for the lock holder, which normally gets
+    /// one. The holder is told only the highest token.
     pub extra_tokens: u64,
 }
 
-/// An output of the client that acquires a lock from a majority of servers: a message to send, or a lock
-/// event to report.
+/// What the caller must do next for a lock that needs a majority of lock servers: send a message to one
+/// server, or report an event such as the grant.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send this protocol line to the server with this index.
@@ -57,8 +57,8 @@ enum Vote {
     Asked,
     /// The server granted the lock with this fencing token.
     Granted(u64),
-    /// The server has been asked to raise the grant's fencing token to the value that the client chose for
-    /// all servers.
+    /// The server has granted the lock, and has been asked to raise its fencing token so that all servers use
+    /// the same one. Its reply is pending.
     Raising,
     /// The server granted the lock and will issue only higher fencing tokens to later holders.
     Agreed,

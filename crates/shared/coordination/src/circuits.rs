@@ -18,9 +18,8 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of packets buffered at one end of a direct channel between mailbox clients; the next
-/// constant limits their total size. A writer that would exceed either must send through the mailbox server
-/// instead.
+/// Maximum number of packets buffered at one end of a direct channel between two mailbox clients; `BYTES_MAX`
+/// limits their total size. Beyond either limit, the client must send through the mailbox server instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
@@ -47,8 +46,8 @@ pub enum Role {
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// Cumulative acknowledgement: the number of the peer's packets that the client has read or, for
-    /// requests, answered.
+    /// Cumulative acknowledgement: how many packets from the opposite direction this packet's sender has
+    /// consumed. A request counts once it is answered, any other packet once it is read.
     pub done: u64,
     /// The payload written by the client.
     pub body: Vec<u8>,
@@ -62,8 +61,8 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// The final state of one end of a direct client-to-client channel, from which the mailbox server resumes
-/// relaying.
+/// The counters and buffered packets left at one end of a closed direct channel between two mailbox clients.
+/// The mailbox server needs them to resume relaying the clients' messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that the client has written.
@@ -86,8 +85,8 @@ pub struct Endpoint {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of packets acknowledged to the peer. The next field counts the bytes read since the last
-    /// acknowledgement.
+    /// Number of received packets that this end of the channel has acknowledged. The next field counts the
+    /// bytes that its client has read since the last acknowledgement.
     acknowledged: u64,
     unacked_bytes: usize,
     needs_wakeup: bool,
@@ -110,10 +109,11 @@ impl Endpoint {
         }
     }
 
-    /// Handles a write by the client and returns the packet for the peer. Returns `None` if the client may
-    /// not write: it only receives, or is a server with no request to answer.
+    /// Turns a message written by the local mailbox client into a packet for its peer. Returns `None` if the
+    /// client may not write, because it only receives or has no request to answer.
     ///
     /// # Errors
+    ///
     /// Fails without changing any state if the send buffer is full.
     pub fn write(&mut self, body: Vec<u8>) -> Result<Option<Packet>, Full> {
         if self.role == Role::Receiver || self.role == Role::Server && self.read == self.written {
@@ -135,8 +135,8 @@ impl Endpoint {
         !self.unread.is_empty() && (self.role != Role::Server || self.read <= self.written)
     }
 
-    /// Returns whether a message has become readable since the last call. If so, a client polling the
-    /// connection must be woken.
+    /// Returns and clears the flag that a message has become readable. If it was set, the caller must wake
+    /// the mailbox client, which may be polling its connection.
     pub fn take_wakeup(&mut self) -> bool {
         std::mem::take(&mut self.needs_wakeup) && self.has_next()
     }
@@ -236,18 +236,18 @@ impl Endpoint {
 pub struct Outstanding {
     /// The messages that the receiving client has not read, or the requests that it has not answered.
     pub written: Vec<Vec<u8>>,
-    /// Whether the first entry of `written` is a request that the receiving client may have read but has not
-    /// answered.
+    /// Whether the receiving mailbox client may already be working on the first request in `written`. If so,
+    /// that request must not be delivered to another client.
     pub call_in_progress: bool,
     /// The replies that the requesting client has not read.
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Computes the messages still outstanding when a direct channel closes, from the final states of its sending
-/// (`front`) and receiving (`back`) ends.
+/// Computes the messages that the mailbox server must take over when a direct channel between two clients
+/// closes. `front` and `back` are the final states of the sending and receiving ends.
 ///
-/// An end is `None` if its node is gone. `back` is also `None` if its node is unreachable and other clients
-/// should not wait for it. A missing `back` is assumed to have processed only what it acknowledged.
+/// A state is `None` if its node is gone. `back` is also `None` if its node is unreachable and other clients
+/// should not wait for it. The receiver is then assumed to have processed only what it acknowledged.
 pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
@@ -273,8 +273,9 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the packets that `writer` sent, skipping the first `done` packets. If the writer's state is lost,
-/// they are taken from the unread packets of `reader`.
+/// Returns the unprocessed packets in one direction of a closed channel between mailbox clients: all after
+/// the first `done`. They come from the send buffer of `writer` or, if that is lost, the receive buffer of
+/// `reader`.
 fn outstanding(writer: Option<&EndpointState>, reader: Option<&EndpointState>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (

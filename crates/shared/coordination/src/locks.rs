@@ -170,7 +170,7 @@ impl LockTable {
         names.iter().for_each(|name| self.grant(now, name));
     }
 
-    /// Returns whether the table can accept another request.
+    /// Returns whether the number of waiting and granted lock requests is below the limit.
     pub fn has_capacity(&self) -> bool {
         self.claims.len() < REQUESTS_MAX
     }
@@ -245,7 +245,7 @@ impl LockTable {
         }
     }
 
-    /// Marks a client as reachable again and stops its lease timers.
+    /// Marks a client as reachable again, so that its locks no longer expire.
     pub fn mark_reachable(&mut self, now: Time, connection: Connection) {
         for ticket in self.tickets(connection) {
             let Some(claim) = self.claims.get_mut(&ticket) else {
@@ -265,7 +265,8 @@ impl LockTable {
         self.deadlines.first_key_value().map(|((time, _), ())| *time)
     }
 
-    /// Processes expired waits and leases.
+    /// Times out overdue lock requests, and revokes the locks of clients that have been unreachable for too
+    /// long.
     pub fn advance(&mut self, now: Time) {
         while let Some((&(time, ticket), ())) = self.deadlines.first_key_value()
             && time <= now

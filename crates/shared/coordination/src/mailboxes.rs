@@ -122,7 +122,8 @@ pub struct MailboxInfo {
 #[derive(Debug)]
 struct QueuedMessage {
     message: Message,
-    /// Whether the mailbox has stored the message, which counts against its limits while queued.
+    /// Whether the message has been granted space in the mailbox. If so, it counts against the mailbox's size
+    /// limits while it is queued.
     is_stored: bool,
     is_repeated: bool,
     /// Whether the sender has disconnected or stopped waiting.
@@ -134,8 +135,8 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Returns `outcome` with the request ID and connection of the message's sender, or `None` if the sender
-    /// is not waiting for a result.
+    /// Addresses `outcome` to this message's sender by adding the sender's request ID and connection. Returns
+    /// `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -187,7 +188,8 @@ enum Due {
 }
 
 impl Mailboxes {
-    /// Returns whether the global limits allow another request with a message of `bytes` bytes.
+    /// Returns whether the limits across all mailboxes allow one more send or receive request, with `bytes`
+    /// bytes of payload.
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
@@ -294,8 +296,8 @@ impl Mailboxes {
         }
     }
 
-    /// Marks a client as unreachable. It receives no messages, and its unacknowledged ones are requeued after
-    /// `LEASE`.
+    /// Stops delivering messages to a client that has become unreachable. If this lasts for `LEASE`, the
+    /// messages that it has not acknowledged return to their mailboxes.
     pub fn mark_unreachable(&mut self, now: Time, connection: Connection) {
         if let Entry::Vacant(entry) = self.cut_off.entry(connection) {
             let end = *entry.insert(now + LEASE);
@@ -387,8 +389,8 @@ impl Mailboxes {
         self.by_connection.range(all).map(|(_, ticket)| *ticket).collect()
     }
 
-    /// Admits messages that were waiting for space into the mailbox, as far as they fit, and delivers
-    /// messages to waiting receivers.
+    /// Stores as many blocked senders' messages as now fit in `mailbox`, and delivers its messages to waiting
+    /// receivers.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
             self.store_blocked(mailbox);
@@ -521,8 +523,8 @@ impl Mailboxes {
         Some(letter)
     }
 
-    /// Requeues a receiver's unacknowledged messages at their original positions. Those that expect a reply
-    /// fail instead.
+    /// Returns the messages that a receiver has not acknowledged to their original positions in their
+    /// mailboxes. If a message expects a reply, its sender gets an error instead.
     fn requeue(&mut self, connection: Connection) {
         let all = (connection, Ticket(0))..=(connection, Ticket(u64::MAX));
         let held: Vec<_> = self

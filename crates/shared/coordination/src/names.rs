@@ -13,7 +13,8 @@ use std::sync::Arc;
 
 use crate::{Connection, Ticket, Time};
 
-/// Maximum number of services, and separately of watches.
+/// Maximum number of registered services. The same limit applies separately to clients' subscriptions to
+/// service names.
 pub const SERVICES_MAX: usize = 16_384;
 
 /// A registered service.

@@ -83,7 +83,8 @@ impl<'a> Line<'a> {
         }
     }
 
-    /// Whether the line has this flag. The second word is never a flag: it is a name or a value.
+    /// Returns whether the header line contains the word `flag`. The first two words are skipped, since they
+    /// are the verb and a name or value.
     pub fn has(self, flag: &str) -> bool {
         self.words().skip(2).any(|word| word == flag)
     }

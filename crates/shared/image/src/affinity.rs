@@ -13,8 +13,8 @@ fn cpus_of(tid: i32) -> Vec<u16> {
         .collect()
 }
 
-/// Lists the CPUs in a thread's affinity mask if it has fewer than the caller's. Otherwise returns an empty
-/// list, meaning no restriction.
+/// Lists the CPUs on which thread `tid` may run, if they are fewer than the calling thread's. Otherwise
+/// returns an empty list, meaning no restriction.
 pub fn restriction(tid: i32) -> Vec<u16> {
     let cpus = cpus_of(tid);
     if cpus.len() < cpus_of(0).len() {

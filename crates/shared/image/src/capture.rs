@@ -24,8 +24,8 @@ use crate::{checks, pages, settings};
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`, which returns the barrier types that a process has registered for.
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
 
-/// Maximum number of single steps to get a thread out of the vDSO. A clock function starts over after each
-/// timer tick, so on a slow or busy machine no number of steps may be enough.
+/// Maximum number of single steps to get a thread out of the vDSO. Stepping might otherwise never end on a
+/// slow or busy machine, because the vDSO's clock functions retry after each timer tick.
 const STEPS_MAX: usize = 500;
 
 /// Maximum number of injected calls per batch.
@@ -56,7 +56,8 @@ pub fn capture(threads: &[ThreadId], sleepers: &SleepSamples) -> Result<Image, E
     capture_with(threads, sleepers, Injection::Fast)
 }
 
-/// Like [`capture`], with a choice of how system calls are injected.
+/// Captures the image of a process like [`capture`]. `injection` selects whether the process must survive if
+/// its tracer dies during the capture.
 pub(crate) fn capture_with(
     threads: &[ThreadId],
     sleepers: &SleepSamples,
@@ -114,7 +115,8 @@ fn has_handler_waiting(tid: i32, status: &Status) -> Result<bool, Error> {
     Ok(pending(tid, false)?.iter().chain(&pending(tid, true)?).any(waits))
 }
 
-/// Whether a `SIGTRAP` is pending that single-stepping this thread would consume.
+/// Returns whether a `SIGTRAP` is pending for a thread or its process. Single-stepping the thread would
+/// consume that signal.
 pub(crate) fn has_pending_trap(tid: i32) -> bool {
     let signals = [false, true]
         .into_iter()
@@ -122,8 +124,8 @@ pub(crate) fn has_pending_trap(tid: i32) -> bool {
     signals.flatten().any(|signal| signal.number() == libc::SIGTRAP)
 }
 
-/// Moves all threads out of the vDSO and of rseq critical sections, which cannot be resumed elsewhere. For a
-/// fast injection, also blocks their signals.
+/// Prepares stopped threads for capture by moving them out of the vDSO and of rseq critical sections, where
+/// they could not resume on another machine. With `Injection::Fast`, also blocks their signals.
 fn freeze(
     threads: &[ThreadId],
     status: &Status,
@@ -175,7 +177,8 @@ fn check_position(registers: &Registers, vdso: Option<memory::Span>) -> Result<(
     registers.is_native().then_some(()).ok_or(Refusal::NotNative)
 }
 
-/// Makes it safe to inject system calls into the leader of a stopped process without capturing it.
+/// Checks that system calls can safely be injected into a stopped process's main thread, and aborts that
+/// thread's rseq critical section. Used when the process's state is not being captured.
 pub(crate) fn prepare_leader(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
     checks::before_injection(leader, threads)?;
     let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
@@ -186,7 +189,8 @@ pub(crate) fn prepare_leader(leader: i32, threads: &[ThreadId]) -> Result<(), Er
     Ok(())
 }
 
-/// Single-steps a thread until it is outside the vDSO, whose data differs on the target.
+/// Single-steps a thread until it is outside the vDSO. A vDSO function cannot continue on another machine,
+/// because the kernel data that it reads differs there.
 fn leave_vdso(thread: &mut FrozenThread, vdso: Option<memory::Span>) -> Result<(), Error> {
     let tid = thread.tid;
     for _ in 0..STEPS_MAX {
@@ -313,7 +317,8 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     image
 }
 
-/// Ignores `SIGTRAP` again if the process ignored it. The traps caused by injection reset it to the default.
+/// Sets `SIGTRAP` back to `SIG_IGN` if the process was ignoring it. Injecting system calls raises traps,
+/// which make the kernel reset that disposition to the default.
 fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Result<(), Error> {
     if status.ignored & !ALL_BUT_TRAP == 0 {
         return Ok(());
@@ -326,11 +331,11 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
     injector.call_checked(leader, "ignoring SIGTRAP", call).map(drop)
 }
 
-/// Returns the index of the executable among the mapped files. Matches by path, because `stat` could block on
-/// another machine that is itself waiting for this capture.
+/// Returns the index of the process's executable in `maps.files`, adding it if necessary.
 ///
-/// The path's "(deleted)" suffix may have appeared or vanished since the mappings were read: the kernel also
-/// appends it for FUSE entries that need a new lookup.
+/// Files are compared by path, because `stat` could wait for another machine that is itself waiting for this
+/// capture. The "(deleted)" suffix need not match, because it can come and go: the kernel also appends it to
+/// FUSE entries that need a new lookup.
 fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     let path = std::fs::read_link(format!("/proc/{tid}/exe")).step("the program's path")?;
     let shown = path.as_os_str().as_encoded_bytes();
@@ -495,11 +500,12 @@ fn capture_process_state(
     })
 }
 
-/// Finds a process's `membarrier` registrations by trying each barrier, because Linux before 6.3 cannot
-/// report them. Returns a mask of registration commands, each one bit above its barrier's command.
+/// Returns the mask of `MEMBARRIER_CMD_REGISTER_*` commands that a process has issued. Each is one bit above
+/// the command for the barrier itself.
 ///
-/// A private barrier fails unless it is registered. The global barrier never fails, so it counts as
-/// registered, which is harmless.
+/// Linux before 6.3 cannot report registrations, so this makes the process try each barrier: a private one
+/// fails unless registered. The global barrier never fails and so always counts as registered, which is
+/// harmless.
 fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error> {
     let barriers = [
         libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED,

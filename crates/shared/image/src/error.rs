@@ -37,7 +37,8 @@ pub enum Refusal {
     /// The source kernel's vDSO functions cannot be redirected to the target's.
     #[error("its vDSO is damaged or has an unknown layout")]
     Vdso,
-    /// A thread did not leave the vDSO. It will once the process runs again.
+    /// A thread is inside a vDSO function and could not be single-stepped out. The move can be retried once
+    /// the process has run again.
     #[error("a thread is inside a vDSO function")]
     InVdso,
 }
@@ -57,7 +58,7 @@ pub enum Error {
     /// machine.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// A thread exited during the operation, with this wait status.
+    /// A thread exited, with this wait status, while its process was being captured or restored.
     #[error("thread {tid} has ended (wait status {status:#x})")]
     Ended { tid: i32, status: i32 },
     /// A thread stopped for an unexpected signal during an injected call.
@@ -72,7 +73,7 @@ pub enum Error {
 }
 
 impl Error {
-    /// Whether the operation may succeed after the process has run for a moment.
+    /// Returns whether retrying the failed capture may succeed after the process has run for a moment.
     pub fn is_temporary(&self) -> bool {
         matches!(self, Self::Refused(Refusal::InVdso))
     }

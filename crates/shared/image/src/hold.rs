@@ -31,9 +31,10 @@ pub struct StoppedProcess {
     pub threads: Vec<ThreadId>,
     /// How long each thread had been sleeping when it was stopped.
     pub sleepers: SleepSamples,
-    /// A signal had stopped the process. The kernel stops it again when it is released, unless `SIGCONT` has arrived.
+    /// Whether a signal such as `SIGSTOP` had already stopped the process. If so, the process stays stopped
+    /// after the tracer detaches, unless `SIGCONT` has arrived.
     pub is_group_stopped: bool,
-    /// How a capture injects system calls.
+    /// The method of injecting system calls into this process: fast, or safe against the death of the tracer.
     pub injection: Injection,
 }
 
@@ -148,7 +149,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Records the deadlines of timed waits for a later capture, which could not determine them after this stop.
+    /// Saves the deadline of each thread's timed wait, such as `nanosleep`, below the thread's stack. This
+    /// ptrace stop restarts the waits, so a later capture could not otherwise tell when they expire.
     pub fn record_waits(&self) {
         let Some(leader) = self.threads.first() else {
             return;

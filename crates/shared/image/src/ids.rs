@@ -6,9 +6,11 @@ use crate::image::Image;
 use crate::pages;
 use crate::sys::memory;
 
-/// Returns whether every non-leader thread stores its ID at its `clear_child_tid` address, as the C library
-/// does. If so, the IDs can be patched, and the process can be restored without the privilege to choose them.
-/// `pieces` is the complete output of [`crate::Pages`].
+/// Returns whether a process's non-leader threads can be restored with new IDs, which avoids needing the
+/// privilege to choose IDs. Each must store its ID at its `clear_child_tid` address, as the C library does,
+/// so that the ID can be patched.
+///
+/// `pieces` is the process's captured memory: the complete output of [`crate::Pages`].
 pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
     let mut wanted: Vec<(u64, u32)> = image
         .threads

@@ -61,7 +61,8 @@ pub struct Image {
     pub files: Vec<MappedFile>,
     /// Index of the executable (`/proc/PID/exe`) in `files`.
     pub executable: u32,
-    /// The populated ranges of private memory. Set only after a pre-copy ([`crate::Tracking::finish`]).
+    /// The ranges of private memory that held pages at the time of capture; pre-copied pages outside them are
+    /// stale. Set by [`crate::Tracking::finish`], and `None` if memory was not pre-copied.
     pub present: Option<Vec<Span>>,
     /// The addresses of the code, data, heap, stack, arguments and environment that the kernel records for
     /// the process.

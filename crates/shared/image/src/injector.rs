@@ -56,7 +56,8 @@ pub struct Injector {
     /// Whether injection must use syscall stops, because single steps and breakpoints would raise `SIGTRAP`.
     avoids_traps: bool,
     stub: Option<Stub>,
-    /// Present if the process must survive the death of its tracer.
+    /// Space in the tracee for code that resumes its program if the tracer dies during an injected system
+    /// call. `None` with `Injection::Fast`.
     rescue: Option<RescueArea>,
     /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
     stopped: bool,
@@ -114,7 +115,8 @@ impl Injector {
         }
     }
 
-    /// Returns an injector for a thread that this one has created, and that must never run the program.
+    /// Returns a system call injector for a helper thread that an injected `clone` has created. That thread
+    /// must never run the traced program's code.
     pub(crate) fn for_temporary_thread(&self) -> Result<Self, Error> {
         let mut injector = Self::new(self.tid)?;
         if let Some(rescue) = &self.rescue {
@@ -124,9 +126,10 @@ impl Injector {
         Ok(injector)
     }
 
-    /// Injects system calls until `next`, which is given the raw results so far, returns `None`, and returns
-    /// all results. With `Injection::Recoverable`, the thread's registers and signal mask are restored
-    /// afterwards.
+    /// Injects a sequence of system calls into a thread and returns their raw results. `next` receives the
+    /// results so far and returns the next call, or `None` to finish.
+    ///
+    /// With `Injection::Recoverable`, the thread's registers and signal mask are restored afterwards.
     pub(crate) fn run_with(
         &mut self,
         caller: &Caller,

@@ -97,7 +97,8 @@ pub mod flags {
     pub const COPIED: u32 = 1 << 16;
 }
 
-/// The `VmFlags` that an image records.
+/// The two-letter `VmFlags` names in `/proc/PID/smaps` that are saved in a process image, each with its flag
+/// bit.
 const NAMES: [(&str, u32); 17] = [
     ("gd", flags::GROWS_DOWN),
     ("lo", flags::LOCKED),
@@ -125,7 +126,8 @@ const DERIVED: [&str; 13] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "ht", "mm", "gu", "sd",
 ];
 
-/// Whether the kernel is known to flag the mappings that contain guard regions, so that others need no scan.
+/// Whether this kernel is known to show in `VmFlags` which mappings contain `MADV_GUARD_INSTALL` regions. If
+/// so, only those mappings need to be scanned for such regions.
 static FLAGS_GUARDS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     release
@@ -144,7 +146,8 @@ impl Mapping {
         )
     }
 
-    /// Returns whether this is a shared mapping of the whole file range that `other` maps.
+    /// Returns whether this mapping is `MAP_SHARED`, maps the same file as `other`, and covers every file
+    /// offset that `other` does.
     pub(crate) fn shares_range_of(&self, other: &Self) -> bool {
         let (
             Content::File {
@@ -207,7 +210,8 @@ fn parse_head(line: &[u8]) -> Option<Head<'_>> {
     })
 }
 
-/// Undoes the only escape in paths of `maps`: newlines.
+/// Turns `\012` back into a newline in a path from `/proc/PID/maps`. The kernel escapes no other character
+/// there.
 fn unescape(path: &[u8]) -> Vec<u8> {
     const ESCAPED: &[u8] = b"\\012";
     let mut plain = Vec::with_capacity(path.len());

@@ -145,15 +145,16 @@ enum State {
     /// restored at its first stop.
     Adopted(Box<Parked>),
     Running,
-    /// Stopped for a `SIGILL` that is being handled.
+    /// The thread has raised `SIGILL` and stays stopped until afield has decided whether to move its process
+    /// or deliver the signal.
     Faulted,
-    /// Stopped to be handed to another tracer, which has called [`take`].
+    /// The thread is stopped because another tracer has called [`take`] to take over its process.
     Stopped,
 }
 
 #[derive(Default)]
 struct Monitor {
-    /// Each thread's process and state.
+    /// Maps the id of each thread that is traced for `SIGILL` to its process's pid and its tracing state.
     threads: HashMap<i32, (i32, State)>,
     /// Pending requests to take over tracing a process ([`take`]), by pid, with their deadlines.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,

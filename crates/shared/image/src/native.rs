@@ -18,8 +18,8 @@ use crate::settings::prctl;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 
-/// Namespaces that a process must share with the caller in order to leave home. The other kinds still apply
-/// through its deputy.
+/// The kinds of namespace that a process must share with the calling process to be moved to a node. Its other
+/// namespaces may differ, because they still apply to the system calls that its deputy makes.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
 
 /// The maximum number of stacked Landlock rulesets.

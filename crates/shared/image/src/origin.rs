@@ -13,9 +13,9 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the serialized `Origin`, which describes the machine where the program started, in the page that
-/// migration adds below the process's original vDSO. The start of that page stays zero, because the vDSO
-/// reads it as kernel data.
+/// Offset of the serialized `Origin` (information about the machine where the program started) in the page
+/// that migration adds below the original vDSO. The offset is not 0, because the vDSO reads the start of that
+/// page as kernel data and must find zeros.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
 /// Offset of an endless loop in the page added below a moved process's original vDSO. A thread spins there
@@ -71,7 +71,7 @@ impl Origin {
     }
 }
 
-/// The value of `AT_SYSINFO_EHDR` in an auxiliary vector.
+/// Returns the bytes of an auxiliary vector that hold the vDSO's address (`AT_SYSINFO_EHDR`).
 pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
     let mut entries = auxiliary.chunks_exact_mut(16);
     entries
@@ -79,7 +79,8 @@ pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
         .last_chunk_mut()
 }
 
-/// Removes unused copies of earlier vDSOs from a captured image, so that they do not accumulate.
+/// Removes from a process image the vDSO copies left by earlier moves, so that they do not accumulate. A copy
+/// stays if a thread is running in it or will return to it from a signal handler.
 pub(crate) fn drop_retired_vdso(image: &mut Image) {
     let current = image
         .threads

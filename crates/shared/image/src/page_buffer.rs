@@ -19,7 +19,8 @@ const BATCH_CHUNKS: usize = 16;
 #[derive(Debug, Default)]
 pub struct PageBuffer {
     chunks: VecDeque<Vec<u8>>,
-    /// For the start address of each buffered range: its end, its chunk's index, and its offset in the chunk.
+    /// Locates the buffered pages. Maps the start address of each range of pages to its end address, an index
+    /// into `chunks`, and a byte offset in that chunk.
     ranges: BTreeMap<u64, (u64, usize, usize)>,
 }
 
@@ -55,9 +56,9 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Merges a chunk of pages from the end of a migration into the pre-copied ones, so that no page is
-    /// written into the process twice. Returns the chunk instead if it is not entirely within the sorted
-    /// address ranges `present`, as with shared memory.
+    /// Adds pages sent after the process's final stop to the buffer of pre-copied pages, so that no page is
+    /// written into the process twice. If `chunk` has pages outside the sorted address ranges `present`, such
+    /// as shared memory, it is returned unbuffered.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {
@@ -73,10 +74,12 @@ impl PageBuffer {
 }
 
 impl Filler {
-    /// Writes the chunks of a [`PageBuffer`] on several CPUs, as [`Filler::fill_within`] does for one chunk.
+    /// Writes the pre-copied pages from a [`PageBuffer`] into the process being restored, by calling
+    /// [`Filler::fill_within`] on several threads.
     ///
-    /// Each chunk's memory is returned to the kernel at once and reused for the next pages of the process.
-    /// That halves the peak usage, and in a virtual machine it avoids a fault in the hypervisor for each page.
+    /// Each chunk is freed as soon as it is written, so that the kernel can reuse its memory for the
+    /// process's next pages. That halves peak memory usage and, in a virtual machine, avoids a hypervisor
+    /// fault per page.
     pub fn fill_in_parallel(&self, chunks: VecDeque<Vec<u8>>, within: &[Span]) -> io::Result<()> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = cpus.min(THREADS_MAX).min(chunks.len() / BATCH_CHUNKS);

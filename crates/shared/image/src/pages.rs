@@ -37,11 +37,11 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Selects written pages, but only in mappings that are still registered for dirty-page tracking.
+    /// Pages that have ever been written, in mappings that are still registered for dirty-page tracking.
     ///
-    /// A mapping that has replaced a registered one is skipped, because the migration's target may be unable
-    /// to store its pages yet. For example, the dynamic loader maps a library's data over a mapping that
-    /// extends past the end of the file.
+    /// Mappings created since tracking began are skipped, because the target machine still has the old
+    /// mappings and may be unable to store the new pages there. For example, the dynamic loader maps a
+    /// library's data over a mapping that extends past the end of the file.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,
@@ -64,7 +64,8 @@ pub struct Pages {
     files: Vec<Reader>,
     /// Whether the process is running, so that pages may be unmapped before they are read.
     is_running: bool,
-    /// The userfaultfd that tracks writes for this scan.
+    /// The userfaultfd that tracks the process's dirty pages, held open so that tracking continues while the
+    /// pages are read.
     pub(crate) tracker: Option<OwnedFd>,
 }
 
@@ -168,14 +169,17 @@ impl Pages {
         self.files.push(Reader { number, offset: 0 });
     }
 
-    /// Omits mappings, given in ascending order, whose contents reach the target in another way.
+    /// Excludes the address ranges `mappings`, given in ascending order, from the pages to read. Used for
+    /// memory that reaches the target machine in another way.
     pub fn leave_out(&mut self, mappings: &[Span]) {
         self.wanted
             .retain(|wanted| !crate::reuse::contains(mappings, wanted.span));
     }
 
-    /// Overwrites `piece` with the next chunk, which holds at most `most_bytes` of memory but at least one
-    /// page. Returns false at the end. Reusing a recently used buffer is fastest.
+    /// Reads the next chunk of the process's memory into `piece`, replacing its contents; returns false if
+    /// none remains. A chunk holds at most `most_bytes` of memory, but at least one page.
+    ///
+    /// Reading is fastest if `piece` is a recently used buffer.
     pub fn next(&mut self, most_bytes: usize, piece: &mut Vec<u8>) -> io::Result<bool> {
         let capacity = (most_bytes as u64).max(PAGE_BYTES) / PAGE_BYTES * PAGE_BYTES;
         while let Some(file) = self.files.last_mut() {
@@ -210,7 +214,8 @@ impl Pages {
         }
     }
 
-    /// Scans the next part of the address space. Returns false at the end.
+    /// Scans the next part of the process's address space for pages to transfer. Returns false if nothing was
+    /// left to scan.
     fn scan_next(&mut self) -> io::Result<bool> {
         let Some(mut wanted) = self.wanted.pop() else {
             return Ok(false);
@@ -235,7 +240,8 @@ impl Pages {
         Ok(true)
     }
 
-    /// Reads the spans into a chunk. Returns false if none of their pages needs to be transferred.
+    /// Reads the address ranges `taken` from the process and encodes their pages in `bytes`. Returns false if
+    /// none of the pages needs to be transferred.
     fn read(&self, taken: &[(Span, bool)], length: usize, bytes: &mut Vec<u8>) -> io::Result<bool> {
         let spans: Vec<Span> = taken.iter().map(|(span, _)| *span).collect();
         bytes.resize(length, 0);
@@ -296,7 +302,8 @@ fn is_zero(page: &[u8]) -> bool {
         .all(|line| line.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
-/// Finds written pages of private memory. Returns the address at which the scan stopped.
+/// Appends to `found` the private pages in `span` that match `selection`. Returns the address at which the
+/// scan stopped, which may be before the end of `span`.
 fn scan(pagemap: &File, span: Span, selection: PageSelection, found: &mut Vec<Span>) -> io::Result<u64> {
     let (flags, all) = match selection {
         PageSelection::All | PageSelection::Present => (0, 0),

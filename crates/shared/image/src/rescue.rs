@@ -19,7 +19,8 @@ use crate::maps;
 /// tracer dies midway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Injection {
-    /// A batch of calls takes one ptrace stop. The process crashes if its tracer dies meanwhile.
+    /// Injects a whole batch of system calls with a single ptrace stop. The process crashes if its tracer
+    /// dies midway.
     Fast,
     /// Injects system calls so that the process resumes its program if the tracer dies midway. Each call
     /// costs two ptrace stops.

@@ -26,9 +26,9 @@ fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     runs
 }
 
-/// Returns the ranges of anonymous memory whose pre-copied pages can be kept when the mappings change from
-/// `former` to `later`, in ascending order. Each range starts and ends at a mapping boundary in one of the
-/// two.
+/// Returns, in ascending order, the ranges of anonymous memory whose pre-copied pages can be kept after a
+/// process's mappings have changed from `former` to `later`. Every range boundary is a mapping boundary in
+/// `former` or `later`.
 pub(crate) fn kept(former: &[Mapping], later: &[Mapping]) -> Vec<Span> {
     let mut former_by_kind: HashMap<u32, Vec<Span>> = HashMap::new();
     for (span, kind) in runs(former) {

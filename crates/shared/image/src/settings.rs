@@ -183,7 +183,7 @@ pub(crate) fn restore(
 pub struct NodePriorities {
     /// The `oom_score_adj`, nice value and scheduling policy that a new guest inherits from the node.
     inherited: [(Setting, i64); 3],
-    /// All guests run under `SCHED_IDLE`.
+    /// Whether the node runs all its guests under `SCHED_IDLE`.
     is_idle: bool,
 }
 

@@ -39,9 +39,11 @@ pub struct Tracking {
 }
 
 impl Tracking {
-    /// Starts tracking a process whose threads are all stopped. `image` may be a few milliseconds old.
+    /// Starts tracking which pages a process writes. All its threads must be stopped. `image` supplies its
+    /// mappings and may be a few milliseconds old.
     ///
     /// # Errors
+    ///
     /// Fails before Linux 6.7, leaving the process unchanged.
     pub fn begin(leader: ThreadId, image: &Image) -> Result<Self, Error> {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
@@ -83,8 +85,9 @@ impl Tracking {
         })
     }
 
-    /// Continues the tracking that [`finish`](Self::finish) has passed to `pages`, which must all have been read.
-    /// Returns `None` if the process has executed another program, so that tracking must begin again.
+    /// Resumes dirty-page tracking after [`finish`](Self::finish). `pages` is the reader that `finish`
+    /// returned, and must have been read to the end. Returns `None` if the process has called `execve`, in
+    /// which case tracking must start from scratch.
     pub fn resume(tid: i32, pages: Pages, image: &Image) -> Option<Self> {
         let tracked = image
             .mappings
@@ -100,8 +103,11 @@ impl Tracking {
         })
     }
 
-    /// Returns the pages written since the previous round, or all pages in the first. The process may run
-    /// during the first round; during later ones only if none of its system calls is filling memory.
+    /// Starts a pre-copy round and returns a reader for its pages: all tracked pages at first, then those
+    /// written since the previous round.
+    ///
+    /// The process may run during the first round. During later rounds it may run only if none of its system
+    /// calls is writing to its memory.
     pub fn round(&mut self) -> io::Result<Pages> {
         let wanted_pages = match std::mem::replace(&mut self.begun, true) {
             true => PageSelection::Written,
@@ -158,8 +164,9 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Like [`next_round`](Self::next_round), but also starts tracking the mappings that are new in `image`, and
-    /// includes their pages. Only for a target that can store pages at any address, as a file can.
+    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also tracks and includes the
+    /// mappings that are new in `image`. The receiver of the pages must accept any address, as a checkpoint
+    /// file does.
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();
@@ -179,8 +186,11 @@ impl Tracking {
         self.read_all(written)
     }
 
-    /// Returns the remaining pages once the process has been stopped and captured. Also records the populated
-    /// ranges in `image`, because some pre-copied pages may have been released.
+    /// Ends pre-copying and returns a reader for the pages that must still be sent. The process must be
+    /// stopped, with its state captured in `image`.
+    ///
+    /// Also records in `image` which address ranges hold pages, because the process may have freed pages that
+    /// were already sent.
     pub fn finish(self, image: &mut Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let private = |mapping: &&Mapping| mapping.is_private() && mapping.flags & flags::DROPPABLE == 0;

@@ -59,8 +59,9 @@ impl Activity {
 }
 
 impl SleepSamples {
-    /// Samples a process before it is stopped. Pass the result to [`crate::capture()`], so that timed waits
-    /// are not prolonged.
+    /// Reads the scheduler statistics of a process's threads; call this before stopping the process. From the
+    /// result, [`crate::capture()`] works out how long each thread has slept, so that timeouts do not start
+    /// over.
     pub fn sample(pid: i32) -> Self {
         let threads = crate::procfs::threads(pid).unwrap_or_default();
         let sampled = threads
@@ -71,7 +72,8 @@ impl SleepSamples {
         }
     }
 
-    /// Returns how long a thread had been asleep when it was stopped. It must not have run since.
+    /// Returns for how many nanoseconds a thread had been asleep when ptrace stopped it, or 0 if unknown. The
+    /// thread must not have run since that stop.
     pub(crate) fn slept_ns(&self, tid: i32) -> u64 {
         let (Some(before), Some(now)) = (self.before.get(&tid), Activity::of(tid)) else {
             return 0;

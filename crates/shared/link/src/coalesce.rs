@@ -1,8 +1,7 @@
-//! Delays a frame briefly so that subsequent data can be merged into it.
+//! Delays an outgoing frame briefly so that more data can be merged into it.
 //!
-//! A held frame already has its position in the link's order: any later write flushes it first. So the delay
-//! cannot be observed through other frames from this side. If none follows, the frame is sent after [a short
-//! delay](DELAY_MAX).
+//! Writing any other frame sends the delayed one first, so the order of frames is unchanged. If no other
+//! frame is written, the delayed one is sent after [a short delay](DELAY_MAX).
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -31,9 +30,10 @@ pub struct Coalescer {
 struct State {
     /// The frame that is being delayed for coalescing, and when its delay began.
     held: Option<(Frame, Instant)>,
-    /// The flush thread has been started.
+    /// Whether the thread that sends delayed frames has been started.
     has_flusher: bool,
-    /// The flush thread is sleeping without a timeout and must be woken.
+    /// Whether the thread that sends delayed frames is sleeping without a timeout, and so must be woken when
+    /// a frame is delayed.
     sleeps: bool,
     /// Coalescing has been shut down; no more frames are accepted.
     stopped: bool,

@@ -45,7 +45,8 @@ pub fn chunk_count(size: u64) -> u64 {
 /// The information about a file's contents in an open reply: none, chunk hashes, or the data itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentInfo<'a> {
-    /// Neither hashes nor data are included: home has none, or the node already has them.
+    /// Home's reply to the FUSE open request has neither the file's data nor its hashes, because home has
+    /// none to send or the node already has them.
     Nothing,
     /// The BLAKE3 hash of each fixed-size chunk of the file.
     Hashes(&'a [Hash]),

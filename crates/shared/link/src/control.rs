@@ -1,8 +1,8 @@
-//! The RPC interfaces between home and node, for everything except guests' forwarded calls.
+//! The RPC interfaces between home and node, for everything except guests' forwarded system calls.
 //!
-//! Requests and replies are `Control` frames, ordered with all other frames: one thread's messages arrive in
-//! the order it sent them. The link delivers exactly once while the session lasts, so a `maybe` operation is
-//! executed exactly once unless the session ends.
+//! RPC messages travel as `Control` frames, in order with all other frames that the same thread sends. The
+//! link delivers each frame exactly once, so even an RPC marked `maybe` is executed exactly once unless the
+//! session ends.
 
 use std::net::SocketAddr;
 
@@ -23,8 +23,8 @@ use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 /// Operations that home calls on a node.
 #[interface(name = "afield.node", version = 15)]
 pub trait Node {
-    /// Starts a guest. Replies once `execve` has succeeded or the start has failed, before any request from
-    /// the program.
+    /// Starts a guest. The node replies once `execve` has succeeded or the start has failed, and before it
+    /// forwards any request of the new program to home.
     #[at_most_once]
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
@@ -42,20 +42,21 @@ pub trait Node {
     /// Kills a guest immediately because its deputy is gone. Its exit status is not needed.
     #[maybe]
     fn kill(&self, pid: u32);
-    /// Announces a *spare*: a deputy pre-forked for the next child of `parent`, which is a guest or another
-    /// spare. The node may fork with this pid without asking, and then calls [`Home::forked`].
+    /// Tells the node that home has forked a spare deputy, `pid`, for the next child of `parent` (a guest or
+    /// another spare). When `parent` forks, the node may give the child this pid without waiting for home,
+    /// and then calls [`Home::forked`].
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
-    /// Reports that the deputies forked in advance for a guest's future children are gone. The guest is
-    /// waiting for home or stopped, so it cannot have forked meanwhile.
+    /// Tells the node that the deputies forked in advance for future children of guest `parent` are gone.
+    /// Home sends this while the guest is stopped or waiting for home, so that no fork can race with it.
     #[maybe]
     fn spares_end(&self, parent: u32);
-    /// Asks the node to give up the deputies forked in advance for a guest's future children. It calls
-    /// [`Home::unfork`] for each that is still unused.
+    /// Asks the node to give up the deputies forked in advance for future children of guest `parent`. The
+    /// node calls [`Home::unfork`] for each deputy that is still unused.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges a guest's fork, reported by [`Home::forked`]. Sent after all signals that the parent
-    /// process received earlier.
+    /// Acknowledges a fork that the node reported with [`Home::forked`]. Home first forwards all signals that
+    /// the parent's deputy received earlier.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -67,24 +68,25 @@ pub trait Node {
     /// Reports the deputy's new `nice` value.
     #[maybe]
     fn priority(&self, pid: u32, nice: i8);
-    /// Reports that a descriptor at home, for which guest `pid` requested a poll wakeup, has become ready for
-    /// `events` (`POLL*`). `look` is the sequence number of the deputy's readiness check (see
-    /// [`crate::wire::HandleReply::poll_sequence`]).
+    /// Tells the node that the descriptor `handle` at home, which guest `pid` is polling, is ready for
+    /// `events` (`POLL*`). The deputy numbers its polls, and `look` is the number of the one that found these
+    /// events (see [`crate::wire::HandleReply::poll_sequence`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
     /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home to dump core.
     #[maybe]
     fn dies(&self, pid: u32);
 
-    /// Resumes a guest that was stopped because it may need a different CPU model ([`Home::needs_cpu`]),
-    /// unless it has been moved meanwhile.
+    /// Tells the node to resume a guest for which it requested a different CPU model ([`Home::needs_cpu`]).
+    /// Does nothing if the guest has been moved meanwhile.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
     /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn guests(&self) -> Vec<u32>;
-    /// Returns session statistics. `stages` also enables per-stage timing of this RPC from now on.
+    /// Returns the node's statistics for this session. If `stages` is set, the node also starts timing each
+    /// stage of serving this RPC.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn statistics(&self, stages: bool) -> Statistics;
@@ -109,9 +111,10 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
-    /// Starts pre-copying a running guest's memory by enabling dirty-page tracking; [`stay`](Self::stay)
-    /// cancels it. Returns the guest's current state and how many nanoseconds it was paused. The state lists
-    /// only those open files whose offset home maintains.
+    /// Starts tracking a running guest's dirty pages, so that its memory can be copied ahead of a move;
+    /// [`stay`](Self::stay) cancels the tracking. Returns the guest's current state and for how many
+    /// nanoseconds the guest was paused. Of its open files, that state includes only those whose offset home
+    /// maintains.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
@@ -121,8 +124,8 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// Starts a further pre-copy round if between `least` and `most` bytes are dirty. Returns for how many
-    /// nanoseconds that paused the guest, or `None` if no round was started.
+    /// Starts another round of pre-copying a guest's memory, if between `least` and `most` bytes are dirty.
+    /// Returns how long the guest was paused, in nanoseconds, or `None` if no round was started.
     #[at_most_once]
     #[later]
     fn next_round(&self, pid: u32, least: u64, most: u64) -> Result<Option<u64>, String>;
@@ -136,17 +139,17 @@ pub trait Node {
     /// Ends the [pause](Self::pause) with this `id` for all guests.
     #[maybe]
     fn unpause(&self, id: u64);
-    /// Stops a guest for a move to another node and returns its state. It remains stopped until
-    /// [`stay`](Self::stay) or [`departed`](Self::departed).
+    /// Stops a guest for a move to another node and returns its state. The guest remains stopped until
+    /// [`stay`](Self::stay) or [`departed`](Self::departed). Set `follows` if its memory was pre-copied, so
+    /// that [`pages`](Self::pages) sends only the remainder.
     ///
-    /// If the guest cannot be moved, it resumes and the error gives the reason. `follows` means that its
-    /// memory was pre-copied, so [`pages`](Self::pages) sends only the remainder; the call can be retried
-    /// after a temporary refusal.
+    /// If the guest cannot be moved, it resumes and the error gives the reason. The call can be retried if
+    /// that error is temporary.
     #[at_most_once]
     #[later]
     fn depart(&self, pid: u32, follows: bool) -> Result<MovedGuest, Refusal>;
-    /// Sends the next chunk of a departing guest's memory in a frame that precedes the reply. Returns the
-    /// chunk's length, or 0 when none remains.
+    /// Asks the node for the next chunk of a departing guest's memory, which arrives in a separate frame
+    /// before this RPC's reply. Returns the chunk's length, or 0 when none remains.
     #[at_most_once]
     #[later]
     fn pages(&self, pid: u32) -> Result<u32, String>;
@@ -183,27 +186,29 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Hands a guest's mailbox connection over to the node. Once the node has confirmed with [`Home::lent`],
-    /// the connection's messages bypass home.
+    /// Asks the node to deliver the messages of a guest's `afield mail` connection directly, bypassing home.
+    /// This takes effect when the node confirms with [`Home::lent`].
     ///
-    /// `end` identifies this connection and `end ^ 1` its peer. `way` is the id of the direct channel to the
-    /// peer's node, or 0 if the peer is on this node.
+    /// `end` identifies this connection, and `end ^ 1` the one that it exchanges messages with. `way` is the
+    /// id of the direct channel to that connection's node, or 0 if both are on this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
     /// Asks the node to hand back a mailbox connection whose messages have been bypassing home. The node
     /// responds with [`Home::returned`].
     #[maybe]
     fn recall(&self, end: u64);
-    /// Reports that home relays a mailbox connection's messages again, including those already queued. The
-    /// node can now continue the requests that it held back during the handover.
+    /// Tells the node that home has resumed relaying the messages of the `afield mail` connection `end`,
+    /// including those already queued. The node can now continue the guest's calls on that connection, which
+    /// it delayed during the switch.
     #[maybe]
     fn restore(&self, end: u64);
-    /// Returns the fingerprint of the key that identifies this session to home's other nodes.
+    /// Returns the fingerprint of the TLS key that this node uses, in this session, for direct connections
+    /// with home's other nodes.
     #[at_most_once]
     #[later]
     fn introduce(&self) -> Result<Fingerprint, String>;
-    /// Listens for a few seconds for a direct connection from the node with key `from`. Returns the listening
-    /// address and this session's key.
+    /// Makes the node listen for a few seconds for a direct connection from another node, whose key must have
+    /// the fingerprint `from`. Returns the listening node's address and key fingerprint.
     #[at_most_once]
     #[later]
     fn listen(&self, way: u64, from: Fingerprint) -> Result<(SocketAddr, Fingerprint), String>;
@@ -212,9 +217,9 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers a sequence number that the other node of the direct channel `way` asked home to
-    /// [relay](Home::mark). Messages on that channel are held back until the number arrives, so that they
-    /// cannot overtake traffic through home.
+    /// Delivers the sequence number `mark`, which the node at the other end of the direct channel `way` asked
+    /// home to [relay](Home::mark). This node delays messages from that channel until the number arrives, so
+    /// that they cannot overtake earlier traffic that goes through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Lists the node's devices, including the device files whose paths are among `names`.
@@ -253,8 +258,9 @@ pub trait Home {
     /// Reports that the guest exited, with its `waitpid` status.
     #[maybe]
     fn exit(&self, pid: u32, status: i32, usage: Usage);
-    /// Performs a stop signal's default action: the deputy stops itself with `signal`. [`Node::release`]
-    /// follows when the deputy resumes, or immediately if home's kernel ignores the stop.
+    /// Asks home to make a guest's deputy stop itself with the stop signal `signal`, as that signal's default
+    /// action. Home calls [`Node::release`] when the deputy continues, or immediately if home's kernel
+    /// ignores the stop.
     #[maybe]
     fn stop(&self, pid: u32, signal: u32);
     /// Reports that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The guest
@@ -269,8 +275,8 @@ pub trait Home {
     /// Reports that a system call was rejected because guests cannot use it.
     #[maybe]
     fn unsupported(&self, pid: u32, call: u32, errno: i32);
-    /// Reports that a system call was rejected because it is unsupported for the object involved. `why` names
-    /// the object and what would work instead.
+    /// Reports that the node rejected a guest's system call as unsupported for the particular kernel object
+    /// that it acts on. `why` names that object and says what would work instead.
     #[maybe]
     fn refused(&self, pid: u32, call: u32, errno: i32, why: String);
     /// Reports that the thread that created this guest has exited, while the rest of the parent process keeps
@@ -292,8 +298,8 @@ pub trait Home {
     /// Reports why the node is ending the session.
     #[maybe]
     fn farewell(&self, why: String);
-    /// Reports that no guest references the object `handle` any more. Home has kept it open since
-    /// [`HandleOp::Share`](crate::wire::HandleOp::Share).
+    /// Tells home that no guest refers any longer to `handle`, a descriptor that home has kept open since the
+    /// node sent [`HandleOp::Share`](crate::wire::HandleOp::Share).
     #[maybe]
     fn released(&self, handle: u64);
     /// Makes a round trip and does nothing else.
@@ -314,8 +320,8 @@ pub trait Home {
     /// in advance. At most [`OPENED_REPORTED_MAX`] per call.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// Confirms that the node has taken over a mailbox connection: all of the guest's earlier writes have
-    /// been sent to home, and later ones bypass it.
+    /// Confirms that the node now delivers the messages of the `afield mail` connection `end` directly. All
+    /// messages that the guest wrote earlier have been sent to home; later ones bypass home.
     #[maybe]
     fn lent(&self, end: u64);
     /// Asks home to resume relaying the messages of the `afield mail` connection `end`, because the node
@@ -348,8 +354,8 @@ pub enum CpuNeed {
         /// The features of the CPU on which the program was started.
         origin: Features,
     },
-    /// The guest has executed a program with this option, such as `-march=native`, whose effect depends on
-    /// the local CPU.
+    /// The guest has executed a program with a command-line option whose effect depends on the local CPU,
+    /// such as `-march=native`. The string is that option.
     NativeFlag(String),
 }
 

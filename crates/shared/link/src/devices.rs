@@ -1,7 +1,7 @@
-//! A node's devices as a home sees them, and the choice among them for a job.
+//! Describes the devices, such as GPUs, that a node offers, and chooses among them for a job.
 //!
-//! Home uses [`Inventory::select`] to place and queue jobs. The node repeats the selection when the job's session
-//! begins, and only its result counts.
+//! Home uses [`Inventory::select`] to decide where and when a job can run. The node makes the final choice,
+//! with the same function, when the job's session begins.
 
 use std::fmt;
 
@@ -62,8 +62,8 @@ pub struct Device {
     /// Text that describes the device: its model, its driver, or the Container Device Interface spec that
     /// defines it.
     pub description: String,
-    /// Identifiers of the hardware that this device uses. A job that occupies it also occupies every device
-    /// that shares an identifier.
+    /// Identifiers of the hardware behind this device. Devices with a common identifier share hardware, so a
+    /// job that occupies one of them occupies all.
     pub units: Vec<String>,
     /// The vendor, if this device is a GPU. `None` for further names of the same GPU, so that `--gpus` counts
     /// it once.
@@ -105,10 +105,12 @@ impl fmt::Display for DeviceRequest {
 }
 
 impl Inventory {
-    /// Chooses the devices for a request, preferring GPUs that are free. The result may include occupied devices.
+    /// Chooses which of the node's devices a job gets, preferring GPUs that are free. The result may include
+    /// devices that other jobs are using.
     ///
     /// # Errors
-    /// Returns a message about the node if waiting would not help.
+    ///
+    /// Returns the reason if the node could not satisfy `request` even after those jobs have ended.
     pub fn select(&self, request: &DeviceRequest) -> Result<Vec<&Device>, String> {
         let mut chosen = Vec::new();
         for name in &request.names {

@@ -1,7 +1,8 @@
 //! A side channel over which home passes descriptors to a node on the same machine.
 //!
-//! Each message carries the id of a connection or open file, and its descriptor. The link controls how and
-//! when a connection may be used ([`streams`](crate::streams)); files are passed for reading.
+//! Each message carries the descriptor and id of a guest's connected socket or open file. Files are passed
+//! for reading. How and when the node may use a socket is controlled by messages on the main link
+//! ([`streams`](crate::streams)).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

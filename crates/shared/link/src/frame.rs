@@ -61,7 +61,8 @@ pub enum Kind {
     HandleReply = 10,
     /// Home to node: files that have changed; see [`invalidation`](crate::invalidation).
     Invalidate = 11,
-    /// Home to node: replies to anticipated requests; see [`prefetch`](crate::prefetch).
+    /// Home to node: replies to FUSE requests that home expects the node to make; see
+    /// [`prefetch`](crate::prefetch).
     Prefetch = 12,
     /// Home to node: read-ahead data and state updates for sockets and pipes; see
     /// [`streams`](crate::streams).

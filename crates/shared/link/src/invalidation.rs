@@ -48,7 +48,8 @@ pub enum Change<'a> {
     },
 }
 
-/// Fresh attributes for a file that the same payload invalidates.
+/// A changed file's new attributes, which home sends to the node in the same frame as the cache invalidation
+/// for that file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreshAttributes {
     /// The file's inode id.
@@ -64,8 +65,8 @@ pub struct Invalidations<'a> {
     pub changes: Vec<Change<'a>>,
     /// Fresh attributes for some of the invalidated files.
     pub fresh_attributes: Vec<FreshAttributes>,
-    /// Cached information about home's processes and machine (parent pids, resource limits, host name) is
-    /// stale.
+    /// Whether the node must discard the parent pids, resource limits and host name that it has cached from
+    /// home.
     pub process_info_stale: bool,
 }
 

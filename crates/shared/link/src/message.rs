@@ -9,7 +9,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, WireError};
 
-/// Maximum number of messages in one operation, as for `sendmmsg` (`UIO_MAXIOV`).
+/// Maximum number of socket messages in one forwarded `sendmmsg` or `recvmmsg` call (`UIO_MAXIOV`).
 pub const MESSAGES_MAX: usize = 1024;
 /// Maximum total data size of the socket messages in one forwarded send or receive call.
 pub const DATA_BYTES_MAX: usize = 4 << 20;
@@ -19,7 +19,7 @@ pub const CONTROL_BYTES_MAX: usize = 64 << 10;
 pub const NAME_BYTES_MAX: usize = 128;
 /// Maximum path length of a file passed with a message.
 pub const PATH_BYTES_MAX: usize = 4096;
-/// Maximum number of descriptors passed in one operation.
+/// Maximum number of `SCM_RIGHTS` descriptors in one send or receive call that a node forwards to home.
 pub const OBJECTS_MAX: usize = 1024;
 
 const NONE: u32 = u32::MAX;
@@ -397,8 +397,9 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
     bytes
 }
 
-/// Decodes received messages and checks them against the request. Rejects extra messages, oversized parts,
-/// and unknown or duplicate handles.
+/// Decodes the socket messages and descriptors that a deputy received for its guest. Fails if there are more
+/// or larger messages than the node asked for in `wanted`, or if a descriptor's handle is repeated or was not
+/// offered in `wanted`.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
     wanted: &ReceiveRequest,

@@ -13,8 +13,9 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
-/// If a shared open file prevents a move and either process is younger than this, the refusal counts as
-/// temporary. Such a process is probably about to call `execve` or to close what it has inherited.
+/// Age below which a process is assumed to be about to call `execve` or close its inherited descriptors. If
+/// two processes share an open file and either is this young, the resulting refusal to move counts as
+/// temporary.
 const YOUNG_SECONDS: u64 = 2;
 
 /// A registration of an epoll instance: descriptor, events and user data.

@@ -1,5 +1,6 @@
-//! Extra frames sent immediately before or after a frame. The writer generates them at the moment the frame
-//! is sequenced, so that nothing can come in between.
+//! Sends updates, such as cache invalidations, as extra frames immediately before or after another frame.
+//! They are generated while that frame is given its place in the sending order, so that no other frame can
+//! come in between.
 
 use std::fmt;
 
@@ -36,8 +37,8 @@ impl PiggybackFrames {
 pub trait Piggyback: Send + Sync + fmt::Debug {
     /// Adds to `news` the updates, such as cache invalidations, that must precede the frame being sent.
     ///
-    /// `about` is the inode whose contents that frame carries, if any. Sending more of a file must not itself
-    /// invalidate the parts sent earlier.
+    /// If that frame carries file contents, `about` is the file's inode id. The hook must not invalidate
+    /// earlier parts of that file merely because more of it is being sent.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 

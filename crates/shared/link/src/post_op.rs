@@ -22,7 +22,8 @@ use crate::wire::WireError;
 /// Maximum number of inodes whose new attributes home appends to its reply to one modifying FUSE request.
 pub const RECORDS_MAX: usize = 3;
 
-/// Flag: the inode is a directory whose entries home watches, so a removed name can be cached as negative.
+/// Inode flag: home watches this directory's entries for changes, so the node may cache a removed name as a
+/// negative entry.
 pub const ENTRIES_WATCHED: u32 = 1;
 
 /// Flag: the file has no capabilities (`security.capability`).
@@ -34,11 +35,12 @@ pub const EMPTY: u32 = 4;
 /// Flag: the birth time is known.
 pub const HAS_BIRTH_TIME: u32 = 8;
 
-/// Flag: the directory passed the write permission check that the request asked for, and home sends an
-/// invalidation when that changes.
+/// Inode flag: this directory passed the write permission check in the node's FUSE request. Home invalidates
+/// the node's cached result if the permission changes.
 pub const WRITABLE: u32 = 16;
-/// Flag: the directory's file system has ample space. Together with [`EMPTY`]: nothing else is known that could make
-/// a creation in the directory fail, so the node may [defer](crate::deferred) creations there.
+/// Inode flag: this directory's file system has ample free space. If [`EMPTY`] is also set, home knows no
+/// reason why creating a file there would fail, so the node may [report success without waiting for
+/// home](crate::deferred).
 pub const DEFERRABLE: u32 = 1 << 8;
 
 /// An inode's attributes just after a modifying FUSE request. Home appends them to its reply.
@@ -54,7 +56,7 @@ pub struct PostOpAttributes {
     pub birth_nanoseconds: u32,
     /// Birth time in seconds, or zero if unknown.
     pub birth: i64,
-    /// The inode's attributes after the operation.
+    /// The inode's attributes just after home executed the FUSE request.
     pub attributes: Attributes,
 }
 

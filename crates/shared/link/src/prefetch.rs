@@ -27,7 +27,7 @@ const ERRNO_MAX: u32 = 4095;
 /// Upper bound on chunk indices in prefetch hints. Home sends no hints for later parts of a file.
 pub const CHUNK_MAX: u32 = 1 << 16;
 
-/// The request that a prefetched reply answers.
+/// A FUSE request that home answers in advance, before the node has made it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PrefetchedRequest<'a> {
     /// Lookup of a name in a directory. The resulting entry may be negative.
@@ -91,14 +91,14 @@ pub enum Item<'a> {
     Listing {
         /// The directory's inode id.
         inode: u64,
-        /// If true, cacheable entries include their inode and increment its FUSE lookup count. If false,
-        /// entries are names only.
+        /// Whether the listing also carries the inode id and attributes of each cacheable entry, which
+        /// increments that inode's FUSE lookup count. Otherwise it has only names.
         full: bool,
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],
     },
-    /// A hint that a guest is likely to read this range of a file's chunks. Home has already sent the open
-    /// reply for the file.
+    /// A hint to the node that a guest is likely to read chunks `first..end` of a file. Home sends it only
+    /// after its FUSE open reply for that file.
     Chunks {
         /// The file's inode id.
         inode: u64,

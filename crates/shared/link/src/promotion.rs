@@ -12,25 +12,25 @@ use crate::wire::{WireError, split};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Kind {
-    /// A pipe. `ends` are the read and write ends, and `value` is the capacity. The buffered data follows in
-    /// [chunks](pieces).
+    /// A pipe. In `ObjectSpec`, `ends` identifies the read and write ends and `value` is the capacity. The
+    /// pipe's unread data follows the `ObjectSpec` in [chunks](pieces).
     Pipe = 1,
     /// An `eventfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor, `value` is the count, and the
     /// flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty, sealable memfd. `ObjectSpec::ends[0]` identifies its descriptor, and its name follows that
-    /// header.
+    /// An empty, sealable memfd. `ObjectSpec::ends[0]` identifies its descriptor, and the memfd's name is
+    /// sent after the `ObjectSpec`.
     Memory = 3,
-    /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and their state follows that
-    /// header as a [`Pair`].
+    /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and a [`Pair`] with their state
+    /// is sent after the `ObjectSpec`.
     Pair = 4,
-    /// A `timerfd`. `ObjectSpec::ends[0]` identifies its descriptor, and its state follows that header as a
-    /// [`Timer`].
+    /// A timerfd. `ObjectSpec::ends[0]` identifies its descriptor, and a [`Timer`] with its state is sent
+    /// after the `ObjectSpec`.
     Timer = 5,
     /// A `signalfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor and `value` is its signal mask.
     Signals = 6,
-    /// An `epoll` instance. `ObjectSpec::ends[0]` identifies its descriptor, and a list of [`EpollEntry`]
-    /// follows that header.
+    /// An epoll instance. `ObjectSpec::ends[0]` identifies its descriptor, and one [`EpollEntry`] per watched
+    /// descriptor is sent after the `ObjectSpec`.
     Epoll = 7,
 }
 
@@ -78,7 +78,8 @@ pub struct PairEnd {
     pub unread: Vec<Vec<u8>>,
     /// Directions that are shut down: [`SHUT_READING`], [`SHUT_WRITING`].
     pub shut: u8,
-    /// The peer was closed with unread data, so the next call on this end must fail.
+    /// Whether the other socket of the pair was closed with unread data, so that the next system call on this
+    /// socket must fail.
     pub broken: bool,
     /// The socket [`OPTIONS`](crate::sys::options::OPTIONS) that differ from their defaults, with their
     /// values.

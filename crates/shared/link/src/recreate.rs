@@ -28,7 +28,8 @@ const SETTABLE: OFlags = OFlags::APPEND.union(OFlags::NONBLOCK).union(OFlags::DI
 /// Maximum capacity of a recreated pipe, in bytes. Needed because the kernel sets no limit for the root user.
 const CAPACITY_BYTES_MAX: usize = 16 << 20;
 
-/// The descriptors of a recreated object, one for each end that is open.
+/// The descriptors of a recreated pipe or socket pair, with `None` for a closed end. Other kernel objects,
+/// such as an eventfd, use only the first element.
 pub type CreatedEnds = [Option<OwnedFd>; 2];
 
 /// Recreates a kernel object, such as a pipe, from its description `making` and its saved `contents`. Returns

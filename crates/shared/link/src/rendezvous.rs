@@ -15,8 +15,8 @@ pub enum Mapped {
 /// depends on these files, so mapping them does not force a process to run at home.
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
-/// Classifies a `MAP_SHARED` mapping of `path` through which `program` may communicate with other processes.
-/// `None` if the mapping works on any machine.
+/// Decides whether `program` may communicate with other processes through its `MAP_SHARED` mapping of `path`.
+/// If so, returns the kind of file mapped; `None` means that the mapping works on any machine.
 pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
     if is_linker(program) || STATISTICS.into_iter().any(contains) {

@@ -35,7 +35,8 @@ pub struct SharedReader {
     epoll: OwnedFd,
     /// Eventfd that wakes a thread to handle data that has already arrived.
     wake: OwnedFd,
-    /// Set when a woken thread finds the reader locked, so that the lock holder checks for input again.
+    /// Set when a thread is woken by input while another thread is reading the link. The reading thread then
+    /// checks for input once more.
     missed: AtomicBool,
     /// The peer has hung up. Readers must keep reading, because a single wakeup may cover both the last bytes
     /// and the end of stream.
@@ -88,8 +89,8 @@ impl SharedReader {
         }
     }
 
-    /// Handles all available frames while holding the reader. `signalled` means that new data was signalled, so an
-    /// earlier short read no longer proves that the socket is empty.
+    /// Passes the available frames from the locked `reader` to `each`. `signalled` means that a wakeup has
+    /// announced new data, so the socket must be read even if the previous read emptied it.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,
@@ -139,7 +140,8 @@ impl SharedReader {
         None
     }
 
-    /// Tries to lock the reader. If another thread holds it, that thread will check for input again.
+    /// Tries to take the lock for reading the link. On failure, sets a flag that makes the lock's holder
+    /// check for input once more.
     fn try_lock_reader(&self) -> Option<MutexGuard<'_, Reader>> {
         let now = || match self.reader.try_lock() {
             Ok(reader) => Some(reader),

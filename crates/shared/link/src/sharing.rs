@@ -40,8 +40,8 @@ pub struct MemoryFile {
 }
 
 impl MemoryFile {
-    /// Creates the description of a file that is open for reading and writing on the shared memory object
-    /// `id`. `path` is the object's path as `/proc` shows it, and supplies the memfd's name.
+    /// Describes a read-write descriptor for the shared memory object `id`, which the target machine
+    /// recreates as a memfd. The memfd's name is taken from `path`, the object's path as `/proc` shows it.
     pub fn new(id: ObjectId, path: &[u8]) -> Self {
         Self {
             id,

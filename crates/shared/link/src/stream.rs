@@ -300,12 +300,13 @@ struct WriterShared {
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Coalescer>,
-    /// On a socketpair: the id of the last frame written ([`NO_ID`] if it had none), or 0 once the peer has
-    /// replied to it.
+    /// The id of the last frame written ([`NO_ID`] if it had none), or 0 once the peer has replied to that
+    /// frame. On a socketpair link, 0 shows that the peer has read every frame written.
     last: AtomicU64,
 }
 
-/// Recorded as the id of the last frame written if that frame has no id and gets no reply.
+/// Placeholder for the id of the last frame written to a link, used when that frame has no id and so gets no
+/// reply.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -353,9 +354,9 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
 
-    /// Queues a frame that can [be extended](Self::extend_held) for one millisecond or until the next write.
-    /// It is ordered as if written now. As with any frame in flight, a later failure to send it is not
-    /// reported.
+    /// Delays sending a frame for one millisecond or until the next write, so that it can [be
+    /// extended](Self::extend_held) with more data. Later frames do not overtake it. As with any frame in
+    /// flight, a later failure to send it is not reported.
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
         match self.shared.held.hold(frame, |frame| self.write_held(&frame)) {
             Ok(()) => Ok(()),
@@ -507,7 +508,8 @@ impl Writer {
         }
     }
 
-    /// After [`shutdown`](Self::shutdown), waits until the peer has been notified, for at most two seconds.
+    /// Waits up to two seconds until the peer has been notified that the link is closing. Call this after
+    /// [`shutdown`](Self::shutdown).
     pub fn finish(&self) {
         if let Socket::Carried(carrier) = &*self.shared.socket {
             carrier.finish();
@@ -539,7 +541,8 @@ impl Writer {
     }
 }
 
-/// Decides from a data frame's size whether later frames may overtake it.
+/// Returns the ordering class of a data frame. Later frames may overtake it only if its payload is larger
+/// than `BULK_BYTES`.
 fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     match length > BULK_BYTES {
@@ -548,8 +551,8 @@ fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     }
 }
 
-/// Returns true if an invalidation payload can be written to the socketpair without blocking. `POLLOUT`
-/// implies space for several.
+/// Returns true if a cache invalidation message can be written to the socketpair without blocking. Checking
+/// `POLLOUT` suffices, because it implies space for several such messages.
 fn is_writable(pair: &UnixStream) -> bool {
     let mut polls = [PollFd::new(pair, PollFlags::OUT)];
     let at_once = Timespec {
@@ -674,7 +677,8 @@ pub(crate) mod tests {
         assert!(matches!(reader.read_frame(), Err(LinkError::Closed)));
     }
 
-    /// A test hook that sends its stored bytes once, as an invalidation ahead of the next frame.
+    /// A test hook that makes the link send the stored bytes once, as a cache invalidation message ahead of
+    /// the next frame.
     #[derive(Debug, Default)]
     struct TestPiggyback(Mutex<Vec<u8>>);
 
@@ -689,7 +693,7 @@ pub(crate) mod tests {
         (frame.kind, frame.id, frame.payload.len())
     }
 
-    /// Checks the order of frames and their piggybacked invalidations.
+    /// Checks that frames and the cache invalidations piggybacked on them reach `reader` in the right order.
     pub(crate) fn check_piggyback_order(writer: &Writer, reader: &mut Reader) {
         let news = Arc::new(TestPiggyback::default());
         writer.set_piggyback(Arc::clone(&news) as Arc<dyn Piggyback>);

@@ -10,7 +10,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::{self, HandleOp, WireError};
 
-/// Maximum bytes that home sends ahead of a guest's reads, per socket or pipe. Half of it is the
+/// Maximum bytes that home sends ahead of a guest's reads, per socket or pipe. The value is twice the
 /// bandwidth-delay product at 1 Gbit/s and a 32 ms round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
@@ -37,8 +37,8 @@ pub struct Head {
     /// Frame id of the latest request on this socket or pipe that home has received from the node. The node
     /// ignores this update if it has sent a later request.
     pub after: U64,
-    /// Write credit: the limit on the cumulative [`cost`] of writes that the node may send without waiting
-    /// for a reply. With the [`OUTPUT`] flag, it limits the plain byte count instead.
+    /// Limit on the cumulative [`cost`] of the writes to this socket or pipe that the node may send without
+    /// waiting for home's reply. With the [`OUTPUT`] flag, the limit applies to the bytes written instead.
     pub limit: U64,
     /// The events (`POLL*`) that the socket or pipe at home is ready for.
     pub ready: U32,
@@ -57,13 +57,13 @@ pub const EVENT: u32 = 8;
 /// in flight to the node.
 pub const WITHHELD: u32 = 16;
 
-/// Flag: the node is on home's machine and reads the socket directly. The record's data is a count of the
-/// bytes that arrived since the last [`FULL_STATE`] record, plus those still unread at that point. The node reads
-/// that many and no more.
+/// Flag: the node is on home's machine and reads the socket directly, so this update carries a byte count
+/// instead of socket data. The count is the bytes unread at the last [`FULL_STATE`] update plus those
+/// received since; the node must not read more.
 pub const DIRECT: u32 = 32;
 
-/// Flag: earlier writes have not all reached home's kernel, so the node must not write to the socket
-/// directly.
+/// Flag: some of the guest's earlier writes have not reached home's kernel. A node on home's machine must not
+/// write to the socket directly, which would overtake them.
 pub const WRITES_PENDING: u32 = 256;
 
 /// Flag: this update is for an output pipe, terminal or file that the job inherited from home. It only grants
@@ -72,8 +72,8 @@ pub const WRITES_PENDING: u32 = 256;
 /// If the node has no state for the pipe or terminal yet, the update's data is its `fstat` result.
 pub const OUTPUT: u32 = 512;
 
-/// Sentinel that a node sends instead of a consumed byte count, to report that it no longer has its own
-/// descriptor for reading home's socket directly.
+/// Sentinel by which a node on home's machine reports that it can no longer read a socket directly, so home
+/// must send it the data. It replaces the byte count in a `Consume` message.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
@@ -87,7 +87,8 @@ pub struct StreamUpdate<'a> {
 }
 
 impl StreamUpdate<'_> {
-    /// Returns the number of bytes that have arrived, if the node reads the socket directly ([`DIRECT`]).
+    /// Returns how many received bytes the node may read directly from home's socket. `None` unless this
+    /// update has the [`DIRECT`] flag.
     #[must_use]
     pub fn direct_bytes(&self) -> Option<u64> {
         let count = U64::read_from_bytes(self.data).ok()?;
@@ -99,12 +100,12 @@ impl StreamUpdate<'_> {
 /// kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The request does not wait for buffered writes. Waiting could deadlock, because the peer may not accept
-    /// them until the guest has read.
+    /// The socket or pipe operation does not wait for the guest's buffered writes. Waiting could deadlock,
+    /// because the other end may not accept those writes until the guest has read.
     Unordered,
     /// The operation runs only after earlier writes to the socket or pipe have reached home's kernel.
     After,
-    /// The request ends the output (`shutdown`); no writes follow it.
+    /// The operation shuts down the socket's sending side, so no writes follow it.
     End,
 }
 

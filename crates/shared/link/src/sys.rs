@@ -16,8 +16,8 @@ pub mod compare;
 pub mod options;
 pub mod owner;
 
-/// Configures `malloc` to reuse the memory of large frames. Returning each to the kernel and having its pages
-/// zeroed again costs as much as encrypting it. For processes whose footprint is not critical.
+/// Makes `malloc` keep large freed buffers for reuse, because getting freshly zeroed pages for each frame
+/// costs as much as encrypting the frame. Use it only in processes whose memory footprint is not critical.
 pub fn keep_freed_memory() {
     // SAFETY: `mallopt` takes only integers.
     unsafe {

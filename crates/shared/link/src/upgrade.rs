@@ -58,8 +58,9 @@ impl fmt::Display for Side {
     }
 }
 
-/// Builds a node's refusal message for a home with a different protocol version. It includes upgrade advice
-/// because the oldest afield versions print none themselves, but display this text as the node's version.
+/// Builds the text with which a node refuses a home that speaks another protocol version: the node's afield
+/// version, then upgrade advice. The advice is for homes with the oldest afield releases, which print this
+/// text but no advice of their own.
 pub fn refusal(home_protocol: u32) -> String {
     let older = Side::Node.older(home_protocol);
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))

@@ -65,7 +65,7 @@ pub struct Hello {
     pub monotonic_ns: u64,
     /// Home's `CLOCK_BOOTTIME` in nanoseconds when this was sent.
     pub boottime_ns: u64,
-    /// Distinguishes this home from the same user's other homes.
+    /// An id by which the node tells this home apart from other homes of the same user.
     pub home: u64,
     /// A counter that increases each time home's afield daemon is restarted. The node kills any guests left
     /// from this home's earlier epochs.
@@ -84,14 +84,15 @@ pub struct Hello {
 pub struct MountPoint {
     /// Absolute path of the mount point, which may be a directory or a file. Contains no symbolic links.
     pub path: Vec<u8>,
-    /// Index of the file system: 0 for the root, others from 1 upwards. The value [`FILE_SYSTEMS_MAX`] stands
-    /// for all file systems beyond that limit.
+    /// Index of the mounted file system among home's file systems, where 0 is the root. If home has too many,
+    /// the excess ones all get the index [`FILE_SYSTEMS_MAX`].
     pub file_system: u32,
     /// The device number at home (`st_dev`).
     pub device: u64,
     /// The mount id in home's `mountinfo`.
     pub id: u32,
-    /// Any access may block indefinitely, because the file system depends on an external server.
+    /// Whether access to the mounted file system can block indefinitely, because it depends on an external
+    /// server.
     pub may_hang: bool,
 }
 
@@ -124,8 +125,8 @@ pub struct Welcome {
     /// The node caches file contents, and wants home to append chunk hashes or inline data to open replies;
     /// see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// How many of home's file systems appear to guests as separate devices, counted from the start of its
-    /// mount list. At least 1, for the root.
+    /// How many of home's file systems appear to guests as separate devices; these are the first ones in
+    /// home's mount list. At least 1, for the root.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -164,9 +165,9 @@ pub enum Inherited {
     Device { name: String, flags: u32 },
     /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
-    /// A file in home's tree that a [moving](crate::migration) guest has open. The source sets `node` to the
-    /// file service's inode id. Home adds `path` and `inode`, and the target opens that path if it still
-    /// leads to that inode.
+    /// A file at home that a [migrating](crate::migration) guest has open. The migration's source sets `node`
+    /// to the file's inode ID in home's file server, and home adds `path` and `inode`. The target opens
+    /// `path` if it still leads to `inode`.
     File {
         node: u64,
         path: Vec<u8>,
@@ -176,20 +177,20 @@ pub enum Inherited {
     },
     /// A duplicate of the lower-numbered descriptor `number`.
     Duplicate { number: u32 },
-    /// An object in the node's kernel, such as a pipe, that only the migrating guest holds. `spec` holds the
-    /// parameters for recreating it ([`ObjectSpec`](crate::promotion::ObjectSpec)) followed by its contents, or is
-    /// empty for the second end of the same `object`.
+    /// An object in the node's kernel, such as a pipe, that only the migrating guest holds. `spec` is an
+    /// [`ObjectSpec`](crate::promotion::ObjectSpec) for recreating it, followed by its contents. The two ends
+    /// of a pipe or socket pair share the id `object`, and the second has an empty `spec`.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Epoll {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
-    /// An open `/proc` file of a migrating process. The descriptor starts as the target's `/proc` directory,
-    /// and the restored process replaces it with the file named in its checkpoint image.
+    /// A `/proc` file that a migrating process has open. The target opens `/proc` itself as a placeholder,
+    /// which the restored process replaces with the file named in its checkpoint image.
     Proc,
-    /// A socket given to the process that a migration's target creates for pre-copy. That process later
-    /// receives the guest's descriptors through it. Never sent by home.
+    /// The socket on which a migrating guest's new process, created early for pre-copy, later receives the
+    /// guest's descriptors. The target node adds this entry itself; home never sends it.
     Channel,
     /// A migrating process's descriptor of shared memory, which the target recreates as a memfd.
     Memory(Box<crate::sharing::MemoryFile>),
@@ -238,8 +239,8 @@ pub struct Spawn {
     pub ipc_owner: bool,
     /// True if the process has no children and does not adopt orphans.
     pub childless: bool,
-    /// Lowest values of `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` that the guest may read. Set by the agent,
-    /// home's daemon.
+    /// Minimum values of the guest's `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, in nanoseconds, so that they do
+    /// not go backwards on the node. Set by home's agent daemon.
     pub clocks_ns: [i64; 2],
     /// The process's CPU affinity at home; empty if it is unrestricted. Set by the agent, home's daemon.
     pub cpus: Vec<u16>,
@@ -358,8 +359,8 @@ pub struct CallHeader {
     pub number: U32,
     /// Number of the system call's memory arguments that follow this header, at most six.
     pub buffers: U32,
-    /// Argument registers. Arguments that have a buffer are ignored; descriptors of files that the deputy
-    /// holds are replaced by their handles.
+    /// The system call's six arguments. Home ignores pointers for which a buffer follows this header. A
+    /// descriptor of a file that the deputy holds is sent as that file's handle.
     pub arguments: [U64; 6],
     /// If the call returns a descriptor, the handle by which the node will refer to it (with [`NODE_HANDLE`]
     /// set); otherwise 0.
@@ -441,8 +442,8 @@ pub enum HandleOp {
     /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a `BufferSizes` per
     /// message. Reply: bytes received or number of messages, and the `Incoming` messages.
     Receive = 17,
-    /// Make home's agent daemon keep a duplicate of the descriptor, for use by guests that receive it from
-    /// another guest. The duplicate is kept until the node calls
+    /// Make home's agent daemon duplicate the deputy's descriptor, so that one guest can pass the open file
+    /// to another. The agent keeps the duplicate until the node calls
     /// [`released`](crate::control::Home::released). Reply: 0.
     Share = 18,
     /// `fcntl` with command `argument`, for I/O signal ownership, seals or pipe capacity. Its parameter is
@@ -551,9 +552,9 @@ pub mod tty_signals {
     pub const SIGTTOU_MASKED: u32 = 1 << 31;
 }
 
-/// `ERESTARTSYS`, returned negated by an operation that a signal interrupted before it did anything. The
-/// signal is sent before the reply; the caller handles it and restarts the call if the signal's action
-/// allows.
+/// `ERESTARTSYS`. Home returns it, negated, if a signal interrupted a guest's forwarded call before the call
+/// had any effect. Home sends the signal first, so the guest handles it and then restarts the call if the
+/// signal's action allows.
 pub const RESTART: i32 = 512;
 
 /// Header of the reply to an operation on a deputy's open file, followed by data.
@@ -567,8 +568,8 @@ pub struct HandleReply {
     pub ready: U32,
     /// Flags from [`reply_flags`].
     pub notes: U32,
-    /// Wrapping sequence number of the deputy's readiness check. Needed because readiness notifications and
-    /// replies can overtake each other.
+    /// Wrapping sequence number of the deputy's poll that produced `ready`. It tells the node which poll
+    /// result is the newest, since replies and readiness notifications can overtake each other.
     pub poll_sequence: U32,
 }
 
@@ -584,17 +585,18 @@ pub struct DirectMessage {
 
 /// Flags that accompany the result in a [`HandleReply`].
 pub mod reply_flags {
-    /// The reply includes the object's readiness after the operation. When one of the other [`WATCHED`]
-    /// events occurs later, home calls [`ready`](crate::control::Node::ready).
+    /// The reply's `ready` field holds the poll events of the deputy's open file after the operation. If a
+    /// further [`WATCHED`] event occurs later, home notifies the node by calling
+    /// [`ready`](crate::control::Node::ready).
     pub const READY: u32 = 1;
-    /// Home's kernel raised `SIGPIPE`.
+    /// The deputy's write raised `SIGPIPE` at home, so the node must raise it in the guest.
     pub const PIPE_SIGNAL: u32 = 2;
     /// The descriptor has a timeout, so the interrupted call must fail with `EINTR` instead of restarting.
     pub const NO_RESTART: u32 = 4;
-    /// Home's kernel raised `SIGXFSZ`.
+    /// The deputy's system call raised `SIGXFSZ` at home, so the node must raise it in the guest.
     pub const SIZE_SIGNAL: u32 = 8;
-    /// Accompanies [`PIPE_SIGNAL`] for a write to a socket: the guest gets no `SIGPIPE` if the call partly
-    /// succeeded.
+    /// Set together with [`PIPE_SIGNAL`] if the failed write was to a socket. The guest then gets no
+    /// `SIGPIPE` if its system call has already written some data.
     pub const SOCKET: u32 = 16;
 
     /// The poll events that home watches for on a deputy's open file and reports to the node: `POLLIN`,
@@ -602,7 +604,8 @@ pub mod reply_flags {
     pub const WATCHED: u32 = 0x1 | 0x2 | 0x4 | 0x2000;
 }
 
-/// Splits a fixed header from a payload.
+/// Splits a frame payload into a fixed-size header `T` and the remaining bytes. If the payload is too short,
+/// the error names it as `what`.
 pub fn split<'a, T>(payload: &'a [u8], what: &'static str) -> Result<(&'a T, &'a [u8]), WireError>
 where
     T: FromBytes + KnownLayout + Immutable,

@@ -29,7 +29,8 @@ pub struct Event {
 struct Call {
     operation: u16,
     arguments: Vec<u8>,
-    /// The server index and request number, once the call has been sent.
+    /// The index of the server to which this RPC was sent, and the RPC's sequence number there. `None` until
+    /// it is sent.
     assignment: Option<(usize, u64)>,
     deadline: Option<Time>,
     retry: Option<Time>,
@@ -43,8 +44,8 @@ struct Call {
 struct Server {
     address: Address,
     state: State,
-    /// The latest session id that the server granted. Each session numbers its requests and one-way calls
-    /// separately.
+    /// The latest session id that this server granted to the client. When it changes, the client restarts its
+    /// sequence numbers at 1.
     latest: Binding,
     /// Sequence number of the next request.
     next_number: u64,
@@ -54,7 +55,7 @@ struct Server {
     open: BTreeMap<u64, CallId>,
     /// When the next keepalive is due.
     keepalive_due: Option<Time>,
-    /// After a slow response, other servers are preferred until this time.
+    /// The time until which the client prefers other servers, because this one was slow to answer a call.
     suspect: Option<Time>,
 }
 
@@ -198,10 +199,10 @@ impl Client {
         Ok(id)
     }
 
-    /// Sends a call that has no reply.
+    /// Sends an RPC that has no reply.
     ///
     /// # Errors
-    /// No server is bound.
+    /// The client has no session with any server.
     pub fn notify(&mut self, operation: u16, arguments: &[u8]) -> Result<(), CallError> {
         self.row(operation)?;
         let bound = self.servers.iter_mut().find_map(|server| match server.state {
@@ -358,7 +359,8 @@ impl Client {
         self.find_server(now, &order);
     }
 
-    /// Sends a bind request to a server, unless one is outstanding or a responsive server is bound.
+    /// Asks one of the servers in `order` for a session, unless the client is already waiting for a session
+    /// or has one with a responsive server.
     fn find_server(&mut self, now: Time, order: &[usize]) {
         let asking = |server: &Server| match server.state {
             State::BindPending { .. } => true,
@@ -400,8 +402,8 @@ impl Client {
         });
     }
 
-    /// Returns true if the server can take another request. Its reply cache is bounded, so the oldest
-    /// outstanding request must not lag too far behind.
+    /// Returns true if the client may send another request to server `index`. Over datagrams, outstanding
+    /// requests may span at most `calls_max` sequence numbers, because the server's reply cache is bounded.
     fn has_capacity(&self, index: usize) -> bool {
         let server = &self.servers[index];
         let oldest = server

@@ -84,8 +84,8 @@ pub struct Endpoint<C> {
 
 struct Inner {
     server: Server,
-    /// For each of the peer's interfaces that this side calls: the id that messages use for it, and its
-    /// client state machine. In the order passed to `new`.
+    /// A client state machine for each RPC interface that this side calls, with the interface's id on the
+    /// wire. The order is that of the `imports` passed to `new`.
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
     /// Cancellation flags of the requests being executed.
@@ -290,7 +290,8 @@ impl<C: Connection> Endpoint<C> {
 }
 
 impl Inner {
-    /// Takes a client's completed calls, with their callbacks.
+    /// Dequeues the completed calls to the peer's interface `import`, and returns the callback and result of
+    /// each.
     fn ended(&mut self, import: usize) -> Vec<(Continuation, Result<Vec<u8>, CallError>)> {
         let mut ended = Vec::new();
         while let Some(event) = self.imports[import].1.next_event() {
@@ -301,8 +302,8 @@ impl Inner {
         ended
     }
 
-    /// Drains one client's outgoing messages, all of which were queued by the thread that now holds the
-    /// endpoint's lock.
+    /// Dequeues the outgoing messages for the peer's interface `import`. All of them were queued by the
+    /// calling thread, which holds the endpoint's lock.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()
@@ -525,7 +526,8 @@ impl Execution {
         })
     }
 
-    /// Takes the handle for sending the reply.
+    /// Takes the handle through which the server replies to this RPC. Fails if the RPC has no reply or the
+    /// handle was already taken.
     #[doc(hidden)]
     pub fn answer<T, F>(&mut self) -> Result<Answer<T>, DispatchError<F>> {
         let raw = self.answer.take().ok_or(DispatchError::Arguments {
@@ -561,7 +563,7 @@ impl<C: Connection> Completer for Endpoint<C> {
 }
 
 struct RawAnswer {
-    /// The endpoint that sends the reply; `None` once it has been sent.
+    /// The endpoint through which to reply to the RPC; `None` once the reply has been sent.
     completer: Option<Arc<dyn Completer>>,
     execution: ExecutionId,
     cancelled: Arc<AtomicBool>,

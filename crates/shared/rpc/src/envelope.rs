@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize, Serializer};
 use crate::CallError;
 use crate::interface::BindError;
 
-/// The id that a server assigns to one client's use of one interface. Ids only increase, even across crashes,
-/// so requests for an earlier incarnation of the server can be recognized.
+/// The id of an RPC session, which a server grants per client and interface. Ids only increase, even across
+/// crashes, so a restarted server can recognize requests from its earlier sessions.
 pub type Binding = u64;
 
 /// An RPC message.
@@ -38,7 +38,8 @@ pub enum Envelope<'a> {
         binding: Binding,
         /// Sequence number assigned by the client, starting at 1 in each session.
         number: u64,
-        /// The client has finished with all requests numbered below this.
+        /// The client has finished with all requests below this sequence number, so the server may discard
+        /// its cached replies to them.
         floor: u64,
         /// The operation number.
         operation: u16,
@@ -79,7 +80,8 @@ pub enum Envelope<'a> {
     Keepalive {
         /// The id of the client's session to keep alive.
         binding: Binding,
-        /// The client has finished with all requests numbered below this.
+        /// The client has finished with all requests below this sequence number, so the server may discard
+        /// its cached replies to them.
         floor: u64,
     },
 }

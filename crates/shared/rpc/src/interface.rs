@@ -23,10 +23,11 @@ pub struct Operation {
     pub name: &'static str,
     /// How many times the operation may be executed for one call.
     pub semantics: Semantics,
-    /// Whether the operation has a reply. A call without a reply stays in order with everything else that its
-    /// caller sends.
+    /// Whether the server replies to this RPC operation. Even without a reply, a call stays in order with the
+    /// caller's other messages.
     pub replies: bool,
-    /// Timeout for the reply. With `None`, the call waits as long as there is a server.
+    /// How long a client waits for this RPC operation's reply. With `None`, it waits as long as a server is
+    /// available.
     pub timeout: Option<Duration>,
 }
 
@@ -101,9 +102,9 @@ pub enum BindError {
     Version {
         /// The interface name.
         name: String,
-        /// The client's version.
+        /// The version of the RPC interface that the client requires.
         ours: u32,
-        /// The server's version.
+        /// The version of the RPC interface that the server offers.
         theirs: u32,
     },
     /// The server has already seen a later incarnation of this client.

@@ -39,7 +39,8 @@ pub enum Event {
     },
     /// The client cancelled this request. Abort it if possible, but still call `Server::complete`.
     Cancel(ExecutionId),
-    /// The client that sent these still-executing requests is gone. They need not be completed.
+    /// These RPCs are still executing, but their client is gone. Calling `Server::complete` for them is
+    /// optional.
     Orphaned(Vec<ExecutionId>),
 }
 
@@ -65,8 +66,8 @@ struct BindingState {
     /// Number of requests in this client session that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Recently seen sequence numbers of one-way calls, for duplicate detection. `requests` does the same for
-    /// calls with replies on an ordered transport.
+    /// Sequence numbers of the client's recent one-way calls, for detecting duplicates. On an ordered
+    /// transport, the `requests` field does the same for calls that have a reply.
     notices: Window,
     requests: Window,
     expires: Option<Time>,
@@ -175,8 +176,8 @@ impl Server {
         }
     }
 
-    /// Completes an execution with its marshalled result or a refusal. Does nothing if the execution is
-    /// unknown.
+    /// Finishes the RPC `execution` with its marshalled result, or with the reason for refusing it. Does
+    /// nothing if that RPC is not being executed.
     pub fn complete(&mut self, execution: ExecutionId, result: Result<&[u8], Refusal>) {
         let ExecutionId { binding, number } = execution;
         let ordered = self.settings.transport == Transport::Ordered;

@@ -90,8 +90,8 @@ pub struct ServerTimings {
 }
 
 impl ServerTimings {
-    /// Returns the current call's timings up to the end of execution. Its reply is not sent yet, so the reply
-    /// timings are copied from `before`.
+    /// Returns the server's timings for the RPC that it has just executed. That RPC's reply is not sent yet,
+    /// so the times for encoding and sending a reply are copied from `before`.
     pub fn now(before: &Self) -> Self {
         let last = stage_before_dispatch();
         Self {
@@ -132,7 +132,8 @@ impl ServerTimings {
     }
 }
 
-/// Returns the time at which the last dispatched message became available as plaintext.
+/// Returns when the latest incoming RPC message was decrypted or, on an unencrypted link, read from the
+/// socket.
 pub fn stage_before_dispatch() -> u64 {
     time_ns(Stage::Decrypted).max(time_ns(Stage::Arrived))
 }

@@ -44,8 +44,8 @@ pub struct JobCounters {
 }
 
 impl JobCounters {
-    /// Returns the increase since `before`, saturating at zero. Counters drop when a process leaves the node
-    /// or is no longer sampled.
+    /// Returns how much each of the job's counters has grown since the sample `before`. The result is clamped
+    /// at zero, because counters drop when a process leaves the node or is no longer sampled.
     fn since(&self, before: &Self) -> Self {
         Self {
             home_trips: self.home_trips.saturating_sub(before.home_trips),
@@ -58,9 +58,11 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Returns how much of `time` on a node the job spent waiting for round trips, or `None` unless it would
-    /// have run better at home. Home is better if the wait is a large part of `time` and exceeds both twice
-    /// the CPU time and the cost of a migration. Cache misses are excluded, since the cache will be warm next
+    /// Returns how long a job waited for home while running on a node for `time`, if the job would have run
+    /// better at home.
+    ///
+    /// For that, the wait must be a large part of `time`, at least twice the job's CPU time, and at least the
+    /// cost of a migration. Waits for cache misses do not count, since the node's cache will be warm next
     /// time.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
@@ -98,7 +100,8 @@ pub struct Loss {
 pub struct ReturnPolicy {
     /// When the job was last sampled, and its round-trip counts and CPU time then.
     last: (Duration, JobCounters),
-    /// The time and counters at which the job began to accumulate time spent waiting for home.
+    /// When the current measurement of the job's waiting for home began, and the job's round-trip counts and
+    /// CPU time then.
     since: (Duration, JobCounters),
     /// Seconds that the job has spent waiting for round trips to home, counted from `since`. The job migrates
     /// home when this reaches the cost of migrating.

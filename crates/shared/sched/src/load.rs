@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// The age at which a machine's reported load and the mean load of all nodes have equal weight in estimating
-/// its current load.
+/// Age at which a machine's load report is only half trusted. The machine's load is then estimated as halfway
+/// between the reported value and the mean of all nodes.
 const HALF_LIFE: Duration = Duration::from_secs(10);
 
 /// A snapshot of a machine's load.

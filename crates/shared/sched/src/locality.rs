@@ -10,7 +10,8 @@ use crate::program::Key;
 /// Magic prefix of the stored table.
 const FORMAT: &[u8] = b"afield inputs 1\n";
 
-/// Number of files in each of the table's two generations.
+/// Maximum number of files in each of the two maps, `recent` and `older`, that record which nodes cache a
+/// file.
 const GENERATION_FILES: usize = 8192;
 
 /// Number of nodes remembered for one file.
@@ -46,7 +47,8 @@ pub(crate) fn hash(name: &[u8]) -> u64 {
 /// A bounded table of the nodes that probably cache each file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileHolders {
-    /// Hashes of node names by file, oldest first. When this map is full, it replaces `older`.
+    /// Maps a file's path hash to the name hashes of the nodes that used the file, most recent last. When
+    /// this map is full, it replaces `older` and starts empty again.
     recent: HashMap<u64, Vec<u64>>,
     older: HashMap<u64, Vec<u64>>,
 }
@@ -68,7 +70,8 @@ impl FileHolders {
         postcard::to_extend(&(&self.recent, &self.older), FORMAT.to_vec()).unwrap_or_default()
     }
 
-    /// Returns how many bytes of a program's inputs each node holds, by the hash of its name.
+    /// Returns how many bytes of a program's input files each node probably caches. The map's keys are hashes
+    /// of node names.
     pub(crate) fn held_bytes(&self, files: &FileUse) -> HashMap<u64, f64> {
         let mut held = HashMap::new();
         for (file, bytes) in &files.inputs {
@@ -85,7 +88,9 @@ impl FileHolders {
         held
     }
 
-    /// Records that a program runs on the node whose name has the hash `node`, or at home if that is `None`.
+    /// Records that the node running a program now caches the program's `files`, and forgets other nodes'
+    /// copies of its output files. `node` is the hash of the node's name, or `None` if the program runs at
+    /// home.
     pub(crate) fn record(&mut self, files: &FileUse, node: Option<u64>) {
         for file in &files.outputs {
             self.take(*file);

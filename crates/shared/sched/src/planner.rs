@@ -55,7 +55,7 @@ impl Site {
     }
 }
 
-/// Identifies a program from the planner's choice of its machine until it ends.
+/// The id under which the planner tracks one run of a program, from choosing its machine until it ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(u64);
 
@@ -75,13 +75,14 @@ pub struct Placement {
 pub enum PlacementReason {
     /// The user pinned the program to home or to nodes.
     Pinned,
-    /// The program shares memory or IPC objects with others.
+    /// The program stays at home because an earlier run shared memory or IPC objects with other processes.
     Shares,
     /// No node exists or has free capacity.
     NoCapacity,
     /// Home has less free memory than the program needed in earlier runs.
     Memory,
-    /// The program spawns others, which can be distributed to nodes only if it stays at home.
+    /// The program stays at home because only from there can the programs that it spawns be distributed to
+    /// nodes.
     Executes,
     /// The choice was based on expected completion times.
     Soonest {
@@ -133,7 +134,8 @@ const GAIN_MIN: Duration = Duration::from_millis(5);
 /// Factor by which the planner inflates a program's expected CPU time at home when the user prefers nodes.
 const HOME_PENALTY: f64 = 4.0;
 
-/// A program expected to use at least this much CPU time counts as a full CPU of home's load from its start.
+/// Expected CPU time from which a program counts as long-running. At home, such a program is assumed to
+/// occupy a whole CPU as soon as it starts.
 const LONG: Duration = Duration::from_millis(30);
 
 /// A program that spawns others stays at home if its own CPU time is below this.
@@ -156,12 +158,12 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Minimum number of extra compilers per CPU that a node accepts when all CPUs there and at home are busy.
-/// The number rises, up to 1, with the time that a compiler spends waiting for home.
+/// Minimum number of extra compilers per CPU that a fully busy node is given when home is also full.
+/// Compilers that spend more of their time waiting for home are allowed more, up to one extra per CPU.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
-/// Fraction of a program's compute time by which a node that caches all of its inputs is favoured, besides the
-/// transfer time. It outweighs small differences in load.
+/// Bonus for a node that caches all of a program's input files, as a fraction of the program's compute time.
+/// It is added to the transfer time saved, so that cached inputs outweigh small differences in load.
 const LOCALITY_BONUS: f64 = 0.1;
 
 /// Maximum number of tracked programs. Further programs are placed but not tracked.
@@ -170,7 +172,7 @@ const TICKETS_MAX: usize = 1 << 16;
 /// The planner's state for one machine.
 #[derive(Debug, Clone, Default)]
 struct Machine {
-    /// The hash of the node's name in [`FileHolders`].
+    /// The hash of the node's name, under which [`FileHolders`] records the files that the node caches.
     name_hash: u64,
     /// The last time at which the machine was given more programs than it has CPUs.
     overcommitted_at: Option<Duration>,
@@ -207,8 +209,8 @@ struct TrackedProgram {
     executes: bool,
     /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// The CPU time that this process had used when it last raised the estimate for future runs of its
-    /// program. The next raise waits until this has doubled.
+    /// This process's CPU time when the planner last used it to raise the CPU estimate for future runs of the
+    /// program. The estimate is next raised when the process has used twice as much.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,
@@ -222,8 +224,8 @@ struct TrackedProgram {
     family: trees::Family,
     /// The resource usage of the descendants that ran with the program on its node.
     remote_descendants: RunUsage,
-    /// The latest progress sample: the CPU time of the program and its descendants on the node, and the time
-    /// since its start. Set only if the program may be raced against a duplicate.
+    /// The CPU time that the program and its descendants had used on the node at the last sample, and the
+    /// program's age then. `None` unless a duplicate of the program may be started if it is slow.
     repeatable: Option<(Duration, Duration)>,
 }
 
@@ -322,8 +324,8 @@ impl Planner {
         machine.recent_memory = 0;
     }
 
-    /// Returns the peak number of CPUs that this planner's programs occupied on `site` since the last call.
-    /// If this home uses more CPUs there, the rest belong to its other jobs.
+    /// Returns the peak number of CPUs that this planner's programs occupied on the machine `site` since the
+    /// last call. This lets the caller separate their load from that of home's other jobs.
     pub fn take_peak_usage(&mut self, site: Site) -> f64 {
         let machine = self.machine(site);
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
@@ -664,9 +666,10 @@ impl Machine {
             - f64::from(self.taken) / 1000.0
     }
 
-    /// Returns the slowdown factor of one more program on a node without a free CPU, or `None` if the node
-    /// already has enough programs to stay busy while some wait for home. `waiting` is the program's time
-    /// waiting for home divided by its CPU time.
+    /// Returns the factor by which a program would be slowed if added to this node, which has no free CPU.
+    /// Returns `None` if the node already has enough programs to stay busy while some wait for home.
+    ///
+    /// `waiting` is the ratio of the program's time waiting for home to its CPU time.
     fn overcommitted_slowdown(&self, idle_cpus: f64, waiting: f64) -> Option<f64> {
         let programs = f64::from(self.taken) / 1000.0;
         let cpus = idle_cpus + programs;

@@ -25,9 +25,12 @@ pub struct PrecopyRounds {
 }
 
 impl PrecopyRounds {
-    /// Records a round that stopped the process for `pause` and then copied `bytes` in `time`. Returns the
-    /// amounts of dirty memory for which another round helps: less is cheaper to copy in the final pause, and
-    /// more means that the process writes about as fast as its memory is copied.
+    /// Records a pre-copy round that stopped the process for `pause` and then copied `bytes` in `time`.
+    /// Returns the range of dirty bytes for which another round is worthwhile, or `None` if pre-copy should
+    /// end.
+    ///
+    /// Below that range, copying during the final pause is cheaper. Above it, the process dirties memory
+    /// about as fast as it is copied.
     pub fn record(&mut self, bytes: u64, time: Duration, pause: Duration) -> Option<RangeInclusive<u64>> {
         if self.count == 0 {
             self.first_bytes = bytes;
@@ -45,7 +48,8 @@ impl PrecopyRounds {
 mod tests {
     use super::*;
 
-    /// Returns the rounds and the MiB left when 256 MiB are copied at 100 MiB/s and written at `rate` MiB/s.
+    /// Simulates pre-copy at 100 MiB/s of a 256 MiB process that dirties `rate` MiB/s. Returns the number of
+    /// rounds and the MiB still dirty after the last.
     fn simulate(rate: u64) -> (u32, u64) {
         let (mut rounds, mut bytes) = (PrecopyRounds::default(), 256 << 20);
         loop {

@@ -16,8 +16,8 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// name, options and first operand, so one Python script does not set it for all others.
 const SHARES: &str = "shares";
 
-/// Key under which the usage history counts how often a program has completed at home. It is combined with
-/// the program's name.
+/// Name of the profile entry that counts a program's completed runs at home. There is one such entry per
+/// program name.
 const HOME_RUNS: &str = "home runs";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
@@ -57,7 +57,8 @@ pub struct RunUsage {
 }
 
 impl RunUsage {
-    /// Adds the CPU time and memory of programs that ran one after another below this one.
+    /// Returns this program's resource usage combined with that of its `descendants`. CPU times are summed;
+    /// for memory the larger peak is kept, since the programs ran one after another.
     pub(crate) fn with(&self, descendants: &Self) -> Self {
         Self {
             cpu: self.cpu.saturating_add(descendants.cpu),
@@ -115,8 +116,8 @@ impl ProgramSummary {
 /// The resource usage history of a set of similar program invocations.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Profile {
-    /// The program's name. Empty unless this history covers all invocations of that name, whatever their
-    /// arguments.
+    /// The program's name, if this profile covers all runs of the program. Empty in profiles that are
+    /// specific to certain arguments.
     name: String,
     runs: u32,
     executes: bool,

@@ -8,8 +8,8 @@ const ARGUMENTS_MAX: usize = 64;
 /// Length to which program names are truncated.
 const NAME_BYTES_MAX: usize = 32;
 
-/// Number of keys under which a run's resource usage is recorded, from the most specific to the program's
-/// name alone.
+/// Number of profiles in which each run's resource usage is recorded. The most specific matches the program's
+/// name, options and first operand; the least specific matches only its name.
 pub(crate) const LEVELS: usize = 3;
 
 /// The planner's identity for a program invocation: its name and three keys, from most to least specific.
@@ -135,7 +135,8 @@ impl Program {
         }
     }
 
-    /// Returns the key that invocations with the same name, option letters and operand suffixes share.
+    /// Returns a hash of the program's name, option letters and operands' file extensions. Similar command
+    /// lines, such as all compilations in a project, have the same hash.
     pub(crate) fn kind(&self) -> u64 {
         self.keys[1]
     }

@@ -10,7 +10,8 @@ const NODE_CPUS: f64 = 0.25;
 const NODES: usize = 4;
 const FILES: usize = 40;
 
-/// Seconds between node reports, which include the programs' CPU time.
+/// Interval in seconds at which simulated nodes report to the planner. A report includes the CPU time of the
+/// node's programs.
 const REPORTS: f64 = 1.0;
 
 /// Seconds between checks for a program to migrate.
@@ -44,7 +45,7 @@ struct Running {
     /// The index of the program's machine, where 0 is home.
     at: usize,
     began: f64,
-    /// The CPU time that the program still needs. The next field, `used`, is the time already used on its
+    /// CPU seconds that the simulated program still needs. The `used` field counts those already spent on its
     /// current machine.
     left: f64,
     used: f64,

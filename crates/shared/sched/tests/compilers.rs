@@ -1,4 +1,5 @@
-//! The placement of compilers and other drivers: whole trees, overcommitted nodes, cached inputs and second copies.
+//! Tests how the planner places compilers and similar programs: keeping them with their children,
+//! overcommitting nodes, preferring nodes that cache their inputs, and duplicating slow runs.
 
 use std::time::Duration;
 
@@ -49,7 +50,8 @@ fn program(name: &str) -> Program {
     program
 }
 
-/// Runs `parent` twice on an idle home. Its children compute for a second each, `width` at a time.
+/// Trains the planner with two simulated runs of the program `parent` on an idle home. Its `children` run
+/// `width` at a time and use one CPU second each.
 fn train(planner: &mut Planner, parent: &str, children: &[&str], width: usize) {
     for _ in 0..2 {
         let ticket = planner.place(program(parent), START).ticket;

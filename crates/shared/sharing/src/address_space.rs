@@ -22,11 +22,11 @@ const VFORK_CALLS: [i64; 5] = [
 const SAMPLES: u32 = 50;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Checks that no other process shares the address space of the stopped thread `tid`. `all` lists each
-/// candidate's pid at home and its id in the caller's `/proc`.
+/// Checks that no other process shares the address space of the stopped thread `tid`. `all` lists the
+/// processes to compare, each as (pid at home, pid in the caller's `/proc`).
 ///
 /// # Errors
-/// Refuses the migration if one does; the refusal is temporary during a `vfork`.
+/// Refuses the migration if the address space is shared. The refusal is temporary during a `vfork`.
 pub fn check_address_space(tid: i32, all: impl IntoIterator<Item = (u32, i32)>) -> Result<(), Refusal> {
     let shares = |other: i32| other != tid && same_address_space(tid, other);
     let others: Vec<_> = all.into_iter().filter(|&(_, other)| shares(other)).collect();

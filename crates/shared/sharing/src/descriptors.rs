@@ -42,8 +42,8 @@ impl Survey {
     }
 
     /// Describes the descriptors that [migrate with](Self::carried) process `pid`, so that the target can
-    /// recreate them. `order` lists all processes that migrate together, in order of creation. `locate` gives
-    /// the `node` and `path` of an [`Inherited::File`].
+    /// recreate them. `order` lists all processes that migrate together, in order of creation. `locate`
+    /// returns an ordinary file's inode ID and path, for its [`Inherited::File`] entry.
     ///
     /// # Errors
     /// Fails if a memfd is locked or unreadable, or if `locate` fails.
@@ -92,9 +92,9 @@ impl Survey {
         Ok(described)
     }
 
-    /// Adjusts the pages that process `pid` sends, so that memory shared by the migrating processes is sent
-    /// only once. Reading through a descriptor is preferred to a mapping: it includes unmapped parts and
-    /// reveals holes.
+    /// Adjusts which pages are sent for process `pid`, so that memory shared by the migrating processes is
+    /// sent only once. If possible, that memory is read through a descriptor, which unlike a mapping covers
+    /// the whole memfd and reveals its holes.
     pub fn assign_pages(&self, (pid, order): (u32, &[u32]), image: &Image, pages: &mut Pages) {
         for file in self.user(pid).into_iter().flat_map(|user| &user.files) {
             if self.sender(order, file.object.id) == Some((pid, file.number)) {
@@ -132,8 +132,8 @@ impl Survey {
         pages.leave_out(&sent);
     }
 
-    /// Returns the pid and descriptor number through which a shared memfd's contents are sent: its first
-    /// holder in `order`.
+    /// Returns the pid and descriptor number through which a migration reads the shared memfd `id`. The pid
+    /// is the first in `order` that has the memfd open.
     fn sender(&self, order: &[u32], id: ObjectId) -> Option<(u32, u32)> {
         self.first(order, |file| file.object.is_memory && file.object.id == id)
     }

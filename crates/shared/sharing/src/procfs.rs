@@ -111,8 +111,9 @@ pub struct OpenFile {
     pub(crate) offset: i64,
     /// Whether the local kernel holds a file lock that was taken through this descriptor.
     pub(crate) is_locked: bool,
-    /// Whether the descriptor matches the mapped file by device number as well as by inode. On btrfs and
-    /// overlayfs, `/proc/PID/maps` and `stat` report different devices.
+    /// Whether the descriptor's file has the mapped file's device number, and not just its inode number. This
+    /// can be false even for the same file: on btrfs and overlayfs, `/proc/PID/maps` and `stat` report
+    /// different devices.
     pub(crate) is_on_device: bool,
 }
 

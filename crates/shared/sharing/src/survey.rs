@@ -101,8 +101,8 @@ impl Survey {
         has_grown
     }
 
-    /// Returns the pids that must migrate together, including those the search started from, if they were
-    /// found.
+    /// Returns the pids of the processes that must migrate together because they share memory. This includes
+    /// the `seeds` passed to `take`, if those processes were found.
     pub fn members(&self) -> Vec<u32> {
         let members = self.users.iter().filter(|user| user.is_member);
         members.map(|user| user.process.pid).collect()
@@ -119,8 +119,8 @@ impl Survey {
             .collect()
     }
 
-    /// Returns all processes' descriptors of the mapped object `id`. May include a file on another device
-    /// that has the same directory path and inode number.
+    /// Returns the descriptors that any examined process has for the mapped file or memfd `id`. A file on
+    /// another device may match by mistake if it has the same directory path and inode number.
     pub fn open_files(&self, id: ObjectId) -> impl Iterator<Item = &OpenFile> {
         let files = self.users.iter().flat_map(|user| &user.files);
         files.filter(move |file| file.object.id == id)

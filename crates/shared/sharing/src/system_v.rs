@@ -1,8 +1,8 @@
-//! Decides at home whether a process uses a System V IPC object. These cannot migrate, because an
+//! Decides at home whether a process uses a System V IPC object. Such objects cannot migrate, because an
 //! unprivileged user cannot recreate one with the same id.
 //!
-//! An id is only a number in the program's memory, so the check is heuristic and errs towards refusing the
-//! migration.
+//! A process refers to the object only by a number in its own memory, so the check is heuristic and errs
+//! towards refusing the migration.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};

@@ -18,11 +18,12 @@ enum Meaning {
     /// Reads the named register (a tracked piece of file state); its value is the second word of the worker's
     /// reply.
     Word(String),
-    /// Reads the first two 8-byte values in file `c`, which are checked separately.
+    /// Reads the first two 8-byte values of the test file `c`. The consistency check treats this as two
+    /// independent reads.
     Parts,
     Size,
     Mode,
-    /// Unlinks a name, which the checker treats as writing "absent" to it.
+    /// Unlinks the named file. The consistency check treats this as writing the value "absent" to the name.
     Remove(String),
     /// Checks with `lstat` whether a file name exists.
     Exists(String),
@@ -49,7 +50,7 @@ fn name(name: &str) -> String {
     format!("name {name}")
 }
 
-/// Returns the operations that initialize a fresh directory.
+/// Returns the worker commands that create the test files `c`, `s` and `m` in an empty directory.
 pub fn setup() -> Vec<String> {
     let parts = format!("put c ={}", "00000000".repeat(PARTS as usize));
     [

@@ -40,8 +40,8 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
-/// The workers for concurrent runs. Each receives its whole program at once, so its channel must be able to
-/// carry several command lines.
+/// The machine and command channel of each worker process in the concurrent tests. A worker gets all its
+/// commands at once, so only channels that can carry several lines are used.
 const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),

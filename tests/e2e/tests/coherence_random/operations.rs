@@ -24,7 +24,8 @@ fn data(random: &mut Random) -> String {
     format!("{letter}:{}", number(random, LENGTHS))
 }
 
-/// Returns the operations that initialize a fresh directory.
+/// Returns the worker commands that fill an empty directory with the test's initial files, subdirectories and
+/// symlink.
 pub fn setup() -> Vec<String> {
     [
         "mkdir p",

@@ -1,8 +1,8 @@
-//! Checks register reads against the happens-before order.
+//! Checks that the file state that processes read is consistent with the happens-before order.
 //!
-//! The order consists of each process's program order, an edge from each send to its receive, and an edge
-//! from each write to the events after a read of its value. A read may return any value except one known to
-//! be overwritten before the read began, or written only after it ended.
+//! Each process's events are in program order, a send precedes its receive, and a write precedes everything
+//! that follows a read of its value. A read may return any value except one known to be overwritten before
+//! the read began, or written only after the read ended.
 
 use std::collections::HashMap;
 
@@ -91,7 +91,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns the events that must take effect before `event` ends.
+    /// Returns the events on which `event` directly depends, as (process, index): the send for a receive, or
+    /// the writes whose values a read returned.
     fn causes(&self, event: &Event) -> Result<Vec<(usize, usize)>, String> {
         Ok(match event {
             Event::Receive(number) => {
@@ -151,7 +152,7 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns whether an event is known to take effect before `later` begins.
+    /// Returns whether event `index` of `process` is known to take effect before the event `later` begins.
     fn precedes(&self, (process, index): (usize, usize), later: (usize, usize)) -> bool {
         self.begins[later.0][later.1][process] > index
     }

@@ -143,7 +143,7 @@ impl Worker {
 /// A group of workers that share a directory.
 pub struct Fleet {
     pub workers: Vec<Worker>,
-    /// The directory under which the workers' working directories are created.
+    /// The parent of the directories in which the worker processes perform their file operations.
     base: PathBuf,
 }
 

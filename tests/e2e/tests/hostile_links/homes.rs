@@ -63,8 +63,8 @@ fn break_the_links_rules() {
     scene.end();
 }
 
-/// Knowing a session's ID is not enough to resume it: a different key, a wrong secret and an old epoch are
-/// all refused.
+/// A node does not let a home resume a session merely because it knows the session's ID. Attempts with
+/// another home's key, a wrong session secret or an old connection epoch are refused.
 #[test]
 fn come_for_a_session() {
     let mut scene = Scene::new();

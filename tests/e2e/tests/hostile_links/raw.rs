@@ -86,7 +86,8 @@ impl Raw {
         }
     }
 
-    /// Waits for the peer's second data record (`PIECE`), which shows that it accepted our first frame.
+    /// Waits for the peer's second data record (`PIECE`) on the link. Its arrival shows that the peer
+    /// accepted the test's first frame.
     pub fn expect_more(&self) {
         loop {
             let mut head = [0; HEAD_BYTES];
@@ -125,7 +126,7 @@ pub const CLOSE: u8 = 5;
 const FIRST: u8 = 1;
 const LAST: u8 = 2;
 
-/// Encodes a record header.
+/// Encodes the header of a record, the unit of transmission on the link between home and a node.
 pub fn record(kind: u8, flags: u8, length: u16, number: u64, received: u64) -> Vec<u8> {
     slotted(kind, flags, length, 0, number, received)
 }

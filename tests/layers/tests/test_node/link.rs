@@ -24,7 +24,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A value from home, or an errno.
+/// Home's reply to a request from the mock node: a value or an errno.
 pub type Reply<T> = Result<T, i32>;
 
 pub struct TestNode {
@@ -43,7 +43,7 @@ pub struct TestNode {
 }
 
 impl TestNode {
-    /// Accepts a home.
+    /// Accepts a connection from home and completes the handshake, acting as a node with the key `identity`.
     pub fn accept(listener: &TcpListener, identity: &Identity) -> Self {
         set_socket_timeout(listener, Timeout::Recv, Some(TIMEOUT)).unwrap();
         let (mut socket, _) = listener.accept().unwrap();
@@ -141,7 +141,8 @@ impl TestNode {
         self.last_id | NODE_HANDLE
     }
 
-    /// Sends a FUSE request. Returns the start of the reply, which is the inode or the file handle if it has one.
+    /// Sends a FUSE request to home and returns the first 8 bytes of the reply's body, or 0 if it is shorter.
+    /// They hold the inode ID for a lookup, and the file handle for an open.
     pub fn file(&mut self, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Reply<u64> {
         let body = parts.concat();
         let header = RequestHeader {
@@ -215,7 +216,7 @@ impl TestNode {
             .map(|_| handle)
     }
 
-    /// Sends an operation on a descriptor of the deputy.
+    /// Asks the deputy to perform `op` on its open file `handle`, and returns the result.
     pub fn operate(
         &mut self,
         op: HandleOp,

@@ -527,8 +527,9 @@ fn syncing_is_allowed_and_changes_nothing() {
     scene.finish(0);
 }
 
-/// A deputy that retries a failed start must not execute the program at home. Its request could be mistaken
-/// for a nested `afield run`, which also comes from a guest's pid and does execute its program directly.
+/// When a program fails to start on the node, the deputy's retry must also go to the node and not execute the
+/// program at home. The retry comes from a guest's pid, so home could mistake it for a nested `afield run`,
+/// which executes its program directly.
 #[test]
 fn a_deputy_that_starts_again_does_not_execute_the_program() {
     let mut scene = Scene::before_start(true, &["./script"]);

@@ -1,4 +1,4 @@
-//! A node that forges the process which it hands over in a move.
+//! Tests home against a node that sends forged process state during a migration.
 
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::MetadataExt;
@@ -11,8 +11,9 @@ use afield_link::wire::{Descriptor, Inherited};
 
 use super::Scene;
 
-/// Runs `afield move PID home`, and describes the guest as `image` with `file` open. Returns whether the target created
-/// the process and asked for its memory. The move fails in any case, because that memory is malformed.
+/// Runs `afield move PID home` while the mock node claims that its guest has the checkpoint `image` and has
+/// `file` open. Returns whether the target got as far as creating the process and requesting its memory. The
+/// migration always fails, because the mock node sends malformed memory.
 fn arrives(scene: &mut Scene, image: &Image, file: Inherited) -> bool {
     let (node, mut is_created) = (&mut scene.node, false);
     let mut spawn = node.spawn.clone().unwrap();

@@ -162,7 +162,8 @@ fn draw_meters(
     }
 }
 
-/// Builds a bar followed by `value`. Each part is given by the fraction at which it ends, a symbol and a colour.
+/// Builds a horizontal bar graph followed by the text `value`. Each entry of `parts` describes one segment:
+/// its end as a fraction of the bar's width, its fill symbol and its colour.
 fn meter(parts: &[(f64, &str, Color)], value: String, width: u16) -> Line<'static> {
     let width = usize::from(width).saturating_sub(value.len() + 1);
     let (mut line, mut filled) = (Line::default(), 0);

@@ -68,7 +68,8 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
 struct Movers {
     runtime: RuntimeDir,
     options: Options,
-    /// Channel to the display. The outcome of a move is sent as an `Err` status message.
+    /// The channel to the thread that draws `afield top`. An `Err` carries a status message, and is used to
+    /// report both successful and failed migrations.
     samples: SyncSender<Result<Sample, String>>,
 }
 

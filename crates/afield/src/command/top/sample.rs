@@ -182,7 +182,8 @@ fn node(state: &NodeState, links: &[Link]) -> Machine {
     }
 }
 
-/// Adds the processes `roots` and their descendants to the list of guests, except for deputies.
+/// Appends the processes at home with the pids in `roots`, and their descendants, to `processes`. Skips
+/// deputies, whose guests `processes` already lists.
 fn add_home_processes(mut roots: Vec<u32>, processes: &mut Vec<Process>) {
     if roots.is_empty() {
         return;

@@ -21,8 +21,9 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
-    /// The node of each starting job with devices. Such a job needs its own allocation, which the launcher may
-    /// withhold until another session has ended.
+    /// The target node of each job that needs devices and is still starting. Such a job needs its own
+    /// allocation from a launcher such as `srun`, which may block until home closes another connection to
+    /// that node.
     allocating: Mutex<Vec<Shell>>,
 }
 
@@ -31,7 +32,8 @@ pub struct Instances {
 pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
-    /// Whether the job has an entry in [`Instances::allocating`].
+    /// Whether the job that reserved the node needs devices, and so has an entry in [`Instances::allocating`]
+    /// to remove on drop.
     is_allocating: bool,
 }
 
@@ -82,7 +84,8 @@ impl Instances {
         Some(reservation)
     }
 
-    /// Ends the unused sessions with the nodes on which a job with devices is starting.
+    /// Closes idle connections to each node on which a job that needs devices is starting. This frees their
+    /// batch system allocations, for which the job may be waiting.
     fn release_allocations(&self, slots: &Slots) {
         let allocating = lock(&self.allocating).clone();
         let unused: Vec<_> = lock(slots)

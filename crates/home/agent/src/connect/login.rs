@@ -97,8 +97,9 @@ impl Agent {
     }
 }
 
-/// Returns whether the error of a repeated login suggests that the node no longer exists, as opposed to a
-/// network outage. The programs involved report the difference only in words.
+/// Returns whether the error message `why` from a failed reconnect suggests that the node no longer exists,
+/// rather than a network outage. Matches on the text, because ssh and launch commands report the difference
+/// in no other way.
 fn suggests_gone(place: &Place, why: &str) -> bool {
     const OUTAGE: [&str; 7] = [
         "timed out",
@@ -180,10 +181,11 @@ impl Running {
     }
 }
 
-/// Sends `SIGTERM` to a command that has not provided a shell, and waits for it to exit. Killing `srun`
-/// outright would leave its job in the queue.
+/// Sends `SIGTERM` to a launch command, such as `srun`, that has not yet reached its node, and waits a
+/// limited time for it to exit. `SIGKILL` would leave the job of `srun` in the batch queue.
 ///
-/// The command leads a process group, and is not reaped before [`Event::EndLogin`].
+/// `pid` is also the command's process group id, and stays valid because the command is not reaped before
+/// [`Event::EndLogin`].
 fn terminate(pid: u32) {
     if let Some(pid) = Pid::from_raw(pid as i32)
         && let Ok(process) = pidfd_open(pid, PidfdFlags::empty())

@@ -23,8 +23,9 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Time without contact after which a node's outage is also reported on a standard error that is not a
-/// terminal. Replacing a stalled connection takes less time, and should leave no trace in the output.
+/// Time without data from a node after which the outage is reported even to jobs whose standard error is not
+/// a terminal. It is longer than a routine reconnect takes, so that reconnects leave no message in a job's
+/// output.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
 
 /// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
@@ -133,8 +134,8 @@ pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> 
     }
 }
 
-/// Prints a message for each job that waits for the node. Jobs that restart on another machine print their
-/// own message.
+/// Sends a notice about the node's reachability to the first deputy of each job on that node, to be printed.
+/// Skips jobs that would restart on another machine, since they print their own notice.
 fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
     for deputy in session.all_deputies().iter().filter(|deputy| {
         deputy.pid == deputy.job && !crate::recovery::is_recoverable(session, &deputy.job_record)

@@ -16,8 +16,9 @@ use crate::session::{Session, SessionError};
 /// Maximum number of files (scripts and interpreters) opened for one `execve`.
 const OPENED_MAX: usize = 16;
 
-/// Tracks which executable a guest runs, so that home can prefetch that program's files. Home learns it from
-/// the node's requests to open files for execution, and so misses fully cached programs.
+/// Tracks which program a guest runs, so that home can send that program's files to the node in advance. Home
+/// infers the program from the files that the node opens for `execve`, and so misses programs that the node
+/// has fully cached.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramTracker {
     /// The running program, if known.
@@ -51,8 +52,8 @@ impl ProgramTracker {
     }
 }
 
-/// Sends replies to the requests that a program is predicted to make next. Called before its current
-/// request is answered.
+/// Predicts a guest's next FUSE requests from the current `request`, and sends their replies to the node in
+/// advance. Called before `reply` is sent.
 pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let deputy = session.deputy(requester_pid(request));
     let program = session.files.executed(request, reply);

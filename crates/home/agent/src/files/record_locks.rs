@@ -1,7 +1,8 @@
-//! File requests that wait for locks.
+//! Handles guests' FUSE requests that may block on a file lock.
 //!
-//! POSIX record locks belong to processes, so deputies acquire them, using a descriptor that the agent sends.
-//! The file service itself holds locks on open file descriptions, but each blocking request needs a thread.
+//! POSIX record locks belong to a process, so the guest's deputy acquires them, on a descriptor sent by
+//! home's daemon. The daemon itself holds `flock` and OFD locks, and uses one thread for each request that
+//! blocks.
 
 use std::os::fd::OwnedFd;
 use std::sync::{Arc, Mutex};
@@ -45,7 +46,8 @@ pub enum PendingLock {
 }
 
 impl PendingLock {
-    /// Returns the deputy that the request is waiting for, if any.
+    /// Returns the deputy that is executing this file lock or unlock request, or `None` if home's daemon is
+    /// handling the request itself.
     pub fn deputy(&self) -> Option<&Arc<DeputyEntry>> {
         match self {
             Self::Record { deputy, .. } | Self::Flush { deputy, .. } | Self::Unlock(deputy) => Some(deputy),
@@ -93,7 +95,8 @@ impl WaitingThread {
 /// Stack size of a thread that waits for a file lock.
 const STACK_BYTES: usize = 64 << 10;
 
-/// Sends the reply to a file request, or starts the work that must precede the reply.
+/// Completes a node's FUSE request according to the file server's `outcome`. Either replies at once, or
+/// starts acquiring or releasing a file lock and leaves the reply for later.
 pub(crate) fn finish_file(
     session: &Arc<Session>,
     id: u64,

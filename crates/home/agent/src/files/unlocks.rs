@@ -42,9 +42,9 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
-    /// Waits until deputies have released the record locks that their guests have unlocked. `asked` returns
-    /// the deputy that will handle the next request. That deputy is not waited for, since it handles its
-    /// requests in order.
+    /// Delays a request from the node until deputies have released the record locks that their guests have
+    /// unlocked. `asked` returns the pid of the deputy that the request is for. That deputy's own unlocks are
+    /// not awaited, since it handles messages in order.
     pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;

@@ -1,9 +1,9 @@
-//! Migrates processes that need CPU features that their current machine lacks.
+//! Migrates a process when its current machine lacks a CPU feature that the process needs.
 //!
-//! A process that hits an unsupported instruction goes to a machine with features that its program may rely
-//! on: those of the CPU where it was executed, and home's, for which it may have been compiled. The
-//! instruction is not decoded. Instead home remembers the CPUs on which it has failed, so a truly invalid
-//! instruction raises its `SIGILL` after a bounded number of moves.
+//! After an unsupported instruction, the process moves to a machine with features that its program may rely
+//! on: those of the CPU on which the program started, and those of home's CPU, for which it may have been
+//! compiled. Home does not decode the instruction, but remembers the CPUs on which it faulted. A truly
+//! invalid instruction therefore raises `SIGILL` after a bounded number of migrations.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};

@@ -40,13 +40,16 @@ pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
-    /// Returns the processes among `seeds` that run on this machine, plus all that share memory with them.
-    /// The flag is set if they use a named POSIX semaphore or shared memory object.
+    /// Returns the pids in `seeds` that run on the migration's source machine, plus those of all processes
+    /// that share memory with them. Also returns whether any of these processes uses a named POSIX semaphore
+    /// or shared memory object.
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
-    /// Starts tracking the pages that a running process writes. Also returns for how long that paused it.
+    /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
+    /// and how long the process was paused to start the tracking.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
-    /// Starts another pre-copy round if the amount of dirty memory is in `dirty_bytes`; the next `read` then
-    /// supplies those pages. Returns for how long the process was paused, or `None` if no round was started.
+    /// Starts another pre-copy round if the size of the process's dirty pages lies in the range
+    /// `dirty_bytes`. The next `read` supplies those pages. Returns how long the process was paused, or
+    /// `None` if no round was started.
     fn next_round(
         &mut self,
         _pid: u32,
@@ -163,7 +166,7 @@ type Members = Vec<(Arc<DeputyEntry>, u64)>;
 /// Carries out the migration of process `pid` between any two machines.
 pub(super) struct Driver<'a, 'b> {
     pub(super) pid: u32,
-    /// Whether to migrate even if the target's CPU lacks features that the process may use.
+    /// Whether to migrate even if the destination machine lacks CPU features that the process may use.
     pub(super) force: bool,
     pub(super) retry_policy: RetryPolicy,
     pub(super) watcher: &'a mut Watcher<'b>,

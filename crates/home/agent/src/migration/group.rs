@@ -40,12 +40,13 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
     Ok(pids)
 }
 
-/// Stops `pid` and the processes that share memory with it, starting from the recent list `found`. Returns
-/// their pids in the order stopped. The guards that mark the others as migrating are added to `reserved`.
+/// Stops `pid` and all processes that share memory with it, and returns their pids in the order stopped.
+/// `found` is the result of a recent search for these processes. Each process other than `pid` is marked as
+/// migrating by a guard added to `reserved`.
 ///
 /// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is
-/// stopped. The list is recomputed after each generation, so processes that constantly fork or exit do not
-/// prevent the migration.
+/// stopped. The search is repeated after each level of the process tree, so that constant forks and exits do
+/// not prevent the migration.
 pub(super) fn stop<'a>(
     source: &mut impl Source,
     (pid, mut found): (u32, Vec<u32>),

@@ -30,7 +30,7 @@ const PAGE_BYTES: u64 = 4096;
 /// Capability mask for `CAP_SYS_NICE`.
 const CAP_SYS_NICE: u64 = 1 << 23;
 
-/// System calls that are forwarded when they would lock more memory than the limit allows.
+/// System calls that can lock memory. A node forwards them to home when they would exceed `RLIMIT_MEMLOCK`.
 const LOCKING: [u32; 4] = [nr::MLOCK, nr::MLOCK2, nr::MLOCKALL, nr::MMAP];
 
 /// Capability mask for `CAP_IPC_LOCK`.

@@ -35,9 +35,9 @@ impl ActiveMigrations {
         Ok(self.mark(&mut pids, pid))
     }
 
-    /// Marks `pid` as migrating too, because it shares memory with the process being moved. If it is already
-    /// migrating and `waits` is set, waits for a limited time only: the other migration may need a process
-    /// that the caller has marked.
+    /// Marks `pid` as migrating along with a process that it shares memory with. If another migration has
+    /// marked `pid`, waits for that one if `waits` is set, and fails otherwise. The wait has a timeout,
+    /// because the two migrations could deadlock.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self

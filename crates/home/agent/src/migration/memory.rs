@@ -40,8 +40,8 @@ impl ReceivedChunks {
     }
 }
 
-/// A node's pending reply to a request for memory chunks of a migrating process, or for their
-/// acknowledgement. Waiting for it limits the data in flight.
+/// A pending RPC in which home asks a node to send a chunk of a migrating process's memory, or to acknowledge
+/// chunks received. Home waits for these RPCs to limit the data in flight.
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.

@@ -73,9 +73,9 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest's job spends most of its time waiting for round trips to home. Holds the measurements, and
-    /// the supervisor process that will send CPU-bound programs back to the node (`None` if the job already
-    /// has one).
+    /// The guest migrates home because its job mostly waits for round trips to home. Holds the measured round
+    /// trips, and a supervisor process to send the job's later CPU-bound programs back to the node (`None` if
+    /// the job already has a supervisor).
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
@@ -136,8 +136,9 @@ impl Agent {
         self.migrate(pid, Destination::Home(why, None), false, how)
     }
 
-    /// Migrates a process, and those that share memory with it, as soon as possible. `force` allows a target
-    /// CPU that lacks features. The error tells the user why the process has not moved.
+    /// Migrates a process, and those that share memory with it, retrying as `retry_policy` allows. With
+    /// `force`, migrates even if the destination lacks CPU features that the process may use. An error is a
+    /// message for the user.
     pub(crate) fn migrate(
         self: &Arc<Self>,
         pid: u32,

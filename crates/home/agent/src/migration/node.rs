@@ -21,7 +21,8 @@ const NO_PATH: &str = "no path leads to its working directory";
 
 pub(super) struct Node<'a> {
     session: &'a Arc<Session>,
-    /// The processes that the node has been asked to create, and that do not run yet.
+    /// Pids of the migrating processes that the target node has been asked to recreate but has not yet
+    /// resumed.
     copies: Vec<u32>,
 }
 

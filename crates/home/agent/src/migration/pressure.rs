@@ -13,7 +13,8 @@ use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Interval between checks whether a guest on disk has been asked to terminate.
+/// Interval at which home checks whether a guest that is swapped out to disk has been sent a termination
+/// signal.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Minimum and maximum delay, in units of `POLL_INTERVAL`, between searches for a machine with enough memory

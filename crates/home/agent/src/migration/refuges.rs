@@ -20,7 +20,8 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of nodes tried for one guest.
 const ATTEMPTS_MAX: usize = 3;
 
-/// A node that can accept guests, with its capacity after those already assigned to it.
+/// A candidate destination for guests that must leave their node. Its free CPUs and memory already account
+/// for the guests assigned to it.
 struct Refuge {
     place: Place,
     name: String,
@@ -41,7 +42,8 @@ pub(super) fn spare_bytes(load: &Load) -> u64 {
 }
 
 impl<'a> Refuges<'a> {
-    /// Queries the nodes other than that of `source`: those in use, and configured ones that need no login.
+    /// Finds nodes that can take over the guests of the node `source`, and queries their free capacity.
+    /// Considers the nodes in use, and configured nodes that need neither ssh nor a launch command.
     pub(super) fn find(agent: &'a Arc<Agent>, source: &'a Arc<Session>) -> Self {
         let mut nodes = agent.other_nodes(source);
         nodes.retain(|(place, _)| !agent.would_restrict(source.confinement.view(), place));

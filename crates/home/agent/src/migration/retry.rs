@@ -26,7 +26,7 @@ pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,
     pause: Duration,
-    /// Whether an attempt may copy memory before it stops the process.
+    /// Whether the migration may pre-copy the process's memory while the process still runs.
     pub(super) may_precopy: bool,
 }
 

@@ -19,7 +19,7 @@ struct Process {
     /// The process's start time, used to detect pid reuse.
     started: Option<u64>,
     explained: Explained,
-    /// The migration home is still in progress.
+    /// Whether the process is still migrating home. If the migration fails, this entry is removed.
     is_expected: bool,
 }
 

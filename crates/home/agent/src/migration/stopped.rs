@@ -1,8 +1,8 @@
-//! Moves of stopped processes (Ctrl-Z, `SIGSTOP`).
+//! Migrates processes that are stopped by job control (Ctrl-Z, `SIGSTOP`).
 //!
-//! A move needs the deputy's help, but `SIGCONT` would be visible to the parent and could race with the user's own. A
-//! tracer can run a process without ending its group stop, and the kernel stops the process again on detach unless a
-//! `SIGCONT` has arrived in between. So the agent traces the deputy for the duration of the move.
+//! The deputy must run during a migration, but a `SIGCONT` would be visible to its parent and could race with
+//! one from the user. Home's daemon therefore runs the deputy under ptrace, which does not end the group
+//! stop. On detach, the kernel stops the deputy again unless a `SIGCONT` has arrived meanwhile.
 
 use std::collections::HashSet;
 use std::path::Path;

@@ -20,8 +20,8 @@ use super::{RetryPolicy, flatten_reply, group, refuse_foreign};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 
-/// Tracks whether a guest is swapped out to a file at home, and whether its node has asked home to remove it
-/// to free memory.
+/// Tracks whether a guest is swapped out to a file at home, and whether the guest is being evicted from a
+/// node that is short of memory.
 #[derive(Debug, Default)]
 pub struct SwapState {
     /// The guest's memory, while it is frozen to disk.
@@ -29,7 +29,8 @@ pub struct SwapState {
     /// True while home handles the node's request to migrate or swap out this guest because the node is short
     /// of memory.
     pub is_evicted: bool,
-    /// Whether the guest has been sent a termination signal since its node asked home to take it away.
+    /// Whether the guest has been sent a termination signal since its eviction from a node short of memory
+    /// began. If so, a swapped-out guest is resumed even if no machine has enough memory.
     pub is_interrupted: bool,
 }
 
@@ -61,9 +62,10 @@ pub(crate) fn swap_out(agent: &Agent, pid: u32) -> Result<u64, String> {
     step(SwapStep::Release).map(|()| bytes)
 }
 
-/// Continues a guest that is frozen to disk on a machine with enough memory: its node, another node, or home.
-/// With `force`, it continues even if there is none. Returns that machine's name, or `None` if the guest was
-/// not on disk.
+/// Resumes a guest that is swapped out to home's disk. Chooses a machine with enough memory: the guest's
+/// node, another node, or home. With `force`, resumes the guest even if no machine has enough.
+///
+/// Returns the chosen machine's name, or `None` if the guest was not swapped out.
 pub(crate) fn resume(agent: &Arc<Agent>, pid: u32, force: bool) -> Result<Option<String>, String> {
     let Some((deputy, session)) = agent.find_guest(pid) else {
         return Ok(None);

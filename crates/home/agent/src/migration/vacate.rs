@@ -255,10 +255,10 @@ impl Agent {
         nodes
     }
 
-    /// Has a job's deputy print a line on standard error, unless that is the job's terminal. Call before a
-    /// migration that may lead home, since no deputy exists afterwards.
+    /// Asks a job's first deputy to print `text` on standard error, unless standard error is the job's
+    /// terminal. Call before the job may migrate home, since a process at home has no deputy.
     ///
-    /// Programs under `--spread` are skipped, because configure scripts treat such output as a failure.
+    /// Prints nothing for `--spread` jobs, because configure scripts treat such output as a failure.
     pub(super) fn notify_stderr(&self, job: u32, text: &str) {
         if let Some((root, session)) = self.find_guest(job)
             && root.job_record.supervisor.is_none()

@@ -11,7 +11,8 @@ use crate::session::Session;
 /// Maximum number of devices, and of hardware units in each, that are accepted from a node.
 const DEVICES_MAX: usize = 1024;
 
-/// Asks a connected node for its devices. Each absolute path in `names` is listed as a device too.
+/// Asks a node for the list of its devices, such as GPUs. The list also includes each device file whose
+/// absolute path is in `names`.
 pub(crate) fn inventory(
     agent: &Arc<Agent>,
     (place, name): &(Place, String),
@@ -30,8 +31,9 @@ pub(crate) fn inventory(
     Ok(inventory)
 }
 
-/// Returns why a session's guests cannot leave their node, if they have devices. Even those that have not opened one
-/// may have loaded its driver, or open it later.
+/// If the guests on this connection have access to devices of their node, returns a message that explains why
+/// they cannot migrate. This applies even to a guest with no device open, since it may have loaded a driver
+/// or may open a device later.
 pub(crate) fn obstacle(session: &Session) -> Option<String> {
     let devices = &session.confinement.view().devices;
     (!devices.is_empty()).then(|| {

@@ -25,12 +25,14 @@ use crate::process::deputies::DeputyEntry;
 pub(crate) struct JailedJob {
     pub(crate) jail: Jail,
     pub(crate) nodes: Vec<(Place, String)>,
-    /// The environment for ssh and launch commands, which run outside the jail.
+    /// The environment variables for ssh and other commands that connect to the job's nodes. These commands
+    /// run outside the job's sandbox.
     pub(crate) environment: Vec<Vec<u8>>,
 }
 
 impl JailedJob {
-    /// Creates the job's socket, replacing that of an earlier agent.
+    /// Binds the private socket through which a sandboxed job reaches home's daemon. Replaces any socket left
+    /// by an earlier daemon.
     pub(super) fn listen(&self) -> io::Result<UnixListener> {
         let path = RuntimeDir::at(&self.jail.directory).socket();
         let _ = std::fs::remove_file(&path);
@@ -77,12 +79,14 @@ pub(super) fn accept(
     }
 }
 
-/// Returns the jail in which a deputy runs, if any.
+/// Returns the sandbox at home in which a deputy runs. There is one only if its `--spread` job uses an
+/// untrusted node.
 pub(crate) fn jail_of(deputy: &DeputyEntry) -> Option<&Jail> {
     Some(&deputy.job_record.supervisor.as_ref()?.jailed.as_ref()?.jail)
 }
 
-/// Turns the report of a fork into a failure if a jailed deputy names a process outside its jail as its child.
+/// Validates the child pid that a sandboxed deputy reports after a fork. If that process is outside the
+/// deputy's sandbox, replaces the pid in `message` with the error `EAGAIN`.
 pub(crate) fn check_child(deputy: &DeputyEntry, mut message: FromDeputy) -> FromDeputy {
     if let FromDeputy::Forked(result) | FromDeputy::Spare(result) = &mut message
         && jail_of(deputy).is_some_and(|jail| result.is_ok_and(|child| !jail.contains(child)))

@@ -38,8 +38,8 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// CPU-bound.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Number of thread wakeups in a ping's round trip. Each waits for a CPU on a busy machine, so that delay is
-/// subtracted this many times to estimate the network's latency.
+/// Number of thread wakeups during one ping from home to a node and back. To estimate the network's latency
+/// on busy machines, the scheduling delay of this many wakeups is subtracted from the ping time.
 const WAKES: u32 = 4;
 
 /// Assumed link throughput in bytes per second, until a higher rate is observed.
@@ -144,7 +144,8 @@ struct JobMonitor<'a> {
     sent: MonitoredJob,
     began: Instant,
     homeward: ReturnPolicy,
-    /// Time of the last sample, and each guest's CPU time then.
+    /// When the node was last asked for its guests' CPU times, measured from `began`, and the times that it
+    /// reported, by pid.
     uses: (Duration, HashMap<u32, Duration>),
     trips: Trips,
     /// Highest throughput observed on the link, in bytes per second.
@@ -280,10 +281,10 @@ impl<'a> JobMonitor<'a> {
         guests
     }
 
-    /// Returns the round-trip time to the node, for deciding whether the job should migrate home. It is zero
-    /// before the first measurement, and `None` if the link takes none.
+    /// Returns the round-trip time to the node, for deciding whether the job should migrate home. Returns
+    /// zero before the first measurement, and `None` if the connection does not measure round trips.
     ///
-    /// The time includes delays from busy CPUs, so it is capped below the migration threshold unless the
+    /// Busy CPUs inflate the measurements, so the result is kept below the threshold for migrating unless the
     /// network itself is known to be slow.
     fn sample_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;

@@ -1,6 +1,7 @@
-//! Samples the load of a spread job's nodes for its supervisor, on the schedule of [`Sampler`].
+//! Polls the load of a `--spread` job's nodes, and reports it to the process that schedules the job.
+//! [`Sampler`] decides when each node is polled.
 //!
-//! Each query has a short-lived thread, so a node that is slow to connect or answer delays no other.
+//! Each poll runs in its own short-lived thread, so that a slow node does not delay the others.
 
 use std::sync::{Arc, mpsc};
 use std::time::Instant;

@@ -45,7 +45,7 @@ pub struct Supervisor {
     /// limits.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
-    /// Set if the job is confined at home.
+    /// The sandbox settings for the job's processes at home, or `None` if those processes are not sandboxed.
     pub(crate) jailed: Option<JailedJob>,
 }
 
@@ -189,7 +189,8 @@ impl Supervisor {
     }
 }
 
-/// Returns whether all of a job's effects so far can be undone.
+/// Returns whether all of a job's side effects so far, such as file changes, are logged and can be rolled
+/// back.
 fn is_reversible(job: &Job) -> bool {
     job.recovery
         .journal()
@@ -197,9 +198,9 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Ends the slow program `pid` on its node because a duplicate has finished first. `requester` is the pid
-    /// of the job's supervisor. Does nothing if the program's effects cannot be undone, or if the user has
-    /// frozen it.
+    /// Kills the slow program `pid` on its node, because a speculative second run of it has finished first.
+    /// `requester` must be the pid of the process that schedules its `--spread` job. Does nothing if the
+    /// program's side effects cannot be undone, or if the user has frozen the program.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;

@@ -48,12 +48,12 @@ pub struct DeputyEntry {
     pub verbose: bool,
     channel: OwnedFd,
     outgoing: Mutex<Outgoing>,
-    /// Number of commands sent to the deputy that get no reply, and how many of them it is known to have
-    /// executed.
+    /// Number of one-way commands (messages without a reply) that home's daemon has sent to the deputy.
+    /// `commands_confirmed` counts those that the deputy is known to have executed.
     commands_sent: AtomicU64,
     commands_confirmed: AtomicU64,
-    /// Sequence numbers of the commands whose execution the deputy was asked to confirm and has not yet
-    /// confirmed.
+    /// The acknowledgements that home's daemon awaits from the deputy, oldest first. Each entry is the
+    /// sequence number of a one-way command that the deputy must confirm having executed.
     pending_confirmations: Mutex<VecDeque<u64>>,
     /// Receive buffer of the deputy's channel, normally read by the session's event loop.
     pub incoming: Mutex<Incoming>,
@@ -65,13 +65,13 @@ pub struct DeputyEntry {
     stat: Option<File>,
     /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
     wchan: Option<File>,
-    /// An eventfd that is nonzero while the deputy has consumed signals or readiness events not yet forwarded
-    /// to the node.
+    /// An eventfd that the deputy increments when it dequeues signals or readiness events for its guest.
+    /// Home's daemon resets the eventfd after forwarding them to the node.
     announced: OnceLock<OwnedFd>,
     /// The deputy's epoll instance, readable while it has unconsumed readiness events. Set only if the guest
     /// polls descriptors held at home.
     watching: OnceLock<OwnedFd>,
-    /// Number of the session that reads the deputy's channel.
+    /// The id of the node connection whose event loop reads this deputy's messages.
     listener: AtomicU64,
 }
 
@@ -93,7 +93,8 @@ pub struct EntryStatus {
     pub dumps: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
-    /// The node has yet to report the `execve` of the job's first program, which is logged as its start.
+    /// Whether the node has yet to report the `execve` that starts the job. The event log omits that
+    /// `execve`, since it already has a start event for the job.
     pub awaits_first_exec: bool,
     /// Why the deputy is leaving its session, if the guest has exited or migrated home.
     pub departure: Option<crate::stats::events::Departure>,
@@ -124,15 +125,16 @@ pub struct EntryStatus {
     /// The directory of the guest's latest `chdir`, which the deputy may not have entered yet. Set only for a
     /// guest with isolation settings such as `--hide`, whose relative paths home's daemon resolves.
     pub entered: Option<Arc<OwnedFd>>,
-    /// The number of the session whose access restrictions have been sent to the deputy.
+    /// The id of the node connection whose isolation settings, such as `--hide`, were last sent to the
+    /// deputy. Used to avoid sending them again.
     pub confined_by: Option<u64>,
-    /// Terminal signals that were sent to the guest early, when another deputy reported the same signal. This
-    /// deputy's own report of each is then dropped.
+    /// Signals from the terminal that were already forwarded to the guest, because another deputy in the
+    /// process group reported them first. When this deputy reports one of them, it is not forwarded again.
     pub early_signals: HashSet<i32>,
     /// The deputy has been sent the memory area shared with the node.
     pub has_area: bool,
-    /// Ids of the descriptors that were passed between guests and that this deputy already holds, so it need
-    /// not be sent a duplicate.
+    /// Ids of the open files passed between guests for which this deputy already has a descriptor. Home's
+    /// daemon does not send it these files again.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -147,8 +149,8 @@ pub struct EntryStatus {
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// The session number of a node that reported that its CPU lacks features that the guest needs. Set while
-    /// home handles the report.
+    /// Set while home handles a node's report that the node lacks CPU features that the guest needs. Holds
+    /// the id of the connection to that node, so that repeated reports are ignored.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
@@ -283,8 +285,9 @@ impl DeputyEntry {
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Records that the deputy must confirm having executed command number `order`. Returns `true` if this
-    /// request is new, in which case the caller must send it.
+    /// Records that home's daemon awaits the deputy's acknowledgement of the one-way command with sequence
+    /// number `order`. Returns `true` if the caller must ask the deputy for that acknowledgement, and `false`
+    /// if the deputy was already asked.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);

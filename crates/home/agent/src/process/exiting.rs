@@ -1,9 +1,8 @@
-//! Waits for deputies to catch up with guests that have exited or started.
+//! Delays a node's requests until deputies have caught up with guests that have exited or started.
 //!
-//! A guest learns of a child's exit directly on its node. Any later request from any guest must find home in
-//! the native state: the child's process has exited, and is gone if it was reaped. Later requests from the
-//! node are therefore delayed until that is true. The same applies to the setup of a child whose deputy was
-//! [pre-forked](super::spares).
+//! A guest learns of a child's exit on the node, without waiting for home. Later requests from any guest must
+//! see the same state at home: the child's deputy has exited, and is gone if the child was reaped. Requests
+//! likewise wait until a new child's [pre-forked](super::spares) deputy has been set up.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;

@@ -1,9 +1,9 @@
 //! Invalidates a node's cached results of `getppid`, `prlimit` and `uname`.
 //!
-//! A guest's parent may exit, and another process may change its limits (`prlimit --pid`) or the host name.
-//! The link checks for such changes before each frame, so the node is notified before any guest could learn
-//! of them in another way. A value that cannot be watched is invalidated immediately, before the reply, so
-//! the node does not cache it.
+//! They become stale when a guest's parent exits, or when another process changes the guest's limits
+//! (`prlimit --pid`) or the host name. Home checks for such changes before each frame that it sends, so the
+//! node is notified before a guest could learn of them in another way. If home cannot watch a value, it sends
+//! the invalidation ahead of the system call's result, so that the node never caches the value.
 
 use std::collections::HashMap;
 use std::fs::File;

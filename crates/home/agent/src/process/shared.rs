@@ -37,7 +37,8 @@ pub struct SharedObjects {
 }
 
 impl SharedObjects {
-    /// Returns whether no descriptors are shared, which is the common case.
+    /// Returns whether home's daemon holds no descriptors that guests have passed to each other, which is the
+    /// common case.
     pub fn is_empty(&self) -> bool {
         lock(&self.objects).is_empty()
     }

@@ -28,8 +28,8 @@ use super::deputies::DeputyEntry;
 use crate::session::requests::changes_rights;
 use crate::session::{Session, SessionError};
 
-/// Minimum round-trip time for pre-forking. Below it, a round trip is cheaper than processes that may go
-/// unused.
+/// Minimum round-trip time to a node at which home forks deputies in advance for guests' future children. On
+/// a faster link, a round trip per `fork` costs less than deputies that may go unused.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
 /// Number of latency samples required before pre-forking, since the first ones are inflated on a busy
@@ -72,8 +72,8 @@ struct Spare {
 /// Tracks whether, and how many, deputies to pre-fork for one process's future children.
 #[derive(Debug, Default)]
 pub struct Owner {
-    /// Generation, incremented whenever the pre-forked deputies are terminated. Deputies from older
-    /// generations are not used.
+    /// A generation counter, incremented whenever this process's pre-forked deputies are terminated. A deputy
+    /// that was requested in an earlier generation is not used.
     round: u64,
     /// Number of pre-forked deputies requested but not yet created.
     asked: u32,
@@ -81,9 +81,9 @@ pub struct Owner {
     window: u32,
     /// Time of the last fork that needed a round trip to home.
     asked_last: Option<Instant>,
-    /// Whether every deputy pre-forked for this process also pre-forks one for a grandchild. Otherwise only
-    /// the first does. Set once a child or sibling of this process has had to fork without a pre-forked
-    /// deputy.
+    /// Whether all of this process's pre-forked deputies, rather than only the first, pre-fork a deputy for a
+    /// grandchild. Set once a child or sibling of this process has forked with no pre-forked deputy
+    /// available.
     deep: bool,
     /// Pre-forking is disabled for this process.
     never: bool,

@@ -179,7 +179,7 @@ pub(super) fn open(
     })
 }
 
-/// Fails if a restricted node calls a remote procedure that is not meant for it.
+/// Fails if the node has `restrict = true` and such nodes may not call home's RPC number `operation`.
 pub(super) fn check_procedure(session: &Session, operation: u16) -> Result<(), SessionError> {
     let name = HOME_INTERFACE
         .operations

@@ -11,11 +11,12 @@ use afield_view::{Denial, Guard, TemporaryNames, View};
 
 use super::{Session, SessionError};
 
-/// Maximum number of denials that are shown for one job.
+/// Maximum number of messages shown per job about accesses that home has denied to a node with `restrict =
+/// true`.
 const DENIALS_MAX: usize = 32;
 
-/// Files that programs try and then do without: the C library's name services and Cargo's bookkeeping. Denials of these
-/// are not reported.
+/// Files for which a denied access is not reported to the user, because programs work without them. They
+/// belong to the C library's name services and to Cargo's bookkeeping.
 const OPTIONAL: [&str; 5] = [
     "/run/nscd",
     "/run/systemd",
@@ -25,7 +26,8 @@ const OPTIONAL: [&str; 5] = [
 ];
 
 thread_local! {
-    /// The first denial of the request that this thread is serving, with the name of the restricted node.
+    /// The first access that was denied while this thread served its current request from a node, and the
+    /// name of the node whose restrictions caused the denial.
     static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
 }
 
@@ -38,8 +40,8 @@ pub struct ShownDenials(Mutex<HashSet<Denial>>);
 #[derive(Debug, Default)]
 pub struct Confinement {
     pub(crate) guard: Arc<Guard>,
-    /// The session that these access rules belong to, and its `Arc` strong count when unused. A higher count
-    /// shows that it is in use.
+    /// The node connection to which these access rules apply, and the strong count of its `Arc` when idle. A
+    /// higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<Session>, usize)>>,
 }
 

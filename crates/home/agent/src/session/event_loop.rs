@@ -26,7 +26,8 @@ use crate::process::spares;
 /// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// Retry interval for read-ahead and write-behind updates that could not be sent to the node.
+/// Interval at which home retries sending the node pending updates about descriptors that use read-ahead or
+/// write-behind.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
 /// Interval at which the file service closes unused descriptors.

@@ -1,9 +1,9 @@
-//! A session: one link to a node, shared by all jobs on that node.
+//! A session: one connection from home to a node, shared by all jobs on that node.
 //!
-//! Several threads take turns reading the link. The current reader takes a frame and passes it to a deputy,
-//! which preserves link order. A thread that gets a file request yields the link before serving it, so file
-//! requests run concurrently. One event loop thread reads all deputy channels and forwards each deputy's
-//! messages to the link in order.
+//! Several threads take turns reading the connection. A thread passes a frame to its deputy before the next
+//! thread reads, so deputies get frames in order. A thread that reads a FUSE request ends its turn before
+//! serving the request, so FUSE requests run concurrently. In the other direction, one event loop thread
+//! forwards each deputy's messages to the node in order.
 
 mod admission;
 pub(crate) mod confinement;
@@ -103,7 +103,8 @@ pub enum SessionError {
     /// The agent is shutting down.
     #[error("the agent was stopped")]
     Stopped,
-    /// The connection was lost, and the session has no guests worth resuming it for.
+    /// Home gave up its session with a node that runs none of its guests, for example instead of reconnecting
+    /// after losing contact.
     #[error("no contact")]
     Abandoned,
     /// The session reached its idle timeout.
@@ -112,8 +113,8 @@ pub enum SessionError {
 }
 
 impl SessionError {
-    /// Returns whether the error only means that sending has failed. Earlier frames from the node, such as a
-    /// guest's exit, must still be read, so only the reader decides when and why the session ends.
+    /// Returns whether the error only means that sending to the node has failed. Such an error does not end
+    /// the session, because frames that the node sent earlier, such as a guest's exit, must still be read.
     fn is_send_failure(&self) -> bool {
         matches!(
             self,
@@ -155,10 +156,10 @@ pub struct Embedded {
     pub fd_channel: FdChannel,
 }
 
-/// A connection to one node, and the state of the jobs that use it.
+/// Home's connection to one node, and the state of the jobs that run there.
 ///
-/// Each field synchronizes its own state. The session's methods coordinate operations that span several
-/// fields.
+/// There is no lock on the whole session: each field has its own synchronization, and the methods coordinate
+/// changes to several fields.
 #[derive(Debug)]
 pub struct Session {
     /// The node's name as the user first gave it.
@@ -179,7 +180,7 @@ pub struct Session {
     pub node: NodeClient<Remote<Writer>>,
     pub turns: SharedReader,
     mounts: AnnouncedMounts,
-    /// The service that exports home's files to the node.
+    /// The file server that executes the node's FUSE requests on home's files.
     pub files: FileService,
     /// The access rules for home's files, network and processes that apply to this node and its guests.
     pub(crate) confinement: Confinement,
@@ -189,7 +190,7 @@ pub struct Session {
     pub(crate) pending: PendingRequests,
     /// Unique number of this session within the agent.
     pub(crate) number: u64,
-    /// Memory chunks received for guests that are migrating away.
+    /// The memory contents received from the node for guests that are migrating away from it.
     pub(crate) memory: ReceivedChunks,
     /// Read-ahead and write-behind state of the sockets, pipes, terminals and files at home that guests use
     /// without round trips.
@@ -443,7 +444,8 @@ impl Session {
         HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
     }
 
-    /// Adds a deputy to the session. If the session has ended, returns the reason instead.
+    /// Registers a deputy whose guest runs on this session's node. If the session has already ended,
+    /// registers nothing and returns why it ended.
     pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {
         let old = {
             let mut deputies = self.deputies.lock();
@@ -474,8 +476,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Takes over the deputy of a guest that arrives from another node. If the session has ended, returns the
-    /// reason instead.
+    /// Registers the deputy of a guest that migrates to this session's node from another node. If the session
+    /// has already ended, registers nothing and returns why it ended.
     pub(crate) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
         let mut deputies = self.deputies.lock();
         if let Some(reason) = self.end_state.reason() {
@@ -506,8 +508,8 @@ impl Session {
         Some(entry)
     }
 
-    /// Unregisters a deputy whose channel has closed. If the same process has since retried and registered
-    /// again, the newer entry stays.
+    /// Unregisters a deputy whose socket to home's daemon has closed. Leaves alone a newer entry with the
+    /// same pid, which exists if the process has retried starting its job.
     pub fn unregister_this(&self, entry: &Arc<DeputyEntry>) {
         {
             let mut deputies = self.deputies.lock();
@@ -644,7 +646,7 @@ impl Session {
         Ok(())
     }
 
-    /// Replies to a system call with `errno` on behalf of a deputy.
+    /// Fails a guest's forwarded system call with `errno`, replying to the node in place of the deputy.
     pub fn fail_call(&self, id: u64, errno: i32) -> Result<(), SessionError> {
         let head = CallReply {
             result: (-i64::from(errno)).into(),
@@ -689,8 +691,9 @@ impl Session {
         self.gone(&why.unwrap_or_default())
     }
 
-    /// Ends the session unless it has already ended: closes the link and leaves the cleanup to the event
-    /// loop. Send failures are ignored, because the readers will reach the end of the link.
+    /// Ends the session, unless it has already ended: closes the connection to the node and leaves the
+    /// cleanup to the event loop. Does nothing if `error` is only a failure to send, because the reading
+    /// threads will end the session at end of file.
     pub fn end(&self, error: &SessionError) {
         if error.is_send_failure() {
             return;

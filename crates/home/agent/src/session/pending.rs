@@ -37,14 +37,15 @@ pub enum Outstanding {
         /// Receives the child's pid or an errno.
         answer: Answer<Result<u32, i32>>,
     },
-    /// A file request that waits for a lock or a deputy.
+    /// A FUSE request that waits for a file lock, or for a deputy to finish a lock operation.
     File(PendingLock),
     /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
     Share(Arc<DeputyEntry>, u64),
     /// A request to a deputy for a duplicate of the descriptor with this handle, so that the agent can do
     /// read-ahead and write-behind on it.
     Stream(Arc<DeputyEntry>, u64),
-    /// A system call that cannot run on the node, and stays unanswered while a guest migrates home for it.
+    /// A system call that works only in a process running at home. It stays unanswered while a guest migrates
+    /// home because of it.
     Homeward(Arc<DeputyEntry>),
 }
 
@@ -57,7 +58,8 @@ pub struct PendingRequests {
 }
 
 impl PendingRequests {
-    /// Records a request before it is forwarded. Too many requests, or a reused id, violate the protocol.
+    /// Records a node's request as unanswered; call before forwarding it to a deputy. Fails with a protocol
+    /// violation if too many requests are unanswered or `id` is already in use.
     pub fn insert(&self, id: u64, what: Outstanding) -> Result<(), SessionError> {
         let mut outstanding = lock(&self.outstanding);
         if outstanding.len() >= OUTSTANDING_MAX {
@@ -71,7 +73,8 @@ impl PendingRequests {
         Ok(())
     }
 
-    /// Records a request that has no id from the node, and returns a new id for it.
+    /// Records a node's request as unanswered under a newly allocated id, and returns that id. Used if the
+    /// node supplied none.
     pub fn insert_unnumbered(&self, what: Outstanding) -> Result<u64, SessionError> {
         let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
         self.insert(id, what)?;
@@ -83,7 +86,8 @@ impl PendingRequests {
         lock(&self.outstanding).remove(&id)
     }
 
-    /// Calls `inspect` with the request `id` while the table is locked.
+    /// Calls `inspect` with the node's unanswered request `id`, if any, while holding the lock on all
+    /// unanswered requests.
     pub fn with<T>(&self, id: u64, inspect: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
         inspect(lock(&self.outstanding).get_mut(&id))
     }
@@ -104,8 +108,9 @@ impl PendingRequests {
             .collect()
     }
 
-    /// Interrupts request `id` if it is blocked in the agent. If a deputy is executing it and it is
-    /// cancellable, returns that deputy so that the caller can forward the cancellation.
+    /// Interrupts the node's request `id` if it waits for a file lock in home's daemon. For a cancellable
+    /// request that a deputy is executing, returns that deputy, to which the caller forwards the
+    /// cancellation.
     pub fn interrupt(&self, id: u64) -> Option<Arc<DeputyEntry>> {
         self.with(id, |what| match what {
             Some(
@@ -159,7 +164,7 @@ impl ActiveFileRequests {
         self.0.fetch_sub(1, Ordering::Release);
     }
 
-    /// Waits until no request is being executed, or until `deadline`.
+    /// Waits until home is executing none of the node's FUSE requests, or until `deadline`.
     pub fn wait_idle(&self, deadline: Instant) {
         while self.0.load(Ordering::Acquire) > 0 && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(1));

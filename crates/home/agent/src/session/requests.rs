@@ -45,7 +45,8 @@ const REPORTED_CALLS_MAX: usize = 512;
 const NOTICES_MAX: usize = 16;
 
 impl Session {
-    /// Reads and serves requests until the session ends. Runs on several threads.
+    /// Reads requests from the node and serves them until the session ends. Several threads run this loop,
+    /// taking turns to read.
     pub(crate) fn read_link(self: &Arc<Self>) {
         let mut reply = Vec::new();
         while let Some(request) = self.next_file_request() {
@@ -74,8 +75,8 @@ impl Session {
         record_locks::finish_file(self, id, asker, outcome, validity, reply)
     }
 
-    /// Returns the next file request, handling all other frames in link order on the way. Returns `None` once
-    /// the session has ended.
+    /// Reads and handles the node's frames in arrival order until one is a FUSE request that may be served
+    /// concurrently, and returns that request. Returns `None` once the session has ended.
     fn next_file_request(self: &Arc<Self>) -> Option<Frame> {
         self.turns.next(|frame| {
             if self.is_over() {
@@ -104,8 +105,8 @@ impl Session {
         })
     }
 
-    /// Handles a frame while no other thread can read the link. A file request that need not run in order is
-    /// returned instead, to be served concurrently.
+    /// Handles a frame from the node before any thread can read the next one. If the frame is a FUSE request
+    /// that need not run in arrival order, returns it instead, to be served concurrently.
     fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.guests.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
@@ -165,7 +166,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Queues for the event log the node's report of mailbox messages that it delivered directly to guests.
+    /// Queues event log entries for the mailbox messages listed in `payload`. The node has delivered those
+    /// messages to its guests without going through home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -281,8 +283,9 @@ impl Session {
         }
     }
 
-    /// Returns the errno for `setpgid` on a child that has already called `execve`. Home's kernel did not see
-    /// that call, so the node flags it in a third argument.
+    /// Returns the errno with which a guest's `setpgid` must fail if the target is a child that has already
+    /// called `execve`. Home's kernel did not see the `execve`, so the node reports it in an extra, third
+    /// argument.
     fn refuse_group(&self, deputy: &DeputyEntry, header: &CallHeader) -> Option<i32> {
         let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
         let child = self.deputy(u32::try_from(target).ok()?)?;
@@ -468,10 +471,12 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards a request to its deputy after it was deferred behind the guest's buffered writes.
+    /// Forwards to a deputy a system call or descriptor operation that had to wait for the guest's buffered
+    /// writes.
     ///
-    /// Does not wait for pending deputy exits or unlocks. Those that preceded the request were awaited when
-    /// it was read. Waiting for later ones could deadlock, since this thread may have to complete them.
+    /// Does not wait for exiting deputies or pending releases of file locks. Earlier ones were awaited when
+    /// the request arrived, and waiting for later ones could deadlock, since this thread may have to complete
+    /// them.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -485,7 +490,7 @@ impl Session {
         }
     }
 
-    /// Explains to the user why a program that runs natively cannot be executed on the node.
+    /// Tells the user why a guest's `execve` of `program` fails on the node although it would work at home.
     fn report_unusable(&self, pid: u32, program: &Path, why: &str) -> Result<(), SessionError> {
         let program = wire::presentable(&program.to_string_lossy());
         let text = format!("execve: {program} {why}; `afield run --on home` runs it at home");
@@ -686,8 +691,8 @@ impl Session {
     }
 }
 
-/// Returns the protocol error for a node that has queued more requests behind a descriptor's buffered writes
-/// than its guests can have in flight.
+/// Returns the protocol violation for a node that floods home with requests on one descriptor: more are
+/// waiting behind buffered writes than its guests could have issued.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }
@@ -721,7 +726,8 @@ fn is_harmless(number: u32, option: u64) -> bool {
     number == nr::PRCTL && !rights.contains(&(option as i32))
 }
 
-/// Returns the pid of the deputy that executes a frame's request entirely by itself, if any.
+/// Returns the pid of the deputy that will execute the node's request in `frame`, or `None` if home's daemon
+/// executes any part of it.
 fn deputy_of(frame: &Frame) -> Option<u32> {
     match frame.kind {
         Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")

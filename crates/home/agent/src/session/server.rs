@@ -279,8 +279,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Queues a node's report for home's mailbox server thread. `end` identifies the mailbox connection
-    /// concerned, whose messages the node delivers without going through home.
+    /// Queues an `event` that the node reported for the thread that serves mailboxes (afield's message
+    /// queues) at home. The event concerns mailbox connection `end`, whose messages bypass home.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

@@ -96,8 +96,8 @@ impl Session {
         self.send_stream_updates()
     }
 
-    /// Checks in the background whether any process other than this session's guests may read a pipe.
-    /// afield's own helper processes never do.
+    /// Starts a thread that checks whether home may read ahead on a guest's pipe, by looking for readers
+    /// other than this node's guests. afield's helper processes are ignored, since they never read the pipe.
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
         let streams = Arc::clone(&self.streams);
         let agent = self.agent.get().and_then(Weak::upgrade);
@@ -141,8 +141,8 @@ impl Session {
         Ok(())
     }
 
-    /// Completes a guest's `shutdown` of a connection that still has buffered data, failing the writes queued
-    /// behind that data.
+    /// Replies with success to a guest's `shutdown` of a socket for which home still buffers unsent data.
+    /// First fails `writers`, the writes waiting behind that data, with `EPIPE`.
     pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;

@@ -26,7 +26,7 @@ pub enum Departure {
     Exited(i32),
     /// The node could not execute the job's program.
     NotStarted,
-    /// The process continues at home.
+    /// The guest has migrated home, where it continues as a native process.
     Home,
 }
 
@@ -119,7 +119,8 @@ pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage
     }
 }
 
-/// Reports to the event log and the job's supervisor that a deputy has left its session.
+/// Logs how a guest ended, once its deputy is unregistered. If a forked guest has disappeared without an exit
+/// status, also notifies any `--spread` scheduler.
 pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
     let status = lock(&deputy.status);
     let how = match status.departure {

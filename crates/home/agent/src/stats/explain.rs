@@ -32,7 +32,7 @@ pub struct Job {
     pub(crate) denials: ShownDenials,
     started_ms: u64,
     exited: Mutex<ExitedTotals>,
-    /// A process other than the first one has executed a program.
+    /// Whether any process of the job, other than its first, has called `execve`.
     executes: AtomicBool,
     /// The thread that monitors the job's activity on its node.
     monitor: OnceLock<Thread>,
@@ -114,8 +114,9 @@ struct Ended {
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
-    /// Adds a removed deputy's statistics to its job. `others` lists the jobs of the remaining deputies; a
-    /// job missing from it is recorded as ended. The caller must hold the deputy table's lock.
+    /// Adds the round-trip statistics of an unregistered deputy to its job's totals. Records the job as ended
+    /// unless it is among `others`, the jobs of the remaining deputies. The caller must hold the deputy
+    /// table's lock.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {

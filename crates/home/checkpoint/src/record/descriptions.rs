@@ -75,7 +75,8 @@ impl OpenFile {
         poll(&mut polls, Some(&Timespec::default())).is_ok() && polls[0].revents().intersects(events)
     }
 
-    /// Saves an eventfd or timerfd.
+    /// Captures the state of this eventfd or timerfd for a checkpoint. Returns `None` for other kinds of
+    /// file.
     fn counter(&self) -> Option<Object> {
         let mut flags = self.flags & libc::O_NONBLOCK as u32;
         let contents = match self.field("eventfd-count:", 16) {
@@ -228,7 +229,8 @@ fn unix_peer(inode: u64) -> Option<u64> {
     (attribute == PEER_ATTRIBUTE).then_some(peer.into())
 }
 
-/// Maps the identity of a pipe, or of the second socket of a pair, to its index in `State::objects`.
+/// The pipes and socket pairs already saved in the checkpoint: maps a device and inode number to an index in
+/// `State::objects`. A socket pair is listed under its second socket.
 type SavedObjects = HashMap<(u64, u64), usize>;
 
 impl Recorder {

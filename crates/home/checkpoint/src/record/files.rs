@@ -50,7 +50,7 @@ pub(super) fn proc_path(file: &OwnedFd) -> PathBuf {
 
 #[derive(Default)]
 pub(super) struct Files {
-    /// Each file with an `O_PATH` descriptor of it.
+    /// The checkpoint's record of each open or mapped file, paired with an `O_PATH` descriptor of that file.
     entries: Vec<(SavedFile, OwnedFd)>,
     by_inode: HashMap<(u64, u64), usize>,
 }

@@ -59,7 +59,8 @@ impl Writers {
     }
 }
 
-/// The files of a checkpoint that is being restored. Dropping this unlinks those that had no name.
+/// The files that the processes being restored had open or mapped. Dropping this value removes the temporary
+/// names of files that were already unlinked at the checkpoint.
 pub(super) struct Files<'a> {
     saved: &'a [SavedFile],
     /// The path by which to open each file.
@@ -291,7 +292,8 @@ pub(super) fn open(path: &Path, flags: u32, offset: i64) -> Result<OwnedFd, Erro
     open().context(shown(path.as_os_str().as_encoded_bytes()))
 }
 
-/// Fails if a mapped file has other contents, and warns if another input has been modified.
+/// Checks whether a file has changed since the checkpoint. A change is an error if a saved process had the
+/// file mapped, and otherwise only causes a warning.
 fn check_unchanged(saved: &SavedFile, found: &fs::Metadata) -> Result<(), Error> {
     let (path, name) = (as_path(&saved.path), shown(&saved.path));
     let is_touched = (found.len(), (found.mtime(), found.mtime_nsec())) != (saved.size, saved.modified);

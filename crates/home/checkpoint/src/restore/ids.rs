@@ -43,7 +43,7 @@ impl ThreadIds {
     }
 }
 
-/// The relation between the restoring command and the checkpoint's first process.
+/// Where a checkpoint's first process is placed in the process tree, relative to `afield restore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
     /// `afield restore` itself becomes the restored process.

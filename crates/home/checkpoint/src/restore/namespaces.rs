@@ -50,7 +50,8 @@ pub(super) fn create(state: &State, purpose: &str) -> Result<bool, Error> {
         .map_err(|error| unavailable(purpose, error))
 }
 
-/// Gives the init of a new pid namespace a matching `/proc`, in a mount namespace that follows home's.
+/// Mounts a `/proc` for the new pid namespace whose init is the caller. Uses a new mount namespace, into
+/// which home's mounts still propagate.
 pub(super) fn mount_proc(purpose: &str) -> Result<(), Error> {
     let mount = || {
         sys::unshare(libc::CLONE_NEWNS)?;

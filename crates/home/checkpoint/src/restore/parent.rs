@@ -17,7 +17,8 @@ use crate::tree;
 
 const NAME_PREFIX: &str = "afield:";
 
-/// Time that the remaining processes of a pid namespace get to exit. An agent among them notifies its nodes.
+/// Time that the processes left in a restore's pid namespace get to exit. One of them may be an afield
+/// daemon, which needs this time to notify its nodes.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// Maximum time that a command waits for the restore of the process that it acts on.
@@ -133,10 +134,12 @@ fn is_being_restored(pid: u32) -> bool {
             .any(is_command)
 }
 
-/// Prepares a command to act on process `pid`, which may be a restoring command or a process in the namespaces
-/// of one. In the latter case the command continues in a child inside those namespaces, with `/` as its working
-/// directory. Returns the pid to use, and in that case the directory of the agent there.
-/// The caller must be single-threaded.
+/// Finds the process on which an afield command should act when the user names `pid`, and returns its pid. A
+/// waiting `afield restore` stands for the process that it restored.
+///
+/// If the process was restored into new namespaces, this function returns in a forked child inside them, with
+/// `/` as its working directory, and also returns the runtime directory of the daemon there. The caller must
+/// be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {
     let deadline = Instant::now() + RESTORE_TIME_MAX;
     loop {

@@ -1,8 +1,9 @@
 //! Forks the processes into which a checkpoint is restored.
 //!
-//! Each has a socket to the process that will load its memory. It reads that process's pid, sets itself up,
-//! sends a [`Report`] and waits. When more data arrives, it executes the saved program or, for a restore on a
-//! node, afield as a deputy. It exits if the socket closes first. All signals stay blocked.
+//! Each new process has a socket to the loader, the process that will fill its memory. It reads the loader's
+//! pid, sets itself up, sends a [`Report`] and waits. On the loader's next message, it executes the saved
+//! program or, for a restore on a node, becomes a deputy by executing afield. It exits if the socket closes
+//! first. All signals stay blocked.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
@@ -70,7 +71,9 @@ impl<'a> Skeletons<'a> {
         ))
     }
 
-    /// Forks the processes whose parents are not in the checkpoint, and closes the caller's copies of all files.
+    /// Forks a process for each saved process whose parent is not in the checkpoint; for the checkpoint's
+    /// first process, only if `includes_root` is set. Then closes the caller's copies of the descriptors
+    /// reopened for the restore.
     pub fn fork_eldest(self, includes_root: bool) -> Result<(), Error> {
         self.fork_each(|process| {
             self.state.process(process.parent).is_none() && (includes_root || process.pid != self.state.root)

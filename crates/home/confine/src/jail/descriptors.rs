@@ -1,8 +1,9 @@
-//! Recognizes the processes of a jail, and converts the descriptors that the agent sends to them.
+//! Recognizes the processes in a job's sandbox at home, and keeps descriptors sent to them from leading out
+//! of it.
 //!
-//! Any process in a jail can control the job's deputies. A directory that the agent has opened belongs to home's mount
-//! namespace, where `..` leads to all files and no mount is read-only. So the deputy gets the same file from the
-//! jail's mounts instead.
+//! Any sandboxed process can control the job's deputies, and so use their descriptors. A directory opened by
+//! home's daemon belongs to home's mount namespace, where `..` leads to all files and no mount is read-only.
+//! A deputy therefore gets the same file reopened through the sandbox's mounts.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
@@ -46,8 +47,9 @@ impl Jail {
         Ok(root)
     }
 
-    /// Returns an equivalent of `file` that does not lead out of the mount namespace of the sandboxed deputy
-    /// `pid`. If there is none, returns a dummy descriptor on which file operations fail.
+    /// Returns a descriptor of `file` that the sandboxed deputy `pid` cannot use to escape its mount
+    /// namespace, reopening the file there if necessary. If that fails, returns a dummy descriptor on which
+    /// file operations fail.
     pub fn import(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
         self.equivalent(pid, file)
             .or_else(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC))

@@ -32,7 +32,8 @@ use crate::paths::resolve;
 pub struct Jail {
     /// The access limits that the sandbox enforces: those of all the job's nodes that have `restrict = true`.
     pub view: View,
-    /// The directory of the agent's socket for this job. It has the same path inside and outside the jail.
+    /// The directory of the socket through which the sandboxed job reaches home's daemon. Its path is the
+    /// same inside and outside the sandbox.
     pub directory: PathBuf,
 }
 
@@ -57,7 +58,8 @@ impl Jail {
         let _ = fs::remove_dir_all(&self.directory);
     }
 
-    /// Returns the path of afield's executable inside the jail. It exists nowhere else.
+    /// Returns the path at which afield's executable is mounted in the job's sandbox. That path does not
+    /// exist outside the sandbox.
     pub fn program(&self) -> PathBuf {
         self.directory.with_extension("afield")
     }

@@ -33,16 +33,18 @@ enum Content {
 struct Builder<'a> {
     jail: &'a Jail,
     guard: Guard,
-    /// The future root directory.
+    /// The directory that `pivot_root` will make the sandbox's root.
     root: PathBuf,
-    /// Directories that are mounted read-only although the rules allow writing. Each would contain a
-    /// read-only path that does not exist yet, and so cannot be protected by a mount of its own.
+    /// Directories that the sandbox mounts read-only although the job's access rules allow writing to them.
+    /// Otherwise the job could create a path in them that must be read-only: a path that does not exist yet
+    /// cannot have its own mount.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }
 
-/// Replaces the root directory of this process, which must have its own mount namespace. `program` is afield's
-/// executable. Returns the trees in which the job may use UNIX sockets.
+/// Builds the sandbox's file system and makes it the root of this process, which must have its own mount
+/// namespace. `program` is afield's executable. Returns the directories below which the job may use UNIX
+/// sockets.
 pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
     mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let own = [

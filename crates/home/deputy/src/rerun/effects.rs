@@ -28,7 +28,8 @@ pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     is_job_server(file) || outstanding() > Some(0)
 }
 
-/// Records an effect that would happen twice if the program ran again.
+/// Records that the program has had a side effect that cannot be undone, and that a restart after a node
+/// failure would repeat. `reason` describes the effect.
 pub(crate) fn irreversible(reason: &str) {
     if let Some(journal) = journal() {
         journal.rule_out(Severity::Noticeable, reason);
@@ -49,8 +50,8 @@ impl Operation {
         self.handle.kind == FileKind::Regular && !self.handle.is_writable_non_socket()
     }
 
-    /// Returns a copy of the first `count` bytes of the operation's data, which is either `inline` or in
-    /// memory shared with the node.
+    /// Returns a copy of the first `count` bytes that the guest reads or writes. They come from the memory
+    /// shared with the node if this I/O uses it, and otherwise from `inline`.
     fn bytes(&self, inline: &[u8], count: usize) -> Vec<u8> {
         let Some((area, offset, length)) = &self.shared else {
             return inline[..count.min(inline.len())].to_vec();

@@ -1,8 +1,9 @@
-//! Prepares a job's first process to run its program again after the node or the agent was lost.
+//! Prepares the deputy of a job's first process to restart its program after the node or home's daemon has
+//! failed.
 //!
-//! The deputy undoes the lost run's effects ([`afield_rerun`]), takes on the state in which the program
-//! started, and returns to the caller of [`run`](crate::run::run), which chooses the next machine. Its idle
-//! worker threads remain, with all signals blocked.
+//! The deputy undoes the side effects of the failed run ([`afield_rerun`]) and restores the process state
+//! with which the program started. It then returns to the caller of [`run`](crate::run::run), which chooses
+//! the next machine. The deputy's idle worker threads remain, with all signals blocked.
 
 mod agent_starter;
 pub(crate) mod effects;
@@ -88,8 +89,8 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Completes the standard error output of a guest that was ended early. Writes `messages`, the output of a
-/// complete run of the same command, except for what the guest has already written.
+/// Writes `messages` to standard error, skipping the part that the guest has already written. Used when the
+/// guest was ended early in favour of another, completed run of the same command, which printed `messages`.
 pub fn finish_messages(messages: &[u8]) {
     let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
     for line in messages.split_inclusive(|&byte| byte == b'\n') {

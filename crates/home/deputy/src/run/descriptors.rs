@@ -26,8 +26,9 @@ pub struct Inventory {
     numbers: Vec<RawFd>,
 }
 
-/// The open files seen so far, by device and inode, for detecting duplicates. Each entry pairs the file's
-/// handle (or the guest's descriptor number, if it is reopened by path) with this process's descriptor.
+/// The descriptors listed so far for a guest to inherit, by device and inode number, for detecting
+/// duplicates. Each entry pairs an id with the descriptor in this process. The id is the deputy's for the
+/// open file, or the guest's descriptor number if the file is reopened by path.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {

@@ -87,7 +87,8 @@ pub enum AlternativeStart {
     AtHome(Duration),
     /// Start again on any machine: the job was lost for the given reason, and [`Job::rerun`] allows it.
     Again(String),
-    /// Queue again: another job has taken a device that the queue assigned to this one.
+    /// Put the job back in the job queue, because another job has taken a device, such as a GPU, that was
+    /// assigned to this job.
     Requeue,
     /// Start on the given node, as the child of a supervisor process that may trace the job in order to
     /// migrate it home.
@@ -341,7 +342,8 @@ fn working_directory() -> rustix::io::Result<(Vec<u8>, Option<OwnedFd>)> {
     Ok((path, Some(directory)))
 }
 
-/// Maximum number of start attempts when sessions end before the program is executed.
+/// Maximum number of attempts to start a job if the connection to the node keeps ending before the program is
+/// executed.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// Number of `RLIMIT_*` resources.
@@ -355,11 +357,11 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Starts the program, retrying where that is safe. Returns only on error.
+    /// Starts the job's program on the node, retrying where that is safe. Returns only on error.
     ///
-    /// If the session or agent ends just as the job arrives, the retry gets a new one. The program cannot
-    /// have run, since the node reports the exec before the program can do anything. If another guest's
-    /// thread uses the job's pid, the retry uses another sandbox.
+    /// If the connection to the node closes or home's daemon exits just as the job arrives, retries with a
+    /// new connection or daemon. That is safe because the node reports the `execve` before the program can do
+    /// anything. If another guest's thread has the job's pid on the node, retries in another sandbox there.
     fn make(
         &self,
         snapshot: &mut Snapshot,
@@ -603,8 +605,8 @@ impl RootDeputySetup {
     }
 }
 
-/// Makes a closed channel a retryable error: an agent that exits before accepting a job has not started it on
-/// any node.
+/// Converts the error for a closed socket to home's daemon into one that allows another attempt to start the
+/// job. Use only before the daemon has accepted the job, when no node can have started it.
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {

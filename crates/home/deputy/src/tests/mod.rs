@@ -75,7 +75,7 @@ struct FakeAgent {
     pid: u32,
     channel: OwnedFd,
     incoming: Incoming,
-    /// The deputy's eventfd, nonzero while signals are in flight.
+    /// The eventfd that the deputy increments before it dequeues and forwards signals.
     announced: Option<OwnedFd>,
     id_next: u64,
     /// Whether the deputy is the test's child and must be killed on drop.

@@ -15,7 +15,8 @@ const LINES_MAX: usize = 64;
 /// Maximum length of an output line. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 4096;
 
-/// Maximum wait for the end of standard error after the command has closed its output.
+/// Maximum time to wait for the rest of a login command's standard error after the command, such as ssh, has
+/// closed its standard output.
 const DRAIN_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A bounded log of a login command's output, shared with the thread that reads standard error.
@@ -44,7 +45,8 @@ impl Messages {
         })
     }
 
-    /// Adds a line without its control characters, unless it is blank.
+    /// Records a line of output from a login command such as ssh, without its control characters. Ignores
+    /// blank lines.
     pub fn add(&self, line: &str) {
         let line = presentable(line).trim().to_owned();
         if line.is_empty() {
@@ -58,7 +60,8 @@ impl Messages {
         log.count += 1;
     }
 
-    /// Returns the retained lines after the first `seen`, and the number of lines so far.
+    /// Returns a login command's output lines, except the first `seen` and any that were already discarded.
+    /// Also returns the total line count, to pass as `seen` next time.
     pub fn since(&self, seen: u64) -> (Vec<String>, u64) {
         let log = lock(&self.0);
         let unseen = log.count.saturating_sub(seen) as usize;

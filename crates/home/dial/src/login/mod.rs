@@ -141,8 +141,9 @@ type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
 /// Builds the error for a failed login from the command's final output.
 type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
 
-/// A prepared login command that will carry a session's connection. The command dies with the thread that
-/// starts it, so that thread must live as long as the agent.
+/// A command, such as ssh, that is ready to log in to a node and then carry home's connection to it. The
+/// command is killed when the thread that spawned it exits, so that thread must live as long as home's
+/// daemon.
 pub struct Login {
     command: Command,
     stream: TcpStream,
@@ -272,8 +273,8 @@ fn last_lines(words: &str) -> String {
     lines[lines.len().saturating_sub(2)..].join("; ")
 }
 
-/// Creates a connected pair of loopback TCP sockets, the type that links use. Other processes' connections
-/// are rejected by their source address.
+/// Like `socketpair`, but creates loopback TCP sockets, because connections to nodes use TCP. If another
+/// process connects to the temporary listener, it is recognized by its source address and rejected.
 fn connected_pair() -> io::Result<(TcpStream, TcpStream)> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
     let ours = TcpStream::connect(listener.local_addr()?)?;
@@ -298,7 +299,8 @@ impl Bootstrap {
         }
     }
 
-    /// Starts the node through the shell. Returns the stream to its daemon, and the daemon's key.
+    /// Starts the node daemon through the remote shell, uploading the afield executable if needed. Returns
+    /// the connection to the daemon and the fingerprint of the daemon's key.
     pub fn finish(mut self, progress: Progress<'_>) -> Result<(TcpStream, Fingerprint), Refusal> {
         let mut line = self.line_within(LOGIN_TIME_MAX)?;
         if let "send" | "send gzip" = line.as_str() {

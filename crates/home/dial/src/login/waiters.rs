@@ -93,8 +93,8 @@ impl Requester for Client {
     }
 }
 
-/// The clients, such as `afield run`, that wait for a login to a node through ssh or another command. They
-/// are grouped by node and by which of home's sessions with that node they need.
+/// The clients, such as `afield run`, that wait for home to log in to a node through ssh or another command.
+/// They are grouped by node and connection number, since home may have several connections to one node.
 #[derive(Default)]
 pub struct Logins {
     nodes: Mutex<HashMap<(Place, u32), Weak<Waiters>>>,
@@ -102,8 +102,9 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// Waits until no other thread is logging in to this node. If there is no client (`requester`) that could
-    /// cancel the wait, the ordinary login timeout applies even to time spent in a batch queue.
+    /// Waits until no other thread is logging in to a node, and returns the exclusive right to do so.
+    /// `requester` is the client, such as `afield run`, that can cancel the wait. Without one, the login
+    /// timeout applies even while a command such as `srun` is in a batch queue.
     ///
     /// # Errors
     /// Returns the reason if the wait was abandoned.
@@ -199,7 +200,8 @@ impl State {
 }
 
 impl Waiters {
-    /// Registers a waiter and blocks until it has the exclusive right to log in.
+    /// Adds a client to those that wait for a login to this node, and blocks until no other thread is logging
+    /// in. Returns the client's id; the caller then has the exclusive right to log in.
     fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
         let mut state = lock(&self.state);
         state.last_id += 1;
@@ -237,7 +239,8 @@ impl Waiters {
         checks.reduce(Result::or).unwrap_or(Ok(()))
     }
 
-    /// Shows each waiter the messages of `command` that it has not seen.
+    /// Sends the new output lines of the login `command`, such as ssh, to each client that waits for the
+    /// login to `node`.
     pub fn show_messages(&self, node: &str, command: &str, messages: &Messages) {
         for waiter in lock(&self.state).waiters.values_mut() {
             let waited = waiter.since.elapsed();
@@ -275,7 +278,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Returns an error if this thread's own client has gone while the login continued for others.
+    /// Fails if the client for which this thread began logging in to the node has stopped waiting. The login
+    /// itself may have continued for other clients.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

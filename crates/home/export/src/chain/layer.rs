@@ -11,19 +11,20 @@ use rustix::fs::{Access, AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 use super::host::Host;
 use super::{Attribute, Entry, EntryIntent, File, Handle, Intent, Listed, NameMap, NewFile, Next, Result};
 
-/// Declares each operation twice: as a method of `Layer` with the given default, and as a method of `Next`
-/// that calls the following layer.
+/// Generates two methods for each file operation: one in the trait `Layer`, with the given default body, and
+/// one on `Next`, which calls the next lower file-system layer.
 macro_rules! operations {
     ($(
         $(#[$doc:meta])*
         fn $name:ident(&$this:ident, $next:ident $(, $argument:ident: $type:ty)*) $(-> $output:ty)? $default:block
     )*) => {
-        /// A file system that is stacked on another. Each method passes its request on to `next`, changes it,
-        /// or answers it.
+        /// A stackable file system between guests and home's files, such as encryption or copy-on-write. Each
+        /// method either executes a file operation itself or passes it, possibly changed, to the lower layers
+        /// in `next`.
         ///
-        /// By default, an operation translates its arguments with [`lower`](Self::lower) or
-        /// [`lower_entry`](Self::lower_entry) and passes them on. A check in those two methods therefore
-        /// covers every operation that the layer does not override.
+        /// By default, a method translates its arguments with [`lower`](Self::lower) or
+        /// [`lower_entry`](Self::lower_entry) and passes them on. An access check in those two methods
+        /// therefore covers every operation that the layer does not override.
         pub trait Layer: Debug + Send + Sync {
             /// Translates `file` into the file on which the next lower file-system layer should operate, such
             /// as its encrypted form. An error fails the request.
@@ -31,7 +32,8 @@ macro_rules! operations {
                 Ok(Cow::Borrowed(file))
             }
 
-            /// Returns the directory entry that stands for `entry` in the next layer, or refuses the request.
+            /// Translates `entry` into the directory and name on which the next lower file-system layer
+            /// should operate, such as an encrypted name. An error fails the guest's file operation.
             fn lower_entry<'a>(
                 &self,
                 next: Next<'_>,
@@ -91,8 +93,8 @@ operations! {
         next.stat(&*self.lower(next, file, Intent::Inspect)?)
     }
 
-    /// Does `lookup` and `stat` in one step. A layer that changes the result of either must override this
-    /// too.
+    /// Returns the attributes of the file that a directory entry names, like `lookup` followed by `stat`. A
+    /// file-system layer that changes the result of either must override this method too.
     fn stat_entry(&self, next, entry: &Entry<'_>) -> Result<Statx> {
         next.stat_entry(&self.lower_entry(next, entry, EntryIntent::Find)?)
     }
@@ -123,9 +125,9 @@ operations! {
         next.open_directory(&*self.lower(next, directory, Intent::Read)?, flags)
     }
 
-    /// Returns all entries of a directory in any order, including `.` and `..`. Returns `None` if they are
-    /// those that `getdents` reads from the open directory, which is cheaper. [`Next::entries`] covers both
-    /// cases.
+    /// Returns a directory's entries as guests see them, in any order and including `.` and `..`. Returns
+    /// `None` if the caller can read the same entries more cheaply with `getdents`. [`Next::entries`] returns
+    /// the entries in either case.
     fn list(&self, next, directory: &File) -> Result<Option<Vec<Listed>>> {
         next.list(&*self.lower(next, directory, Intent::Read)?)
     }
@@ -195,8 +197,9 @@ operations! {
         next.remove_xattr(&*self.lower(next, file, Intent::Change)?, name)
     }
 
-    /// Returns an `O_PATH` descriptor for access that bypasses the layers, such as opening a FIFO or setting
-    /// inode flags. A layer must refuse if such access with `intent` would defeat it.
+    /// Returns an `O_PATH` descriptor of the real file at home, for direct access such as opening a FIFO or
+    /// setting inode flags. That access bypasses all file-system layers, so a layer must fail this call if
+    /// the use that `intent` names would defeat its purpose.
     fn expose(&self, next, file: &File, intent: Intent) -> Result<OwnedFd> {
         next.expose(&*self.lower(next, file, intent)?, intent)
     }
@@ -206,12 +209,14 @@ operations! {
         next.watchable(&*self.lower(next, file, Intent::Inspect)?)
     }
 
-    /// Announces that the calling guest has executed a program. `arguments` are separated by NUL bytes.
+    /// Notifies the file-system layers that a guest has called `execve`. `arguments` is the new command line,
+    /// separated by NUL bytes.
     fn executed(&self, next, arguments: &[u8]) {
         next.executed(arguments);
     }
 
-    /// Announces that the calling guest has exited, before any process at home can learn of it.
+    /// Notifies the file-system layers that a guest has exited. Called before any process at home can observe
+    /// the exit.
     fn exited(&self, next) {
         next.exited();
     }

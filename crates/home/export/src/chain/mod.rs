@@ -32,8 +32,8 @@ pub use objects::{
 /// The result of a file operation. An error is returned to the guest.
 pub type Result<T> = std::result::Result<T, Errno>;
 
-/// A bit that a layer can set in `stx_mnt_id` to present a hard link as a separate inode, as a bind mount
-/// would.
+/// A bit that a file-system layer can set in `stx_mnt_id`, so that one hard link of a file is treated as a
+/// separate inode, as if it were on a bind mount.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
 /// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
@@ -45,7 +45,7 @@ pub enum Level {
     Observe,
     /// Layers that decide which files guests can see.
     Visibility,
-    /// Layers that decide which files guests may change.
+    /// File-system layers that decide which of home's files guests may change.
     Permission,
     /// Layers that substitute one directory for another, such as a private `/tmp`.
     Redirect,
@@ -111,7 +111,8 @@ impl Chain {
         self.has(Level::Redirect) || self.has(Level::Translate) || self.has(Level::Store)
     }
 
-    /// Returns true if guests see home's files as they are, because the layers only record requests.
+    /// Returns true if guests see home's files unchanged: every file-system layer in this stack only logs
+    /// file operations.
     pub(crate) fn is_transparent(&self) -> bool {
         self.layers
             .iter()
@@ -141,7 +142,8 @@ impl WeakChain {
     }
 }
 
-/// The remaining layers of a chain, ending in home's file system, together with the caller of a request.
+/// The file-system layers that a file operation has yet to pass through on its way to home's file system.
+/// Also identifies the guest that requested the operation.
 #[derive(Debug, Clone, Copy)]
 pub struct Next<'a> {
     layers: &'a [(Level, Arc<dyn Layer>)],

@@ -14,8 +14,8 @@ use super::Result;
 /// A reference to a file of any type, comparable to an `O_PATH` descriptor. It stays valid after a rename or
 /// unlink.
 ///
-/// The file service may drop it and look the file up again, so several can exist for one file. A layer that
-/// keeps state for a file must share it among them.
+/// One file can have several independent references, because home's file server may drop its own and look the
+/// file up again. A file-system layer that keeps per-file state must share that state among the references.
 pub type File = Arc<dyn Object>;
 
 /// A file as represented by one file-system layer, such as encryption or copy-on-write. `as_fd` returns an
@@ -120,7 +120,7 @@ pub struct Listed {
 /// It is called for change notifications with a global lock held, and must not block.
 pub type NameMap = Arc<dyn Fn(&[u8]) -> Option<Vec<u8>> + Send + Sync>;
 
-/// The use that a request is about to make of a file.
+/// The kind of access that a guest's file operation needs to a file: inspecting, reading or changing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// Read the file's metadata, or look up a name in a directory.
@@ -131,7 +131,8 @@ pub enum Intent {
     Change,
 }
 
-/// The use that a request is about to make of a directory entry.
+/// What a guest's file operation is about to do with a directory entry: look it up, create, remove or replace
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryIntent {
     /// Look the entry up.

@@ -1,5 +1,5 @@
-//! Path resolution through the file-system layers, for paths that do not come from a node's kernel one
-//! component at a time.
+//! Resolves whole paths as guests see them, through file-system layers such as encryption. FUSE requests do
+//! not need this, since the node's kernel looks up one component at a time.
 
 use std::ffi::CString;
 

@@ -1,15 +1,16 @@
-//! The ordered change log of one session. Does no I/O.
+//! The ordered log of changes to home's files that invalidate one node's cache. This module does no I/O.
 //!
-//! Changes have sequence numbers. Unsent changes go to the node before the next frame. A reply to a request
-//! that started before a change may be stale, so it is followed by all changes since the request started.
+//! Changes have sequence numbers. Home sends any unsent changes ahead of its next frame to the node. A FUSE
+//! reply may be stale if a file changed while the request ran, so each reply is followed by all changes
+//! logged since its request started.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Maximum number of file changes retained for in-flight requests. If older ones are needed, the node's whole
-/// cache is invalidated.
+/// Maximum number of file changes kept for resending to a node after the FUSE replies that they raced with.
+/// If a discarded change is needed, the node's whole cache is invalidated.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,8 +47,8 @@ impl Entry {
     }
 }
 
-/// The file changes to report to one session's node. Everything except reading [`NextSequence`] requires the lock
-/// on the shared coherence state.
+/// A log of the changes to home's files that invalidate one node's cache. All access, except reading
+/// [`NextSequence`], requires the lock in `Coherence`.
 #[derive(Debug, Default)]
 pub struct Log {
     /// The most recent changes. The first has sequence number `end - entries.len()`.
@@ -56,8 +57,8 @@ pub struct Log {
     sent: u64,
 }
 
-/// The sequence number of the next entry in a session's log of file changes. It is read without locking when
-/// a request starts.
+/// The sequence number that the next file change logged for a node will get. It is read without locking at
+/// the start of each FUSE request, to detect changes that race with the request.
 #[derive(Debug, Default)]
 pub struct NextSequence(AtomicU64);
 
@@ -85,13 +86,15 @@ impl Log {
         self.sent < end.get()
     }
 
-    /// Appends the unsent changes to `payload` and marks them as sent.
+    /// Appends to `payload` the file cache invalidations that the node has not been sent yet, and marks them
+    /// as sent.
     pub fn take_pending(&mut self, end: &NextSequence, payload: &mut Vec<u8>) {
         self.since(end, self.sent, payload);
         self.sent = end.get();
     }
 
-    /// Appends all changes with sequence number `begin` or later to `payload`.
+    /// Appends to `payload` a cache invalidation for each logged file change with sequence number `begin` or
+    /// later.
     pub fn since(&self, end: &NextSequence, begin: u64, payload: &mut Vec<u8>) {
         self.between(end, begin, end.get(), payload);
     }

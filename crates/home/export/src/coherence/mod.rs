@@ -103,19 +103,21 @@ const LINK_MASK: u64 = libc::FAN_ATTRIB | libc::FAN_DELETE_SELF | libc::FAN_MOVE
 /// Events that add or remove a directory entry.
 const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_FROM | libc::FAN_MOVED_TO;
 
-/// Maximum number of consecutive reads of the event queue before giving up and invalidating everything.
+/// Maximum number of consecutive reads of the fanotify queue. If the queue is still not empty, every node's
+/// entire file cache is invalidated.
 const READS_MAX: usize = 1000;
 
 /// Minimum interval between removals of all fanotify marks, which happen when the limit on their number is
 /// reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Applies to files that other processes have open for writing: a reply with data of one such file
-/// invalidates the node's cached data of the others only if that data is at least this old. Otherwise a
-/// program that needs pages of several at once would livelock.
+/// Time for which a node's cached data of a file that other processes have open for writing survives reads of
+/// other such files. If each read invalidated the other files at once, a program that needs pages of several
+/// would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Sleep between iterations of the notifier thread, so that invalidations for a busy node are batched.
+/// Time that the thread that sends file cache invalidations to nodes sleeps between rounds, so that the
+/// invalidations for a busy node are batched.
 const PAUSE: Duration = Duration::from_millis(4);
 
 /// Maximum sleep of the thread that sends invalidations to idle nodes. It backs off while fanotify events
@@ -141,8 +143,8 @@ pub trait InodeAccess: Send + Sync {
     /// Returns a regular file's current attributes, if available without opening anything.
     fn current_attributes(&self, node: u64) -> Option<Attributes>;
 
-    /// Returns the function that translates file names in a directory's fanotify events, if layers rename or
-    /// hide any of its entries.
+    /// Returns a function that converts the file names in a directory's fanotify events into those that
+    /// guests see. Returns `None` if guests see all of the directory's names unchanged.
     fn name_map(&self, _directory: u64) -> Option<NameMap> {
         None
     }
@@ -156,7 +158,8 @@ pub struct FileSystem {
 }
 
 impl FileSystem {
-    /// Returns the file system that contains `file`, or `None` if its files can change without an event.
+    /// Returns the file system that contains `file`, or `None` if fanotify cannot report all changes on it,
+    /// as with NFS.
     pub fn of(file: impl AsFd) -> Option<Self> {
         let (magic, id) = sys::file_system(file.as_fd()).ok()?;
         (id != [0; 8] && is_watchable(magic)).then_some(Self { id })
@@ -183,7 +186,8 @@ fn is_watchable(magic: u32) -> bool {
     )
 }
 
-/// A session to notify when a watched inode changes, and that session's ID for the inode.
+/// One node's subscription to changes in an inode: the number of home's session with that node, and the FUSE
+/// inode ID that the node uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Watcher {
     session: u32,
@@ -202,11 +206,12 @@ struct Listener {
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,
-    /// Inodes whose data the node received while other processes could change it without a fanotify event,
-    /// each with the time it was sent. The node's copies have yet to be invalidated.
+    /// The files whose cached data the node must soon be told to drop, because other processes could change
+    /// them without a fanotify event. Maps each inode ID to the time at which the data was sent.
     hot: HashMap<u64, Instant>,
-    /// The end of the log of file changes just before the last frame's invalidations of `hot` were appended.
-    /// Those concern files that can change without a fanotify event, and are not repeated after a reply.
+    /// The position in the log of file changes up to which invalidations are resent after a FUSE reply. It
+    /// excludes the precautionary invalidations just sent for `hot`, the files that can change without a
+    /// fanotify event.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -240,7 +245,8 @@ type Opened = HashMap<Key, HashSet<i32>>;
 /// A non-blocking callback that sends pending invalidations to a session's node.
 type Notifier = Arc<dyn Fn() + Send + Sync>;
 
-/// Tracks whether a session may have modified files since the event queue was last drained.
+/// Tracks whether a node's FUSE requests may have modified files since the fanotify queue was last drained,
+/// so that events can be attributed to that node.
 #[derive(Debug, Default)]
 struct WriteActivity {
     active: AtomicU32,
@@ -270,7 +276,8 @@ pub struct Coherence {
     stamp: AtomicU64,
     /// Number of inodes that have a fanotify mark.
     marks: AtomicUsize,
-    /// Generation counter, incremented on each mount change or full invalidation.
+    /// A counter that advances whenever home's mount table changes or all nodes' file caches are invalidated
+    /// entirely.
     resets: AtomicU64,
     state: Mutex<State>,
     /// Read-locked while a brief `F_SETLEASE` tests a file for writers; write-locked by operations that such
@@ -590,8 +597,9 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns the numbers of the node sessions that are executing a file-modifying request or have completed
-/// one, and so may have caused fanotify events. `forget` clears the record of completed requests.
+/// Returns the session numbers of the nodes that may have caused the pending fanotify events: those with a
+/// running or completed FUSE request that modifies files. With `forget`, later calls ignore the requests
+/// completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         let done = match forget {
@@ -640,8 +648,8 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Calls `ask` for each session that watches the inode `key`, until one provides a descriptor of it. Returns
-/// whether any did.
+/// Looks for an open descriptor of the inode `key` in the inode tables of the nodes that cache it. Calls
+/// `ask` with each table and the inode's ID there until a call returns true, and returns whether one did.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

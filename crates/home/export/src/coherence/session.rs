@@ -91,9 +91,9 @@ impl Session {
         ChangeGuard(&self.author)
     }
 
-    /// Appends the invalidations that must directly follow a reply: all changes since the request started. If
-    /// the reply carries cacheable data of a file that other processes may be writing to, `hot` is that
-    /// inode.
+    /// Appends to `payload` the cache invalidations to send directly after a FUSE reply: those for files that
+    /// changed since the request started at `begun`. If the reply carries cacheable data of a file that other
+    /// processes may be writing to, pass its inode ID as `hot`, so that the data is invalidated later.
     pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -120,7 +120,8 @@ impl Session {
         });
     }
 
-    /// Sends an invalidation to the session that has the inode table `inodes`.
+    /// Tells one node to drop the cached file data, attributes or directory entry that `change` names. The
+    /// node is identified by `inodes`, home's inode table for it.
     pub fn notify_other(&self, inodes: &dyn InodeAccess, change: Change<'_>) {
         let mut state = self.coherence.lock();
         let mut listeners = state.listeners.values_mut();
@@ -136,7 +137,8 @@ impl Session {
         }
     }
 
-    /// Returns a generation number that changes on each mount change or full invalidation.
+    /// Returns a counter that advances whenever home's mount table changes or all nodes' file caches are
+    /// invalidated entirely.
     pub fn resets(&self) -> u64 {
         self.coherence.resets.load(Ordering::SeqCst)
     }
@@ -320,8 +322,8 @@ impl Session {
         work()
     }
 
-    /// Sets the callback that the notifier thread invokes when invalidations are pending. The callback must
-    /// not block.
+    /// Sets the callback that sends pending file cache invalidations to this session's node. The thread that
+    /// reads fanotify events calls it, so it must not block.
     pub fn set_notifier(&self, teller: impl Fn() + Send + Sync + 'static) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
             listener.notifier = Some(Arc::new(teller));

@@ -574,7 +574,8 @@ fn changes_through_another_mount_are_reported() {
     assert!(fs::metadata(home.path("new")).unwrap().ino() > 0);
 }
 
-/// Runs in its own user and mount namespace so that it can mount.
+/// Mounting a file system invalidates only the mount point's directory entry. The test runs in its own user
+/// and mount namespaces, so that it may mount.
 #[test]
 fn other_mounts_change_names() {
     const INSIDE: &str = "AFIELD_TEST_MOUNTS";

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// Maximum number of times per `PROBE_WINDOW` that an open by an unidentified process triggers a test for
-/// writers of that file. The open may itself be another agent's test, so two agents could otherwise trigger
-/// each other forever.
+/// Maximum number of times per `PROBE_WINDOW` that home tests whether a file is open for writing because an
+/// unidentified process opened it. The test itself opens the file, so two afield daemons could otherwise
+/// trigger each other forever.
 const PROBES_MAX: u32 = 8;
 
 /// Period within which a file is tested for writers at most `PROBES_MAX` times. Further tests are skipped

@@ -1,7 +1,7 @@
-//! Directories for which nodes cache write permission.
+//! Tracks the directories that nodes have cached as writable.
 //!
-//! Everything that affects write permission raises an event, except `FS_IMMUTABLE_FL` (set by `chattr`). That
-//! flag is therefore polled before each message.
+//! Every change to a directory's write permission raises a fanotify event, except setting `FS_IMMUTABLE_FL`
+//! with `chattr`. Home therefore polls that flag before each message to the node.
 
 use std::os::fd::AsFd;
 use std::sync::Arc;

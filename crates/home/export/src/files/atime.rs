@@ -45,8 +45,8 @@ type Table = (Option<u64>, Arc<HashMap<u64, Options>>);
 pub struct Mounts(RwLock<Table>);
 
 impl Mounts {
-    /// Returns true if reads will not update the file's atime within the next hour. `state` is the mount
-    /// table generation.
+    /// Returns true if reads will not update the file's atime within the next hour, given its mount options.
+    /// `state` is the mount table's generation number; the options are reread when it changes.
     pub fn is_atime_stable(&self, stat: &Statx, state: u64) -> bool {
         let Some(options) = self
             .table(state)

@@ -53,8 +53,9 @@ const HASHES_MAX: usize = 1 << 20;
 /// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Age up to which a large file is hashed during the open. It is probably in the page cache, and a node may
-/// have written it or an identical predecessor.
+/// Maximum age at which a large file is still hashed for the node's content cache while a guest's `open`
+/// waits. Such a new file is probably in home's page cache, and a node may already have its data from writing
+/// it or an identical earlier file.
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum size of a file that is hashed during the open only because it is new. The program may read just a
@@ -72,8 +73,9 @@ const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
     b"\xda\xda\xfe\xca",
 ];
 
-/// Maximum number of versions of one file that are hashed during opens within [`VERSIONS_PERIOD`]. Without a
-/// limit, reading the end of a growing log would hash all of it each time.
+/// Maximum number of times per [`VERSIONS_PERIOD`] that a changing file is hashed while a guest's `open`
+/// waits. Without a limit, each open of a growing log would hash all of it, even if the guest reads only the
+/// end.
 const VERSIONS_MAX: usize = 4;
 const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
 
@@ -148,7 +150,8 @@ struct Table {
 }
 
 impl Table {
-    /// Records that a file is to be hashed during an open. Returns false if it changes too often for that.
+    /// Returns whether a file may be hashed while a guest's `open` waits, and if so counts this against a
+    /// per-file rate limit. A file that changes too often exceeds the limit.
     fn admit(&mut self, stamp: &Stamp, now: Instant) -> bool {
         self.recent
             .retain(|(at, other)| now - *at < VERSIONS_PERIOD && other != stamp);
@@ -250,7 +253,8 @@ fn hash_worker(jobs: &Receiver<Job>) {
     }
 }
 
-/// Hashes a file if its ctime is old enough for the result to be cached.
+/// Hashes a file's contents. Returns `None` if the file changed so recently that a further change might leave
+/// its ctime the same, which would make cached hashes unreliable.
 fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     stamp.is_settled().then(|| current_hashes(stamp, file))?
 }
@@ -341,7 +345,8 @@ impl FileService {
         self.sends_contents && !chain.has(Level::Translate) && !chain.has(Level::Redirect)
     }
 
-    /// Hashes a file that a program will need, if that is worthwhile and its hashes are not cached.
+    /// Hashes a large file that a guest is predicted to read, so that the node can look for the data in its
+    /// content cache. Does nothing if the hashes are already known or not worth computing.
     pub(super) fn hash_needed(&self, node: u64) {
         if !self.sends_contents || !self.is_prefetch_enabled() {
             return;
@@ -362,8 +367,9 @@ impl FileService {
         }
     }
 
-    /// Appends a file's hashes or contents to an open reply, if the node has a content cache and may cache
-    /// the file. Skipped if a guest watches reads with `inotify`, because it would see this read.
+    /// Appends a file's hashes or contents to a FUSE `OPEN` reply, if the node has a content cache and may
+    /// cache the file. Does nothing if a guest watches for reads with `inotify`, because that guest would see
+    /// home read the file.
     pub(super) fn append_contents(
         &self,
         node: &Inode,

@@ -38,7 +38,7 @@ struct Identity {
 }
 
 thread_local! {
-    /// The caller that this thread is impersonating, if any.
+    /// The credentials of the guest that this thread is impersonating for a FUSE request, if any.
     static ASSUMED: RefCell<Option<Identity>> = const { RefCell::new(None) };
     /// This thread's umask, once the thread has unshared it.
     static UMASK: Cell<Option<u32>> = const { Cell::new(None) };
@@ -100,8 +100,8 @@ impl Credentials {
         Ok(Some(Assumed { own: self }))
     }
 
-    /// Runs `work` with the service's own credentials, even within [`assume`](Self::assume). Used to reopen
-    /// inodes that the caller has already looked up.
+    /// Runs `work` with the file server's own credentials, even while [`assume`](Self::assume) has given this
+    /// thread a guest's. Used to reopen inodes that the guest has already looked up.
     pub fn as_service<T>(&self, work: impl FnOnce() -> Result<T>) -> Result<T> {
         let Some(identity) = ASSUMED.take() else {
             return work();

@@ -356,7 +356,9 @@ fn copy_in_kernel(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Re
     rustix::fs::copy_file_range(from, Some(&mut offset_in), to, Some(&mut offset_out), length)
 }
 
-/// Copies a range for a caller that can neither retry nor fall back. Stops early only at the end of the source.
+/// Copies a whole byte range between two files, stopping early only at the end of the source. Used when the
+/// node has already reported success to the guest, which can therefore neither retry nor fall back to reading
+/// and writing.
 fn copy_fully(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Result<usize> {
     if range.length > deferred::COPY_BYTES_MAX {
         return Err(Errno::INVAL);

@@ -1,4 +1,4 @@
-//! Parsing of untrusted requests, and construction of replies.
+//! Parses the FUSE requests from a node, which are untrusted input, and builds the replies.
 
 use std::ffi::CStr;
 
@@ -83,7 +83,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A reply under construction at the end of a buffer.
+/// A FUSE reply to a node that is being built at the end of an output buffer.
 #[derive(Debug)]
 pub struct Reply<'a> {
     /// The output buffer; its existing contents are preserved.

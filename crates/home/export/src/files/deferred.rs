@@ -1,8 +1,9 @@
-//! Home's side of requests that a node has already reported as successful ([`afield_link::deferred`]).
+//! Handles deferred FUSE requests: those that a node has reported to the guest as successful without waiting
+//! for home ([`afield_link::deferred`]).
 //!
-//! They pass through the same handlers and layers as any other, so a node gains no rights by deferring a request.
-//! This module decides where failures are unlikely enough, gives new files the IDs that the node has chosen, and
-//! compares each result with the node's prediction.
+//! They pass through the same handlers and file-system layers as other requests, so a node gains no rights by
+//! deferring. This module decides in which directories failures are unlikely enough to allow deferring, gives
+//! new files the IDs that the node has chosen, and compares each result with the node's prediction.
 
 use std::ffi::{CStr, OsStr};
 use std::io;
@@ -94,9 +95,9 @@ impl FileService {
         }
     }
 
-    /// Compares home's reply to a request executed [in order](Self::is_in_order) with the result that the
-    /// node has already given the guest. If they differ, invalidates the affected inodes on the node. Call
-    /// before the reply is sent and the next frame is read.
+    /// Checks the result that the node gave a guest in advance against home's actual `reply` to the FUSE
+    /// request, which was executed [in arrival order](Self::is_in_order). If they differ, invalidates the
+    /// node's cache of the affected inodes. Call before sending the reply or reading the node's next frame.
     pub fn check_prediction(&self, request: &[u8], reply: &[u8]) -> Option<Misprediction> {
         let mut request = Request::new(request).ok()?;
         let header = request.header;
@@ -207,7 +208,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Invalidates the inode on which a deferred request has failed, and describes the failure.
+    /// Handles the failure at home of a file operation that the node has already reported to the guest as
+    /// successful. Invalidates the node's cache of the inode, and returns a fatal error for the user.
     fn fail(&self, action: &str, node: u64, name: Option<&CStr>, errno: i32) -> Misprediction {
         self.invalidate(node);
         Misprediction::Fatal(format!(

@@ -16,7 +16,7 @@ const SHARE_MIN: usize = 16;
 static CACHES: AtomicUsize = AtomicUsize::new(0);
 static OPEN_IN_ALL_CACHES: AtomicUsize = AtomicUsize::new(0);
 
-/// Counts and limits the descriptors in one cache.
+/// Counts and limits the `O_PATH` descriptors that home's file server keeps open for one node's inodes.
 #[derive(Debug)]
 pub struct DescriptorBudget {
     open: AtomicUsize,
@@ -39,8 +39,8 @@ impl DescriptorBudget {
         }
     }
 
-    /// Returns whether two thirds of the agent's descriptors were in use when `newest` was opened. The kernel
-    /// always assigns the lowest free number.
+    /// Returns whether home's daemon had reached two thirds of its limit on open files when it opened
+    /// `newest`. The descriptor's number shows this, because the kernel always assigns the lowest free one.
     pub fn is_near_limit(&self, newest: BorrowedFd<'_>) -> bool {
         newest.as_raw_fd() as usize >= self.shared / 3 * 4
     }

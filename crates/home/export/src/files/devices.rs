@@ -60,8 +60,8 @@ impl Devices {
         *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    /// Exempts a device from inode number remapping. Used for namespaces, which are identified by inode
-    /// numbers from the same range as `/proc` files.
+    /// Makes guests see home's inode numbers unchanged on the file system `device`. Used for namespace files,
+    /// whose inode numbers identify the namespaces and come from the same range as those of `/proc` files.
     pub fn preserve_inode_numbers(&self, device: u64) {
         let mut separate = self.separate.write().unwrap_or_else(PoisonError::into_inner);
         if !separate.contains(&device) {

@@ -44,7 +44,8 @@ pub struct OpenDirectory {
     pub node: Pin,
     /// Whether the node may cache the listing.
     pub cached: bool,
-    /// Whether the listing is a prefetch, in which case recently changed entries get no attributes.
+    /// Whether home is listing this directory before the node has asked for it. Such a listing omits the
+    /// attributes of recently changed files.
     pub is_prefetch: AtomicBool,
     listing: Mutex<Listing>,
 }
@@ -241,8 +242,9 @@ impl FileService {
         }
     }
 
-    /// Looks up a listed entry and increments its lookup count. Returns inode ID zero for "." and "..", mount
-    /// points and entries that cannot be examined; the kernel looks those up on demand.
+    /// Looks up the directory entry `name` for a `READDIRPLUS` reply, and increments its inode's FUSE lookup
+    /// count. Returns inode ID zero for "." and "..", mount points and entries that cannot be examined; the
+    /// node's kernel looks those up on demand.
     fn entry_of(
         &self,
         directory: &OpenDirectory,
@@ -276,8 +278,9 @@ impl FileService {
         self.entry(node.id, &stat, standing, named)
     }
 
-    /// Like [`watch_and_stat`](Self::watch_and_stat), but opens the inode by name if it has no descriptor.
-    /// The name must still refer to the same inode.
+    /// Watches an inode with fanotify and returns its attributes, like
+    /// [`watch_and_stat`](Self::watch_and_stat). If the inode has no cached descriptor, opens `name` in
+    /// `directory`, which must still refer to that inode.
     fn watch_and_stat_by_name(
         &self,
         directory: &PathDescriptor,

@@ -85,7 +85,8 @@ pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
     rustix::fs::statx(directory, name, flags, STATX_WANTED)
 }
 
-/// A reference to a file that counts against the descriptor cache limit.
+/// An `O_PATH` descriptor that home's file server holds for an inode. Until dropped, it counts against the
+/// limit on cached descriptors.
 #[derive(Debug)]
 pub struct PathDescriptor {
     pub(crate) file: File,
@@ -127,7 +128,7 @@ struct Location {
 /// How an inode is watched for changes.
 #[derive(Default)]
 pub struct Watch {
-    /// The fanotify mark on the file that stores the inode.
+    /// The fanotify mark on this inode's backing file at home.
     pub mark: Option<Arc<Mark>>,
     /// True if the fanotify mark is on a copy-on-write copy of the file rather than on home's original.
     pub is_on_copy: bool,
@@ -160,7 +161,8 @@ pub struct Inode {
     lookups: AtomicU64,
     /// Number of open files and directories that pin the descriptor against eviction.
     pins: AtomicU32,
-    /// Whether the inode may have no name left, so that it could not be reopened.
+    /// Whether the inode's last link may have been removed. If so, its descriptor must stay open, because the
+    /// inode could not be reopened by name.
     nameless: AtomicBool,
     /// The inode table's logical clock when this inode was last used. The least recently used descriptors are
     /// closed first.
@@ -170,8 +172,8 @@ pub struct Inode {
     reader: Mutex<Weak<OpenFile>>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
-    /// The errno of a failed write of data that was until then stored only on the node. 0 if none has failed,
-    /// or once the error is reported.
+    /// The errno with which home failed to write back file data that only the node had held. It is 0 if no
+    /// such write has failed, or once the error has been reported.
     pub spill_error: AtomicI32,
     /// True if this private temporary file lacks data at home, because the last attempt to write back the
     /// data held on the node failed.
@@ -312,7 +314,7 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 pub struct InodeTable {
     /// The file-system layers through which all operations on these inodes pass.
     pub chain: Chain,
-    /// The session that uses this table.
+    /// Home's session with the node that uses this inode table, for queries about that node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
@@ -435,8 +437,9 @@ impl InodeTable {
         node
     }
 
-    /// Adds an inode with one lookup under an ID that the node has chosen, unless that ID is in use. If the file
-    /// already has an ID, that stays valid, but later lookups return the new one.
+    /// Registers a file under the FUSE inode ID that the node has chosen, with a lookup count of 1. Returns
+    /// `None` if that ID is in use. An earlier ID of the file stays valid, but later lookups return the new
+    /// one.
     pub fn assign(&self, id: u64, identity: Identity) -> Option<Arc<Inode>> {
         let mut shard = self.identities(&identity);
         let mut ids = self.ids(id).write().unwrap_or_else(PoisonError::into_inner);
@@ -613,7 +616,8 @@ impl InodeTable {
         kept
     }
 
-    /// Restores the descriptor of a newly pinned inode, in case a concurrent eviction removed it.
+    /// Puts an inode's `O_PATH` descriptor back in the cache if it is missing. Call after pinning the inode,
+    /// since another thread may have evicted the descriptor just before.
     pub fn restore(&self, node: &Inode, descriptor: &Arc<PathDescriptor>) {
         lock(&node.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
     }

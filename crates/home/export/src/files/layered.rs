@@ -40,7 +40,7 @@ pub trait Occupancy: Send + Sync {
     /// Returns true if any guest runs on the session's node.
     fn has_guests(&self) -> bool;
 
-    /// Returns true if guest `pid` is a compiler driver that a spread job has sent to the node.
+    /// Returns true if guest `pid` is a compiler driver, such as `gcc`, in a job started with `--spread`.
     fn is_compiler(&self, pid: u32) -> bool;
 }
 
@@ -178,9 +178,9 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Invalidates an inode's contents, or its directory entry `name`, in the other node sessions that share
-    /// these file-system layers. They may get no fanotify event, because they watch the original and only a
-    /// copy has changed.
+    /// Tells the other nodes that share these file-system layers to drop their cache of an inode's contents,
+    /// or of its directory entry `name`. fanotify may miss the change for them, because their marks are on
+    /// the original file and only a copy-on-write copy has changed.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {

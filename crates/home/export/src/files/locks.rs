@@ -1,9 +1,9 @@
-//! File locks.
+//! Handlers for guests' FUSE requests to lock files.
 //!
-//! `flock` locks belong to an open file description. Home has one per handle, so the service takes these
-//! locks itself, as well as locks that the session flags as OFD locks. POSIX record locks belong to a
-//! process: the caller's deputy takes them on a duplicate of the handle's descriptor, and releases them by
-//! closing that duplicate ([`Outcome::Flush`]).
+//! `flock` and OFD locks belong to an open file description. Home's file server has one for each FUSE file
+//! handle, so it takes these locks itself. POSIX record locks belong to a process, so the guest's deputy
+//! takes them on a duplicate of the server's descriptor, and releases them by closing that duplicate
+//! ([`Outcome::Flush`]).
 
 use std::sync::atomic::Ordering;
 

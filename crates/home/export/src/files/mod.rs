@@ -113,16 +113,18 @@ const BUDGET_MAX: usize = 64 << 10;
 /// The `inotify` events caused by reading a file.
 const READING: u32 = libc::IN_OPEN | libc::IN_ACCESS | libc::IN_CLOSE_NOWRITE;
 
-/// The action that the caller must take after a request has been handled.
+/// What home's daemon must still do after its file server has handled a node's FUSE request.
 #[derive(Debug)]
 pub enum Outcome {
-    /// Send the reply.
+    /// Send the node the FUSE reply that was appended to the output buffer.
     Reply,
-    /// There is no reply to this request, and nothing was appended.
+    /// Send nothing to the node: this FUSE request has no reply, and the output buffer is unchanged.
     NoReply,
-    /// Forward a POSIX record lock to the caller's deputy, which must own it; no reply was appended. The
-    /// deputy keeps `descriptor` for (`owner`, `node`) until a [`Flush`](Self::Flush) closes it and thereby
-    /// releases the locks. The deputy builds the reply with [`get_lock_reply`] or [`status_reply`].
+    /// Forward a POSIX record lock request to the guest's deputy, since that process must own the lock. There
+    /// is no FUSE reply yet; build it from the deputy's result with [`get_lock_reply`] or [`status_reply`].
+    ///
+    /// The deputy keeps `descriptor` open until a [`Flush`](Self::Flush) with the same `owner` and `node`.
+    /// Closing it then releases the locks.
     RecordLock {
         /// ID of the request.
         unique: u64,
@@ -139,8 +141,8 @@ pub enum Outcome {
         /// Range and type of the lock, with whence `SEEK_SET`.
         lock: libc::flock,
     },
-    /// The guest is closing a descriptor. Send the reply once its deputy has released the POSIX record locks
-    /// that `owner` holds on inode `node`.
+    /// The guest is closing a descriptor of inode `node`. Have its deputy release the POSIX record locks of
+    /// `owner` on that inode, then send the FUSE reply.
     Flush {
         /// Home pid of the caller.
         pid: u32,
@@ -149,7 +151,8 @@ pub enum Outcome {
         /// Inode ID of the file.
         node: u64,
     },
-    /// Send the reply after passing the new working directory to the deputy of `pid`.
+    /// Guest `pid` is changing its working directory. Pass the new directory to its deputy, then send the
+    /// FUSE reply.
     Directory {
         /// Home pid of the caller.
         pid: u32,
@@ -158,7 +161,8 @@ pub enum Outcome {
         /// Keeps the new working directory reachable. Hold it as long as the process stays in that directory.
         occupied: WorkingDirectoryPin,
     },
-    /// Record the initial working directory of the job of `pid`. There is no reply.
+    /// A job is starting with `pid` as its first process. Record its initial working directory, and send no
+    /// FUSE reply.
     JobStart {
         /// Home pid of the job's first process.
         pid: u32,
@@ -195,8 +199,8 @@ pub struct FileService {
     /// Channel for passing file descriptors to a node on the home machine.
     fd_channel: Option<Arc<FdChannel>>,
     prefetch: PrefetchState,
-    /// Counter that gives dummy inode numbers to entries that a guest created and another process removed
-    /// before the reply could be built.
+    /// A counter for dummy inode numbers. One is needed when a guest creates a file and another process
+    /// removes it before home can build the FUSE reply.
     placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
@@ -285,9 +289,9 @@ impl FileService {
         }
     }
 
-    /// Limits how many FUSE replies may be sent before the node requests them. With `siblings`, repeating a
-    /// query (such as reading an xattr) on several files of a directory prefetches the answers for its other
-    /// files.
+    /// Configures prefetching, in which home sends FUSE replies that the node has not requested yet, up to
+    /// `budget`. With `siblings`, once a guest makes the same query (such as reading an xattr) on several
+    /// files of a directory, home sends the answers for the directory's other files.
     pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
         if self.inodes.chain.has(Level::Observe) {
             return self;
@@ -311,8 +315,8 @@ impl FileService {
         self.devices.inode(major << 32 | minor, inode)
     }
 
-    /// Returns true if `name` may be a mount point. Such entries are not examined speculatively, because
-    /// their server may not respond.
+    /// Returns true if `name` is the last path component of any mount point at home. Directory entries with
+    /// such a name are not examined speculatively, because a mounted network or FUSE file system may hang.
     pub(super) fn is_mount_point(&self, name: &[u8]) -> bool {
         let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
         mounts.contains_key(name)
@@ -324,7 +328,7 @@ impl FileService {
         mounts.get(name).is_some_and(|may_hang| *may_hang)
     }
 
-    /// Executes one request and appends its reply to `reply`, if it has one.
+    /// Executes a node's FUSE request on home's files, and appends the FUSE reply, if any, to `reply`.
     pub fn handle(&self, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
         let mut request = match Request::new(request) {
             Ok(request) => request,
@@ -380,7 +384,8 @@ impl FileService {
     }
 
     /// Returns an `O_PATH` descriptor of an inode's backing file at home, bypassing access rules and all
-    /// other file-system layers. Use [`expose`](Self::expose) if it is to be read or changed for a guest.
+    /// other file-system layers. To read or change the file for a guest, use [`expose`](Self::expose)
+    /// instead.
     pub fn path_descriptor(&self, node: u64) -> std::result::Result<OwnedFd, i32> {
         let copy = || rustix::io::fcntl_dupfd_cloexec(&*self.descriptor(node)?, 0);
         copy().map_err(Errno::raw_os_error)
@@ -392,8 +397,8 @@ impl FileService {
         rustix::io::fcntl_dupfd_cloexec(&*way, 0).ok()
     }
 
-    /// Duplicates an open file's descriptor and transfers its locks to the caller; the service will no longer
-    /// release them.
+    /// Returns a duplicate of the descriptor behind a FUSE file handle. The caller takes over the file's
+    /// locks: closing the handle no longer releases them.
     pub fn transfer_locked_file(&self, handle: u64, node: u64) -> std::result::Result<OwnedFd, i32> {
         let give = || {
             let file = self.open_file(handle, node)?;
@@ -421,7 +426,8 @@ impl FileService {
         self.inodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }
 
-    /// Returns true if caching is enabled but this inode can never be cached.
+    /// Returns true if the node may cache home's files, but not this inode, because home cannot watch it for
+    /// changes.
     pub fn is_uncacheable(&self, node: u64) -> bool {
         self.session.is_some() && self.inodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }

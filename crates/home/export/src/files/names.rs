@@ -64,7 +64,8 @@ impl FileService {
         self.finish_lookup(node, Some(descriptor), stat, stamp)
     }
 
-    /// Completes a lookup by determining what the node may cache. Undoes the lookup count increment on error.
+    /// Completes a FUSE lookup: watches the inode for changes, and determines whether the node may cache its
+    /// attributes and contents. On error, decrements the inode's lookup count again.
     fn finish_lookup(
         &self,
         node: Arc<Inode>,
@@ -84,7 +85,8 @@ impl FileService {
         }
     }
 
-    /// Builds a FUSE entry reply. If `named` is set, the dentry may be cached until home invalidates it.
+    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is set and the file
+    /// type permits, the node may cache the dentry until home invalidates it.
     pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Cacheability, named: bool) -> EntryReply {
         EntryReply {
             node,
@@ -266,8 +268,8 @@ impl FileService {
         self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 
-    /// Pins an inode's descriptor before its name is removed, since the node's kernel may still use the
-    /// inode.
+    /// Keeps a descriptor open for the file at `name`, which is about to be unlinked, since the node's kernel
+    /// may still send requests for its inode.
     fn keep_reachable(&self, directory: &Arc<PathDescriptor>, name: &CStr) -> Option<Arc<Inode>> {
         let stat = self.layers().stat_entry(&directory.entry(name)).ok()?;
         self.inodes
@@ -361,9 +363,11 @@ impl FileService {
     }
 }
 
-/// Returns true if dentries of this file type are reported as cacheable. FIFOs and block devices must be
-/// looked up on every call. The node's kernel does not cache character devices either, but the session
-/// remembers the controlling terminal's entry.
+/// Returns true if the node may cache dentries of this file type. FIFOs and block devices must be looked up
+/// on every use.
+///
+/// Character devices count as cacheable so that afield can cache the lookup of the controlling terminal,
+/// although the node's kernel does not cache them.
 fn is_dentry_cacheable(stat: &Statx) -> bool {
     matches!(
         u32::from(stat.stx_mode) & libc::S_IFMT,

@@ -28,8 +28,8 @@ use super::{FileService, Outcome, Result, sys, write_behind};
 use crate::chain::{Contents, File, Handle, Intent, Next};
 use crate::coherence;
 
-/// Request flags that are passed to `open` at home. Creation flags follow from the opcode, and the node's
-/// kernel has already handled symlink flags.
+/// The flags of a FUSE open or create request that home passes to `open`. Creation flags are omitted because
+/// the opcode implies them, and symlink flags because the node's kernel has handled them.
 const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::APPEND)
     .union(OFlags::TRUNC)
@@ -79,9 +79,9 @@ impl AsFd for OpenFile {
 }
 
 impl OpenFile {
-    /// Returns the layer's interface for reading and writing transformed data, such as plaintext, if the file
-    /// has one. Checks the access mode first, because the layer may have opened the stored file with more
-    /// rights than the guest has.
+    /// If a file-system layer transforms this file's data, as encryption does, returns the interface for
+    /// reading and writing through that layer. Fails with `EBADF` if the guest's open mode forbids the
+    /// access, since the layer's own descriptor may allow more.
     pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
         let is_allowed = if for_writing { self.writes } else { self.reads };
         match self.handle.contents() {
@@ -202,8 +202,8 @@ impl Handles {
         handle
     }
 
-    /// Changes an open file's FUSE handle from `from` to `to`, the number that the node has already given to
-    /// its kernel.
+    /// Changes an open file's FUSE handle from `from`, which home assigned, to `to`, which the node's kernel
+    /// already uses for the file.
     pub fn renumber(&self, from: u64, to: u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = table.remove(&from) {
@@ -216,8 +216,8 @@ impl Handles {
         table.remove(&handle)
     }
 
-    /// Marks an idle handle for reopening on its next use, and returns the old entry for the caller to close.
-    /// Fails if another thread is using the file or if it has been locked, since closing would release the
+    /// Marks an idle FUSE handle so that its next use reopens the file, and returns the open file for the
+    /// caller to close. Fails if another thread is using the file, or if closing it could release a file
     /// lock.
     fn suspend(&self, handle: u64, open: &Open, resting: SuspendedHandle) -> Result<Slot> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
@@ -264,8 +264,8 @@ impl FileService {
         self.handles.resume(handle, &resting, open)
     }
 
-    /// Reopens a file or directory that home closed because its handle was idle. The node keeps the
-    /// permission to cache it that the original open granted.
+    /// Reopens a file or directory that home closed while its FUSE handle was idle. The contents remain
+    /// cacheable on the node.
     fn reopen(&self, resting: &SuspendedHandle, pin: Pin) -> Result<Open> {
         let reached = self.inodes.descriptor(&resting.node.0, &self.credentials)?;
         let (layers, flags) = (self.layers(), resting.flags);
@@ -303,8 +303,9 @@ impl FileService {
         }
     }
 
-    /// Closes an idle handle's file until its next use, keeping only an `O_PATH` descriptor. Fails with
-    /// `EBUSY` if that descriptor could block an unmount, or if the file is not both read-only and cacheable.
+    /// Closes the file behind an idle FUSE handle, keeping an `O_PATH` descriptor to reopen it on the next
+    /// use. Fails with `EBUSY` if that descriptor could block an unmount, or if the file is open for writing
+    /// or not cacheable.
     pub(super) fn suspend(&self, handle: u64, node: u64) -> Result<()> {
         let Ok(open) = self.handles.find(handle, node)? else {
             return Ok(());
@@ -440,8 +441,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Diagnoses a failed open for `execve` that would succeed at home, because the program is execute-only
-    /// or 32-bit. Returns the program's path and the reason.
+    /// Checks whether a FUSE open for `execve` failed because the program is execute-only or 32-bit, and so
+    /// can run only at home. If so, returns the program's path and an explanation for the user.
     pub fn unusable_program(&self, request: &[u8], reply: &[u8]) -> Option<(PathBuf, &'static str)> {
         let (answer, _) = ReplyHeader::read_from_prefix(reply).ok()?;
         let why = match -answer.error {
@@ -694,9 +695,9 @@ impl FileService {
         }
     }
 
-    /// Returns true if closing a file is observable and must therefore not be reordered. That is so if the
-    /// file holds a lock, if it blocks `execve` by being open for writing, or if a guest watches for close
-    /// events.
+    /// Returns true if a FUSE release request must run in arrival order, because other processes can observe
+    /// the close. They can if the file is locked or open for writing (which blocks `execve`), or if a guest
+    /// watches for close events.
     fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
         if self.guests_watch(libc::IN_CLOSE_NOWRITE) {
             return true;

@@ -23,7 +23,8 @@ use super::{FileService, Result};
 const CAPABILITIES: &str = "security.capability";
 
 impl FileService {
-    /// Appends post-operation attributes to a reply, if the request modified any inodes.
+    /// Appends to a FUSE reply the new attributes of the inodes that the request modified, so that the node
+    /// can cache them.
     pub(super) fn append_post_op(
         &self,
         opcode: Opcode,
@@ -150,10 +151,12 @@ impl FileService {
             .then_some(after)
     }
 
-    /// Returns the post-operation attributes of a new directory, including whether it is empty. The directory
-    /// is watched before it is read, since other processes may already be adding entries. The check is
-    /// skipped for a node on this machine, where a lookup is cheaper and watchers of the parent would see the
-    /// read.
+    /// Returns the attributes that the node may cache after `mkdir`, including whether the new directory is
+    /// empty. Home watches the directory before reading it, since other processes may already be adding
+    /// entries.
+    ///
+    /// Emptiness is not checked for a node on home's machine: its lookups cost less than the check, and
+    /// processes that watch the parent directory would see the read.
     fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
         if after.flags & ENTRIES_WATCHED != 0
@@ -201,8 +204,9 @@ impl FileService {
         self.post_op_attributes(node, flags)
     }
 
-    /// Returns the post-operation attributes of both directories of a rename and of the moved inode.
-    /// `request` must be positioned at the old and new names.
+    /// Returns the attributes that the node may cache after a rename: those of the source directory, the
+    /// target directory and the moved file. The next unread fields of `request` must be the old and new
+    /// names.
     fn after_move(
         &self,
         request: &mut Request<'_>,

@@ -68,8 +68,8 @@ impl FileService {
         Ok(Outcome::Reply)
     }
 
-    /// Writes to a private temporary file the data that was so far stored only on the node. The node sends a
-    /// series of these requests. Only the final, empty one gets a reply, which reports any write error.
+    /// Handles one of a series of FUSE writes that move a private temporary file's data from the node to
+    /// home. Only the final, empty write gets a reply, which reports any error in the series.
     pub(super) fn write_spilled(&self, request: &mut Request<'_>, record: &WriteRequest) -> Result<Outcome> {
         let data = request.data(record.size)?;
         let node = self.inodes.get(request.header.node);

@@ -34,8 +34,8 @@ pub(super) struct Cacheability {
     pub contents: bool,
 }
 
-/// The state recorded when a file request begins, so that changes that race with it can be sent as
-/// invalidations after its reply.
+/// The state for detecting that files changed while home served a FUSE request. The reply may then be stale,
+/// so cache invalidations are sent to the node right after it.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
     begun: LogPosition,
@@ -63,9 +63,9 @@ impl FileService {
         Some(Validity { begun, hot: None })
     }
 
-    /// Records in `validity` whether the reply to a read may be stale and need an extra invalidation. That
-    /// applies to file data that can change without a notification, and to directory entries buffered
-    /// earlier. Call after executing the request.
+    /// Updates `validity` after a FUSE file or directory read has run, so that the node does not keep a stale
+    /// reply cached. The reply may be stale if the file can change without notifying home, or if an earlier
+    /// request buffered the directory entries.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -104,7 +104,8 @@ impl FileService {
         Some(validity)
     }
 
-    /// Appends invalidations for the changes that raced with a request. They must follow its reply.
+    /// Appends to `payload` cache invalidations for the files that changed while a FUSE request was being
+    /// served. The node must receive them after the request's reply.
     pub fn trailer(&self, validity: Option<Validity>, payload: &mut Vec<u8>) {
         if let (Some(session), Some(validity)) = (&self.session, validity) {
             session.trailer(validity.begun, validity.hot, payload);
@@ -149,8 +150,9 @@ impl FileService {
         node.mark().is_some_and(|mark| mark.is_alive())
     }
 
-    /// Returns a sequence number from which [`watch_and_stat`](Self::watch_and_stat) can tell whether an
-    /// inode was already watched at this point. Call before reading an inode's state.
+    /// Returns the current sequence number of home's file watches. Call before reading an inode's attributes,
+    /// so that [`watch_and_stat`](Self::watch_and_stat) can tell whether the inode was already watched during
+    /// that read.
     pub(super) fn stamp(&self) -> u64 {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
@@ -337,8 +339,9 @@ impl FileService {
         }
     }
 
-    /// Detects callers whose credentials differ from the service's. A node reuses opens and lookups without
-    /// asking home, so it matters whether its guests run as more than one user.
+    /// Records that guests have mixed credentials if a FUSE request's uid or gid differs from the file
+    /// server's. This matters because the node reuses one guest's opens and lookups for other guests without
+    /// asking home.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()
@@ -397,8 +400,8 @@ impl FileService {
         self.credentials.overrides()
     }
 
-    /// Calls `open`. The agent takes brief leases to test files for writers, which can make a non-blocking
-    /// open fail with `EAGAIN`. In that case, retries with those tests suspended.
+    /// Calls `open`, and retries if a non-blocking open fails with `EAGAIN`. The cause may be a brief file
+    /// lease with which home's daemon checks for writers, so those checks are suspended during the retry.
     pub(super) fn open_past_probes<T>(&self, flags: OFlags, open: impl Fn() -> Result<T>) -> Result<T> {
         match (open(), &self.session) {
             (Err(Errno::AGAIN), Some(session)) if flags.contains(OFlags::NONBLOCK) => {

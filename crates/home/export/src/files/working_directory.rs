@@ -35,8 +35,8 @@ struct Step {
     pin: Pin,
 }
 
-/// The last components of the path to a starting job's working directory. They answer the job's lookups even
-/// if the path no longer resolves.
+/// The last components of the path to a new job's working directory. While the job starts, home answers its
+/// lookups from these components, even if the path no longer resolves.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,

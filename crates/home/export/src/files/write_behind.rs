@@ -49,8 +49,8 @@ impl WriteTimer {
 /// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Minimum block size, in bytes, of a file system on which write-behind is allowed. With such blocks, the
-/// file system's maximum file size exceeds any size for which sessions use write-behind.
+/// Minimum file system block size, in bytes, for acknowledging a guest's writes before home has made them
+/// (write-behind). With smaller blocks, such a write could exceed the file system's maximum file size.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.

@@ -19,13 +19,14 @@ use super::{Command, Freezer, Holder};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Number of scans before a freeze fails. A job supervisor or a migration may be tracing a process briefly.
+/// Maximum number of attempts to stop all of a job's processes when freezing it. An attempt can fail because
+/// the job's supervisor or a migration is briefly tracing a process.
 const ATTEMPTS_MAX: u32 = 10;
 
 struct Job<'a> {
     freezer: &'a Freezer,
     root: u32,
-    /// The id under which nodes pause the job's guests.
+    /// The ID sent to nodes with the request to pause this job's guests, and again to resume them.
     id: u64,
     holders: HashSet<Holder>,
     is_on_disk: bool,
@@ -119,8 +120,8 @@ impl Job<'_> {
         Ok(if to_disk { self.swap_out() } else { self.summary() })
     }
 
-    /// Stops the job's processes that are still running. Each is stopped before its children are listed, and
-    /// before they are stopped, because a parent in `vfork` cannot stop while its child is stopped.
+    /// Stops the job's processes that are still running. A parent is stopped before its children are listed
+    /// and stopped, because a parent in `vfork` cannot stop while its child is stopped.
     fn scan(&mut self) -> Result<(), String> {
         let guests = self.freezer.cluster.guests();
         // The job's orphans are no longer descendants.

@@ -57,7 +57,7 @@ struct Entry {
 /// The frozen jobs, each identified by the pid of its topmost process.
 pub struct Freezer {
     cluster: Arc<dyn Cluster>,
-    /// Where the memory of processes at home is stored.
+    /// The directory for the files that hold the swapped-out memory of frozen processes at home.
     directory: PathBuf,
     jobs: Mutex<HashMap<u32, Entry>>,
     next_id: AtomicU64,
@@ -98,7 +98,8 @@ impl Freezer {
         })
     }
 
-    /// Withdraws a holder's freeze of the job whose topmost process is `pid`.
+    /// Withdraws the request of `holder` (the user or the job queue) to keep the process tree under `pid`
+    /// frozen. The processes continue once no such request is left.
     pub fn thaw(&self, pid: u32, holder: Holder) -> Result<Frozen, String> {
         self.refuse_part(pid)?;
         if !self.holds(pid, holder) && self.holds(pid, Holder::Queue) {

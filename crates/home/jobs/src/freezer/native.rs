@@ -37,7 +37,8 @@ impl Native {
         THAWING_SIGNALS.iter().any(|signal| new >> (signal - 1) & 1 != 0)
     }
 
-    /// Moves the process's memory to a file in `directory`, unless it is there already, and returns its size.
+    /// Swaps the frozen process's memory out to a file in `directory`, if not yet done. Returns the size of
+    /// the swapped-out memory in bytes.
     pub(super) fn swap_out(&mut self, cluster: &dyn Cluster, directory: &Path) -> Result<u64, String> {
         if let Some((_, file)) = &self.swapped {
             return Ok(file.bytes);

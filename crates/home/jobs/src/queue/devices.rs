@@ -14,7 +14,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::JobQueue;
 use super::job::{Job, ready};
 
-/// The devices that the queue has assigned to running jobs. A node reports them as free until the job has connected.
+/// The devices on nodes that the job queue has assigned to running jobs. The queue must track them itself,
+/// because a node reports a device as free until its job has connected.
 #[derive(Default)]
 pub(super) struct Assignments(Vec<Assignment>);
 
@@ -27,7 +28,8 @@ struct Assignment {
 }
 
 impl Assignments {
-    /// Starts those of the `waiting` jobs whose devices are free on a node, in order, and removes them from the list.
+    /// Starts each job in `waiting` whose requested devices are free on `node`, in queue order. Removes the
+    /// started jobs from `waiting`.
     pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &(Place, String)) {
         let place = &node.0;
         let waits_here = |job: &&Arc<Job>| job.nodes.iter().any(|(other, _)| other == place);

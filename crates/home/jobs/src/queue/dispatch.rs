@@ -30,8 +30,8 @@ const HOME_SAMPLE_SPAN: std::ops::Range<Duration> = Duration::from_millis(125)..
 /// Once a job has been queued this long, home runs queued jobs one at a time even if it has no idle CPU.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Time after a node stops accepting jobs at which its preempted jobs stop waiting for a CPU there. A drain
-/// has moved them elsewhere by then.
+/// How long preempted jobs stay frozen on a node that has stopped accepting jobs. They then continue without
+/// waiting for a free CPU, since draining the node will have migrated them elsewhere.
 const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches jobs to nodes, for the life of the process.
@@ -183,7 +183,8 @@ pub(super) fn fill_home(queue: &JobQueue) {
     }
 }
 
-/// Sleeps until the dispatcher is woken, one of its jobs exits, or the next round is due.
+/// Blocks a scheduling thread of the job queue until its eventfd is signalled, a job that it started exits,
+/// or the next scheduling pass is due.
 fn wait(queue: &JobQueue, dispatcher: &Dispatcher, machines: &[Machine<'_>]) {
     dispatcher
         .has_jobs

@@ -14,7 +14,7 @@ use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_sched::QueueKind;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Minimum interval between queue-position updates to a job, multiplied by the number of jobs ahead of it.
+/// A waiting job with N jobs ahead of it is sent its queue position at most once in N times this interval.
 /// The total message rate thus grows only with the logarithm of the queue's length.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -95,7 +95,8 @@ impl Job {
             .is_some_and(|client| client.send(status))
     }
 
-    /// Sends the waiting command its position if that is due. Returns `false` if it has disconnected.
+    /// Sends the job's queue position to the waiting `afield run` command, unless the position is unchanged
+    /// or the last update is too recent. Returns `false` if the command has disconnected.
     pub(super) fn report(&self, position: Position) -> bool {
         let mut client = lock(&self.client);
         let Some(client) = client.as_mut() else {

@@ -58,7 +58,8 @@ struct Run {
     process: OwnedFd,
     state: State,
     can_freeze: bool,
-    /// The last message to the job's user, which is not repeated for every time slice.
+    /// The last message shown to the user about preempting this job, stored to avoid repeating it for every
+    /// time slice.
     notice: String,
 }
 

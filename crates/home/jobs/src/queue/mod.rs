@@ -38,8 +38,9 @@ const LISTED_BYTES_MAX: usize = 7 << 20;
 struct Dispatcher {
     /// An eventfd that wakes the dispatcher.
     event: OwnedFd,
-    /// This thread has found no free CPU for the waiting jobs whose queue sequence number is below this
-    /// value. The other job-starting thread uses it to tell when its turn has come for a job.
+    /// The queue sequence number below which this thread has tried all waiting jobs and found no free CPU.
+    /// The threads that start jobs on nodes and at home read each other's value, so that they try each job in
+    /// turn.
     passed: AtomicU64,
     /// True while any job that this thread has started from the queue has not yet exited.
     has_jobs: AtomicBool,

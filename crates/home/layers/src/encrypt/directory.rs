@@ -17,15 +17,16 @@ use crate::tree::lock;
 /// Buffer size that holds an IV or an encrypted name.
 const SMALL_FILE_BYTES: usize = 512;
 
-/// Maximum number of long names per directory for which change notifications are translated.
+/// Maximum number of long file names remembered per encrypted directory. Such names are hashed on disk, so
+/// change notifications can report only the remembered ones in plaintext.
 const LONG_NAMES_MAX: usize = 1 << 16;
 
 fn is_dot(name: &CStr) -> bool {
     matches!(name.to_bytes(), b"." | b"..")
 }
 
-/// Runs `work` with the service's credentials. If that fails with `EACCES`, runs it again while the owner of
-/// `file` has all permissions.
+/// Runs `work` with the file server's own credentials. On `EACCES`, temporarily adds `u+rwx` to the mode of
+/// `file` and retries.
 pub(super) fn as_owner<T>(next: Next<'_>, file: &File, work: impl Fn() -> Result<T>) -> Result<T> {
     next.as_service(|| match work() {
         Err(Errno::ACCESS) => {
@@ -71,8 +72,8 @@ pub(super) fn create(next: Next<'_>, stored: &Entry<'_>, mode: Mode) -> Result<(
     })
 }
 
-/// Runs `operation`, which removes or replaces `stored`. If that is a directory that holds only its IV, the
-/// IV is removed for a second attempt.
+/// Runs `operation`, which removes or replaces the encrypted directory entry `stored`. If it fails because
+/// `stored` is a directory that contains only `gocryptfs.diriv`, removes that file and retries.
 pub(super) fn replace(next: Next<'_>, stored: &Entry<'_>, operation: impl Fn() -> Result<()>) -> Result<()> {
     match operation() {
         Err(Errno::NOTEMPTY | Errno::EXIST) => {}
@@ -118,8 +119,9 @@ impl Inode {
         Ok(stored)
     }
 
-    /// Runs `operation`, which may create or remove the encrypted entry for `name`. A long name's sidecar is
-    /// created before and removed after, so that it exists whenever the entry does.
+    /// Encrypts `name` and calls `operation`, which may create or remove the resulting directory entry. A
+    /// long name's ciphertext is stored in an extra file, which is created before the entry and removed after
+    /// it, so that it is never missing.
     pub(super) fn change<T>(
         &self,
         next: Next<'_>,

@@ -11,8 +11,9 @@ use rustix::io::{Errno, pread, pwrite, retry_on_intr};
 use super::Inode;
 use super::directory::as_owner;
 
-/// Returns the flags with which to open an encrypted file. A write has to read the rest of its blocks, and
-/// neither its offset nor its alignment is the guest's.
+/// Converts a guest's `open` flags into those for the ciphertext file. `O_WRONLY` becomes `O_RDWR`, because
+/// writing part of a block requires reading it. `O_APPEND` and `O_DIRECT` are dropped, because encryption
+/// changes offsets and alignment.
 pub(super) fn stored_flags(flags: OFlags) -> OFlags {
     let flags = flags - OFlags::APPEND - OFlags::DIRECT;
     match flags.contains(OFlags::WRONLY) {

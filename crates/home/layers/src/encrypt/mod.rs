@@ -70,8 +70,8 @@ struct Inode {
     /// Keeps reads and writes of a regular file from seeing partly written blocks.
     blocks: RwLock<()>,
     iv: OnceLock<DirectoryIv>,
-    /// A directory's long names that have been looked up, by their hashed names. Change notifications must
-    /// be translated without reading files.
+    /// For a directory, maps the hashed on-disk form of each long name looked up so far to its plaintext.
+    /// This lets the names in change notifications be decrypted without reading files.
     long_names: Arc<Mutex<HashMap<Vec<u8>, CString>>>,
     location: Location<Self>,
 }
@@ -130,8 +130,9 @@ impl Encrypt {
         Ok((inode.clone(), Box::new(OpenFile { inode, stored })))
     }
 
-    /// Refuses to remove or rename the top of the tree or a directory above it, as for a mount point. Files
-    /// would otherwise be written to it unencrypted.
+    /// Fails with `EBUSY`, as for a mount point, if `entry` is the root of the encrypted tree or one of its
+    /// ancestors. If those could be removed or renamed, files later written at the tree's path would be
+    /// unencrypted.
     fn check_movable(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
         let is_above = self.directory.iter().any(|name| name == component(&entry.name))
             && self.directory.starts_with(next.entry_path(entry)?);

@@ -15,7 +15,8 @@ use super::Scratch;
 use super::inode::{Found, Inode};
 use crate::tree::{Located, lock};
 
-/// The descriptor that an open file switches to once the layer has copied the original. Unset until then.
+/// A descriptor of a file's copy-on-write copy, set when the copy is made. A handle that was opened on home's
+/// original then reads from this descriptor instead.
 pub(super) type Redirection = OnceLock<OwnedFd>;
 
 /// A file that is open read-only under copy-on-write. Reads go to home's original until the file is copied

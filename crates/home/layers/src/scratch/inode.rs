@@ -18,8 +18,9 @@ use super::Scratch;
 use super::copy_up::Redirection;
 use crate::tree::{Key, Located, Location, component, lock};
 
-/// Distinguishes the inode numbers of new files from home's, if the store is on another file system. The
-/// file service uses the higher bits.
+/// The bit set in the inode numbers of files that `--scratch` jobs create, if the copy-on-write store is on
+/// another file system. It avoids collisions with home's inode numbers. The higher bits are reserved for the
+/// file server.
 const STORE_INODE_BIT: u64 = 1 << 47;
 
 /// A file as jobs see it through the copy-on-write layer: a file at home, a file in the layer's store, or a

@@ -149,8 +149,9 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Prepares to create `entry`: copies its directory into the copy-on-write store, and returns the same
-    /// name in that copy. Only creation gets here, because all other operations on entries are overridden.
+    /// Prepares to create `entry`: copies its parent directory into the copy-on-write store, and returns the
+    /// entry to create there. The intent is ignored, because this layer handles lookups, removals and renames
+    /// without this method.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
         let Some(parent) = self.parent(entry) else {
             return Ok(at_home(entry));
@@ -216,8 +217,8 @@ impl Layer for Scratch {
         next.open(&self.copy_up(next, &inode, !truncates)?, flags)
     }
 
-    /// Opens home's directory if there is one, so that `flock` refers to the same inode before and after a
-    /// copy-up.
+    /// Opens a directory, preferring home's original to its copy-on-write copy, so that `flock` locks the
+    /// same inode before and after the copy is made.
     fn open_directory(&self, next: Next<'_>, directory: &File, flags: OFlags) -> Result<OwnedFd> {
         let open = next.open_directory(&*self.lower(next, directory, Intent::Read)?, flags)?;
         let inode = directory

@@ -95,9 +95,11 @@ impl Scratch {
         target.map_or(Ok(()), |target| self.after_removal(next, &target))
     }
 
-    /// Makes the file type and empty-directory checks of `unlink`, `rmdir` or `rename` for an original at
-    /// home, which copy-on-write only hides. A directory is also copied, so that the kernel denies new
-    /// entries once the copy is removed.
+    /// Fails if removing or replacing home's file `victim` would give `EISDIR`, `ENOTDIR` or `ENOTEMPTY`. The
+    /// kernel cannot check this, because copy-on-write only hides the file.
+    ///
+    /// If `victim` is a directory, also copies it into the copy-on-write store, so that the kernel refuses
+    /// new entries once that copy is removed.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),

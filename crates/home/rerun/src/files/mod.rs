@@ -88,8 +88,8 @@ enum Change {
     Closed(Status),
 }
 
-/// Returns whether `path` is rustc's metadata of a crate. cargo starts the dependent crates as soon as that
-/// file is renamed into place, so it must stay there until the rerun replaces it.
+/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`). cargo starts compiling dependent
+/// crates as soon as that file appears, so a rollback must leave it for the restarted rustc to replace.
 fn is_used_early(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "rmeta")
         && path
@@ -97,10 +97,12 @@ fn is_used_early(path: &Path) -> bool {
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"lib") && name != "lib.rmeta")
 }
 
-/// Size of the lengths that precede an entry of the undo log and its data.
+/// Size of the header of an undo-log entry: two 32-bit lengths, for the encoded change and for the saved file
+/// data.
 const PREFIX_BYTES: usize = 8;
 
-/// Appends a change and the data that undoes it. The entry becomes visible only when it is complete.
+/// Appends a file change to the undo log, with the `data` needed to revert it. Readers of the log see the
+/// entry only once it is complete.
 fn append(journal: &Journal, change: &Change, data: &mut dyn io::Read) -> io::Result<()> {
     let encoded = postcard::to_stdvec(change).map_err(io::Error::other)?;
     let start = LOG_START as u64 + journal.get(Word::LogLength);

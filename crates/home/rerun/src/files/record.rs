@@ -68,8 +68,8 @@ impl Recorder {
         );
     }
 
-    /// Returns the value of a step in writing the undo log. On error, records that the program cannot be
-    /// restarted automatically and returns `None`; the file change goes ahead regardless.
+    /// Converts `result`, which comes from writing the undo log, into an `Option`. An error rules out
+    /// restarting the program automatically, but does not fail the guest's file operation.
     fn check<T, E: Into<io::Error>>(&self, result: std::result::Result<T, E>) -> Option<T> {
         let reason = |error: E| format!("its changes to files cannot be undone: {}", error.into());
         result
@@ -101,7 +101,8 @@ impl Recorder {
         }
     }
 
-    /// Runs `change`, and withdraws its log entries if it fails.
+    /// Runs `change`, which writes undo-log entries and modifies a file. If `change` fails, removes those
+    /// entries from the log.
     fn transaction<T>(&self, change: impl FnOnce(&mut Owned) -> Result<T>) -> Result<T> {
         let mut owned = lock(&self.owned);
         let length = self.journal.get(Word::LogLength);

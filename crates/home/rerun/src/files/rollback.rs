@@ -56,8 +56,8 @@ pub fn undo(journal: &Journal) -> Result<(), UndoError> {
     Ok(())
 }
 
-/// A directory entry. Logged paths contain no symbolic links, and none is followed, because a node could
-/// have planted it to redirect the rollback.
+/// The parent directory and name of a file to roll back. Its path is resolved without following symbolic
+/// links: paths in the undo log contain none, and a node could plant one to redirect the rollback.
 struct Location<'a> {
     directory: OwnedFd,
     name: &'a OsStr,
@@ -148,8 +148,9 @@ impl Rollback {
         }
     }
 
-    /// Removes a file that the program created, unless another file has replaced it. `is_last` skips that
-    /// check for the undo log's last entry, where the agent died before it could log the file's identity.
+    /// Undoes the creation of a file by removing it, unless another file has taken its place. Set `is_last`
+    /// for the undo log's last entry to skip that check, since home's daemon died before it could log the new
+    /// file's inode.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

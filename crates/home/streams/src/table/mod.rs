@@ -88,13 +88,13 @@ pub trait Deputy: Send + Sync {
 /// a cost.
 const TRANSFERS_MIN: u32 = 3;
 
-/// Maximum number of streams with read-ahead or write-behind per node. They may also use at most
-/// 1/`DESCRIPTORS_PART` of the agent's open file limit.
+/// Maximum number of sockets, pipes, terminals and files with read-ahead or write-behind per node. The number
+/// is also capped at the `RLIMIT_NOFILE` of home's daemon divided by `DESCRIPTORS_PART`.
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Maximum number of read-ahead bytes sent to a remote node ahead of any one frame. If more data is waiting,
-/// the node learns only that it is available. A node on the home machine uses `AHEAD_BYTES_NEAR` instead.
+/// Maximum bytes of socket and pipe read-ahead that home sends to a remote node before any one other message.
+/// Further data is only reported as available. For a node on home's machine, the limit is `AHEAD_BYTES_NEAR`.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
@@ -131,10 +131,11 @@ struct Entry {
     transfers: u32,
     /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
     asked: u32,
-    /// Id of the node's latest request on this socket, pipe, terminal or file. It accompanies each state
-    /// report to the node, to show which request the report follows.
+    /// Id of the node's latest I/O request on this socket, pipe, terminal or file. Each update of the file's
+    /// state carries this id, so that the node knows which of its requests the update reflects.
     after: u64,
-    /// The stream's descriptor has been requested from the deputy.
+    /// True once a deputy has been asked to pass its descriptor for this socket, pipe, terminal or file to
+    /// home's afield daemon.
     wanted: bool,
     flow: Option<Box<Flow>>,
 }
@@ -152,7 +153,8 @@ impl Entry {
 #[derive(Debug, Default)]
 struct StreamTable {
     entries: HashMap<u64, Entry>,
-    /// Maps the id of each outstanding request to its stream's handle.
+    /// Maps the id of each unanswered I/O request from the node to the handle of the socket, pipe, terminal
+    /// or file that the request uses.
     asked: HashMap<u64, u64>,
     /// Number of guest connections with each local address.
     locals: HashMap<SocketAddr, u32>,
@@ -160,11 +162,14 @@ struct StreamTable {
     peers: HashMap<SocketAddr, Vec<u64>>,
     /// The guests' deputies, by pid.
     deputies: HashMap<u32, Weak<dyn Deputy>>,
-    /// Streams whose state may have changed. The value is `true` if the kernel signalled an event.
+    /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
+    /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// The handle and last request id of each closed socket, pipe, terminal or file for which the node may
-    /// still hold write credit. They count toward `flows` until that credit is revoked, so that a guest
-    /// migrating there cannot use it.
+    /// Closed sockets, pipes, terminals and files for which the node may still hold write credit, each as its
+    /// handle and the id of the node's last request on it.
+    ///
+    /// The credit must be revoked so that a guest migrating to the node cannot use it. Until then, these
+    /// files count toward `flows`.
     withdrawn: Vec<(u64, u64)>,
     /// Streams whose buffered writes have drained, so that the requests queued behind them can proceed.
     free: VecDeque<u64>,
@@ -182,7 +187,8 @@ pub struct Streams {
     table: Mutex<StreamTable>,
     entries: AtomicUsize,
     flows: AtomicUsize,
-    /// The epoll instance that watches all streams whose state is pushed to the node.
+    /// The epoll instance that watches guests' sockets, pipes and terminals at home, so that their data and
+    /// readiness can be pushed to the node.
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
@@ -196,8 +202,8 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Creates the stream table. `fd_channel` is given for a node on the home machine, which receives the
-    /// sockets themselves.
+    /// Creates an empty table of the sockets, pipes, terminals and files that guests have open at home. If
+    /// the node runs on the home machine, `fd_channel` is used to pass it socket descriptors.
     pub fn new(fd_channel: Option<Arc<FdChannel>>) -> std::io::Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
         let wake = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
@@ -338,8 +344,8 @@ impl Streams {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Releases buffered guest output from waiting for the deputy commands for which `is_left` returns false.
-    /// Its argument is the deputy's pid and the command's sequence number.
+    /// Updates the list of commands that deputies must confirm before buffered guest output is written. A
+    /// command stays listed only if `is_left` returns true for its deputy's pid and its sequence number.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -456,8 +462,9 @@ impl Streams {
         }
     }
 
-    /// Starts read-ahead and write-behind on `file`, a stream descriptor that the agent received from a
-    /// deputy. `course` is the connection's state when the deputy stopped watching it.
+    /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file, using the descriptor
+    /// `file` received from a deputy. `course` is the file's state as the deputy last saw it, used to detect
+    /// events during the handover.
     pub fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -608,9 +615,11 @@ impl Streams {
         })
     }
 
-    /// Delays a guest's write to a pipe or terminal until its deputy, `writer`, has executed the agent's
-    /// earlier commands. Returns the number of the command that the deputy must confirm, if any. Writes to
-    /// regular files are not delayed, since other guests may read them by name.
+    /// Delays a guest's write to a pipe or terminal until its deputy, `writer`, has executed the commands
+    /// already sent to it. Returns the sequence number of the last unconfirmed command, or `None` if the
+    /// write need not wait.
+    ///
+    /// Writes to regular files are not delayed, since other guests may read them by name.
     pub fn awaits(
         &self,
         handle: u64,
@@ -707,8 +716,9 @@ impl Streams {
         tells
     }
 
-    /// Appends to `payload` the node's new read-ahead data, readiness and write credit for each socket, pipe,
-    /// terminal or file that has changed, and invalidations for closed ones.
+    /// Appends to `payload` an update for the node about each socket, pipe, terminal or file that has
+    /// changed: its read-ahead data, readiness and write credit. For a closed file, the update revokes the
+    /// write credit.
     fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
@@ -824,9 +834,11 @@ impl Streams {
         }
     }
 
-    /// Collects what to send to the node before the next frame: socket and pipe data and state, and file
-    /// invalidations from `add_changes`. The data may refer to a changed file, so the invalidations are
-    /// collected last, although they are sent first.
+    /// Collects the updates that precede the next frame to the node: the data and readiness of sockets and
+    /// pipes, and the file cache invalidations that `add_changes` supplies.
+    ///
+    /// The invalidations are collected last but sent first, because data on a socket or pipe may tell a guest
+    /// to read a file that has just changed.
     pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
         self.write_updates(&mut news.streams);
         add_changes(news);

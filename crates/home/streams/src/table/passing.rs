@@ -17,7 +17,8 @@ use rustix::net::Shutdown;
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, Request};
 
-/// The state of a stream request when its guest cancelled it.
+/// How far a request that had to wait for buffered writes, such as a further write to the same socket, had
+/// progressed when the guest cancelled it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancelled {
     /// The request was still queued behind buffered writes, and has been removed from the queue.
@@ -87,8 +88,8 @@ impl Streams {
         })
     }
 
-    /// Decides whether a read, write or other operation that expects a reply goes to the deputy now or must
-    /// wait until the stream's buffered writes have drained.
+    /// Decides whether a guest's request on a descriptor held at home, such as a read or write, goes to the
+    /// deputy now or waits until that descriptor's buffered writes have drained.
     pub fn pass_operation(
         &self,
         op: HandleOp,
@@ -188,8 +189,8 @@ impl Streams {
         false
     }
 
-    /// Defers a message that passes a connection's descriptor until that connection's buffered writes have
-    /// drained. Returns `None` if the message may proceed.
+    /// Defers a guest's `sendmsg` if it passes a descriptor (`SCM_RIGHTS`) that still has buffered writes,
+    /// until those have drained. Returns `None` if the call may proceed now.
     pub fn pass_descriptors(
         &self,
         id: u64,
@@ -338,7 +339,8 @@ impl Streams {
         }
     }
 
-    /// Returns whether the guest cancelled a deferred request while it was being forwarded.
+    /// Returns true if a guest cancelled its I/O request `id` while the request, having waited for buffered
+    /// writes, was being forwarded to the deputy.
     pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
     }

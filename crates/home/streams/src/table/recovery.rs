@@ -10,7 +10,8 @@ use super::{Holder, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    /// Starts recording an inherited stream's data, if a guest that has it open may have to run again.
+    /// Starts recording the I/O on an inherited pipe, terminal or file, if a guest that has it open may have
+    /// to be restarted after losing its node.
     pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
         let mut holders = self
             .entries

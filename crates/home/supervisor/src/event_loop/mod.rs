@@ -46,10 +46,10 @@ const SIGNALS: u64 = 1 << 32;
 const AGENT: u64 = 2 << 32;
 /// Epoll token for the agent's messages about a migration.
 pub(crate) const MOVE: u64 = 3 << 32;
-/// Epoll token for announcements of processes that migrated home.
+/// Epoll token for the socket on which home's afield daemon reports each process that has migrated home.
 const RETURNED: u64 = 4 << 32;
-/// Epoll token for replies from an earlier job's standby process, which lends that job's seccomp listener to
-/// this supervisor.
+/// Epoll token for the sockets on which this process borrows the seccomp listeners of finished jobs, in order
+/// to intercept `execve` in processes that outlived those jobs.
 const LOAN: u64 = 5 << 32;
 /// Epoll token for the exits of short-lived programs. It is registered only if a timeline is recorded.
 const SHORT_EXITS: u64 = 15 << 32;
@@ -60,7 +60,8 @@ const SHORT_EXITS: u64 = 15 << 32;
 pub enum Supervised {
     /// The supervisor's child and its descendants, with the listener of their seccomp filter.
     Child(u32, OwnedFd),
-    /// Only processes that migrate home from a node are supervised. The agent announces them on this channel.
+    /// A job that started on a node, whose processes are supervised only once they migrate home. Home's
+    /// afield daemon reports each such process on this channel.
     Returned(ReturnChannel),
     /// A job whose first process is the supervisor's child but starts on a node. Its processes are supervised
     /// once they migrate home.
@@ -125,7 +126,8 @@ pub struct Supervisor {
     pub(crate) spread: Spread,
     /// The job's first process, if it is the supervisor's child.
     pub(crate) child: Option<u32>,
-    /// Whether programs executed directly by `child` must start at home.
+    /// True if a program that the job's first process (`child`) executes must start at home. If it ran on a
+    /// node, the programs that it starts could not be distributed.
     child_stays: bool,
     /// The channel on which the agent announces processes that migrate home; `None` if no more can arrive.
     pub(crate) returning: Option<ReturnChannel>,
@@ -551,9 +553,11 @@ impl Supervisor {
         }
     }
 
-    /// Revokes the decision to start this program at home instead of on its node, if it turns out to be
-    /// CPU-bound. That is so once the CPU time of the job's first process reaches the time that the program
-    /// once spent on the node waiting for replies from home.
+    /// Checks whether a job that afield started at home, because it once ran poorly on its node, has turned
+    /// out to be CPU-bound. If so, its next run starts on the node again.
+    ///
+    /// The job counts as CPU-bound once `cpu`, the CPU time of its first process, reaches the time that the
+    /// run on the node spent waiting for home.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child

@@ -39,8 +39,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits briefly for nodes that are still connecting. Otherwise all the compilers that a build starts at once
-    /// would crowd home, from where they cannot move.
+    /// Waits briefly for nodes that are still connecting, if no CPU is free. Otherwise a parallel build would
+    /// start all its first compilers at home, and they could not migrate later.
     pub(super) fn await_nodes(&mut self) {
         while let Some(agent) = &self.agent
             && let Some(Ok(left)) = self.placing.connect_time_left().map(Timespec::try_from)

@@ -18,7 +18,8 @@ pub struct HomeLoad {
     /// The bytes that home can give to new programs without coming under pressure.
     pub spare_memory: u64,
     limits_read: Instant,
-    /// The busy time of the job's CPUs at the last sample, if its affinity mask excludes some of the machine's.
+    /// The total busy time of the CPUs in the job's affinity mask, as of the last sample of home's load.
+    /// `None` if the mask includes all of home's CPUs.
     own_cpus: Option<CpuTimes>,
 }
 
@@ -37,7 +38,9 @@ impl HomeLoad {
         }
     }
 
-    /// Takes another sample. The job has `runnable` threads now, and has used up to `peak` CPUs since the last.
+    /// Samples the load that processes outside the job put on home. To exclude the job's own load, `runnable`
+    /// gives its current number of runnable threads, and `peak` the most CPUs that it has used since the
+    /// previous sample.
     pub fn update(&mut self, runnable: usize, peak: f64) {
         if self.limits_read.elapsed() >= LIMITS_INTERVAL {
             (self.cpus, self.spare_memory, self.limits_read) = (Cpus::now(), spare_memory(), Instant::now());

@@ -28,7 +28,7 @@ pub struct Machine {
     cpu: Duration,
 }
 
-/// How a process came to run a program on a machine.
+/// The event with which a program began running on a machine: an `execve`, a fork or a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
     /// A process at home called `execve`, and the job's supervisor chose this machine for the program.
@@ -91,7 +91,8 @@ pub struct Ledger {
     /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
     pub finished: Option<Vec<Run>>,
     pub moves: u64,
-    /// The first and the latest traffic counters of each link, by session.
+    /// The first and the latest reading of the byte counters of each connection to a node, by session id.
+    /// Their difference is reported as the job's traffic.
     links: HashMap<u64, (Traffic, Traffic)>,
     /// Total payload bytes of the guests' requests to home. Reported as the job's traffic if it has no
     /// network links, because its node runs on the home machine.

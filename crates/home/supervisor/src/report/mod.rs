@@ -173,7 +173,8 @@ impl Reporter {
         }
     }
 
-    /// Logs a scheduling event of a program that concerns a node, or home if `node` is `None`.
+    /// Adds `text` to the event log as a scheduling message about process `pid`. `node` is the machine
+    /// concerned, or `None` for home.
     pub fn note(&mut self, pid: u32, node: Option<usize>, text: &str) {
         self.log_placement(pid, node.map_or(0, |node| node + 1), text);
     }
@@ -255,8 +256,11 @@ impl Reporter {
         self.line_due.into_iter().chain(self.log_due).min()
     }
 
-    /// Sends the log entries and updates the status line, if they are due. `is_watched` tells whether the
-    /// supervisor will notice a process's exit, which it does not for a guest's child that has moved home.
+    /// Sends buffered event log entries to home's afield daemon and updates the terminal's status line, if
+    /// either is due.
+    ///
+    /// Also polls for the exit of each process that has migrated home, unless `is_watched` says that the
+    /// caller will notice that exit. The caller does not notice the exit of a guest's child.
     pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {

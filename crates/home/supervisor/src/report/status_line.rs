@@ -76,7 +76,8 @@ impl Drop for StatusLine {
     }
 }
 
-/// Draws each line received from `socket` until the supervisor closes it.
+/// Shows each line of text from `socket` as the job's status line on the terminal. Returns when the socket
+/// reaches EOF.
 fn serve(socket: &UnixStream, job: Pid) {
     let mut lines = BufReader::new(socket);
     let mut row: Option<Row> = None;
@@ -180,7 +181,8 @@ impl Drop for Row {
     }
 }
 
-/// Sends a sequence in one write, which the kernel does not interleave with the job's writes.
+/// Writes a terminal escape sequence to standard error in a single write, so that the kernel does not
+/// interleave it with the job's output.
 fn emit(sequence: &str) {
     let _ = io::stderr().write_all(sequence.as_bytes());
 }

@@ -83,7 +83,8 @@ impl<W: Write> Trace<W> {
         self.event(track, start, event)
     }
 
-    /// Sets the name and the position of a trace `process` or `thread`.
+    /// Writes the Chrome trace events that set the name and sort position of a machine or a row in the
+    /// timeline. `kind` is `process` for a machine and `thread` for a row.
     fn label(&mut self, track: Track, kind: &str, name: &str, position: usize) -> io::Result<()> {
         for (key, value) in [("name", json!(name)), ("sort_index", json!(position))] {
             let event = json!({"ph": "M", "cat": "__metadata", "name": format!("{kind}_{key}"), "args": {key: value}});

@@ -31,14 +31,16 @@ const PAUSE_IDLE: Duration = Duration::from_millis(50);
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
 const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 
-/// Time that the kernel gets to free the memory of a guest that has left or was killed.
+/// Maximum time to wait for the kernel to free the memory of a migrated or killed guest, before another guest
+/// is evicted from the node.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// After each check of guests' memory usage, the thread sleeps at least this many times as long as the check
 /// took. This bounds its CPU use.
 const SLEEP_TO_POLL_RATIO: u32 = 20;
 
-/// Time that home gets to take a guest away.
+/// Timeout for home to migrate a guest off this node after the node has asked for that in order to free
+/// memory.
 const EVICTION_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Time after a failed eviction before the node tries again to evict the same guest.
@@ -48,9 +50,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// Amount by which guests' memory usage may exceed twice their limit before the largest guest is killed
-/// without waiting for home to migrate it. Pausing guests is not enough, because a system call in progress or
-/// an incoming migration can still allocate.
+/// The largest guest is killed, without waiting for home to migrate it, once the guests use more than twice
+/// their memory limit plus this many bytes. Even paused guests can get that far, because a system call in
+/// progress or an incoming migration can still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.
@@ -73,7 +75,8 @@ struct Watcher<'a> {
     limit_bytes: u64,
     cpus: u64,
     eviction: Option<Eviction>,
-    /// The pid of the guest that was last evicted or killed, and when.
+    /// The pid of the guest that was last migrated away or killed to free memory, and the time of that event.
+    /// No other guest is evicted until this one is gone or `ENDING_TIME_MAX` has passed.
     ending: Option<(u32, Instant)>,
     /// Pids of the guests that could not be migrated off the node to free memory, each with the time of the
     /// failure. They are not tried again for `RETRY_INTERVAL`.
@@ -104,7 +107,8 @@ pub fn watch(supervisor: &SupervisorState, limit_bytes: Option<u64>) {
 }
 
 impl Watcher<'_> {
-    /// Acts on the current memory usage, and returns the time until the next check.
+    /// Checks the guests' memory usage, and pauses, evicts or kills guests if they exceed their limit or the
+    /// node is short of memory. Returns the time until the next check.
     fn check(&mut self) -> Duration {
         // Before measuring, so that the measurement includes the eviction's effect.
         let failure = self.poll_eviction();
@@ -189,7 +193,8 @@ impl Watcher<'_> {
         });
     }
 
-    /// Collects home's reply to the pending eviction. Returns the guest and the reason if it has failed.
+    /// Polls for the outcome of asking home to migrate a guest off this node to free memory. If the migration
+    /// failed or timed out, returns that guest and the reason.
     fn poll_eviction(&mut self) -> Option<(Usage, String)> {
         let eviction = self.eviction.as_ref()?;
         let outcome = match eviction.outcome.try_recv() {
@@ -248,7 +253,8 @@ fn sum(usage: &[Usage]) -> u64 {
     usage.iter().map(|guest| guest.bytes).sum()
 }
 
-/// Counters in `/proc/PID/status` whose sum is an upper bound on a process's share of memory.
+/// Fields of `/proc/PID/status` whose sum is an upper bound on a process's proportional share (PSS) of
+/// anonymous and shared memory.
 const BOUND_FIELDS: [&str; 3] = ["RssAnon:", "RssShmem:", "VmSwap:"];
 
 /// Returns a process's anonymous and shared memory, resident or swapped. Unlike the proportional share, this

@@ -34,13 +34,14 @@ pub use hours::{Hours, Moment};
 pub use memory::{bytes_at_most, refusal as refuse_memory, resident_bytes, watch as watch_memory};
 pub(crate) use reload::Admissions;
 
-/// The start of every fingerprint.
+/// The prefix of every key fingerprint in the `authorized_homes` file.
 const KEY_PREFIX: &str = "SHA256:";
 
 /// The names of the limits in `authorized_homes`.
 const OPTION_NAMES: [&str; 6] = ["cpus", "memory", "guests", "priority", "hours", "devices"];
 
-/// The smallest memory limit that is accepted without a unit. No program runs in less.
+/// The smallest `memory=` limit in `authorized_homes` that may be written without a unit such as `M`. No
+/// program runs in less, so a smaller number is taken to be a mistake.
 const BARE_MEMORY_MIN: u64 = 1 << 20;
 
 /// Resource limits for one home on a node. The default is unlimited, but grants no devices.
@@ -92,7 +93,8 @@ pub struct Entry {
 struct Line {
     number: usize,
     text: String,
-    /// The fingerprint, if it is valid. The rest of the line may still be wrong.
+    /// The key fingerprint on this line of `authorized_homes`, or `None` if it is missing or malformed. It is
+    /// set even if the rest of the line is invalid.
     key: Option<Fingerprint>,
     entry: Result<Entry, String>,
 }
@@ -201,7 +203,8 @@ impl Line {
         })
     }
 
-    /// Returns whether `home` is this line's remark or fingerprint, even if the line is damaged.
+    /// Returns true if `home` matches the key fingerprint or the trailing comment on this line of
+    /// `authorized_homes`, even if the line is invalid.
     fn is_for(&self, home: &str) -> bool {
         match home.parse() {
             Ok(key) => self.resembles(key),

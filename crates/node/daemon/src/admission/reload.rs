@@ -15,14 +15,15 @@ use super::{AuthorizedHomes, Limits, Line};
 /// Editors truncate or rename a file while they save it.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// A line that shares a run of this many characters (72 bits) with a fingerprint is a mistyped copy of it.
+/// Number of consecutive characters (72 bits) that a line of `authorized_homes` must share with a key
+/// fingerprint to count as that key's line despite a typo.
 const RESEMBLANCE_CHARS: usize = 12;
 
 /// A file's change time, size and inode number, or `None` if it is missing.
 type Version = Option<(i64, i64, u64, u64)>;
 
-/// The homes that a running node admits: the current file, with damaged lines replaced by their last valid
-/// version.
+/// The homes that may use this node, reloaded from `authorized_homes` when that file changes. If an edit
+/// makes a line invalid, the line's last valid version stays in effect.
 #[derive(Clone)]
 pub(crate) struct Admissions {
     current: Rc<AuthorizedHomes>,
@@ -30,7 +31,8 @@ pub(crate) struct Admissions {
     settled: Rc<AuthorizedHomes>,
     version: Version,
     changed: Instant,
-    /// Whether the file's owner or mode lets other users change it.
+    /// True if the owner or mode of the `authorized_homes` file lets other users change it. The node then
+    /// refuses new connections.
     is_unsafe: bool,
 }
 
@@ -48,7 +50,7 @@ impl Admissions {
         admissions
     }
 
-    /// Reads the file again if it has changed, and logs its mistakes.
+    /// Reloads the `authorized_homes` file if it has changed, and logs a warning for each invalid line.
     pub(crate) fn refresh(&mut self) {
         let found = std::fs::metadata(&self.current.path).ok();
         let version = found.map(|found| (found.ctime(), found.ctime_nsec(), found.size(), found.ino()));
@@ -119,7 +121,7 @@ impl AuthorizedHomes {
 }
 
 impl Line {
-    /// Returns whether this line is meant for `key`, although its fingerprint may be mistyped.
+    /// Returns true if this line of `authorized_homes` contains the fingerprint `key`, possibly with a typo.
     pub(super) fn resembles(&self, key: Fingerprint) -> bool {
         let written = self.key.map_or_else(|| self.text.clone(), |own| own.to_string());
         let (written, key) = (written.to_ascii_lowercase(), key.to_string().to_ascii_lowercase());

@@ -22,10 +22,13 @@ use super::{Moves, Step, renewal, reply, sharing};
 use crate::admission::refuse_memory;
 use crate::spawner::Task;
 
-/// Timeout for starting the target process, which must open its mapped files over the link.
+/// Timeout for creating the process into which a migrating guest is restored. This includes opening the
+/// guest's memory-mapped files, which takes round trips to home.
 const START_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// Runs all steps of an incoming move. With `precopy`, only the guest's memory arrives at first.
+/// Restores a guest that is migrating to this node, by executing the `steps` that home requests. With
+/// `precopy`, the guest's memory arrives while it still runs elsewhere, and its remaining state follows
+/// later.
 pub(super) fn arrive(
     moves: &Moves,
     (guest, precopy): (MovedGuest, bool),
@@ -216,8 +219,9 @@ pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_s
     }
 }
 
-/// Makes the kernel poll again those of a guest's descriptors that are held at home. While a process arriving
-/// from home was being restored, it had no deputy to report their readiness.
+/// Makes the node's kernel recheck the readiness of a newly arrived guest's descriptors that are held at
+/// home. This is needed because a process that migrates from home has no deputy to report readiness while it
+/// is being restored.
 fn poll_again(supervisor: &SupervisorState, pid: u32) {
     for (_, link) in supervisor
         .mount

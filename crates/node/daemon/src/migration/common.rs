@@ -77,7 +77,8 @@ pub(super) fn promote_descriptors(
     }
 }
 
-/// Blocks one thread of a guest in a seccomp notification, through which descriptors can be installed.
+/// Makes one thread of a guest block in a system call intercepted by seccomp. The pending seccomp
+/// notification can then be used to install descriptors in the guest.
 fn block_in_notification(supervisor: &Arc<SupervisorState>, pid: u32) -> Result<BlockedThread, Refusal> {
     let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;

@@ -28,11 +28,11 @@ pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
-/// Runs all steps of migrating a guest off this node. `precopy` tracks the guest's dirty pages, if most of
-/// its memory was sent while it was still running.
+/// Migrates a guest off this node, by stopping it and executing the `steps` that home requests. If most of
+/// its memory was sent while it was still running, `precopy` tracks the pages that it has dirtied since.
 ///
-/// Returns `Some` if the guest resumes here with its dirty pages still tracked: `precopy` and `false` if it
-/// cannot leave yet, or a new tracker and `true` if it was stopped only for a periodic checkpoint.
+/// Returns a dirty-page tracker if the guest resumes here and tracking continues. The accompanying flag is
+/// `true` if the guest was stopped only for a periodic checkpoint, and `false` if it cannot leave yet.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,
@@ -173,7 +173,8 @@ impl DepartingGuest {
         })
     }
 
-    /// Builds the description of the guest that is sent to the target.
+    /// Builds the message from which another machine restores a migrating guest: its checkpoint image,
+    /// descriptors, mapped files and process settings.
     pub(super) fn describe(
         &self,
         supervisor: &SupervisorState,

@@ -38,35 +38,40 @@ pub enum Step {
     /// On the source node, start the next pre-copy round. If the guest is stopped for a checkpoint, resume it
     /// and track the pages that it writes from now on.
     Round(Answer<Result<(), String>>),
-    /// On the source node, start a further pre-copy round if the number of dirty bytes is in this range.
+    /// Tells a migration's source node to start another round of copying the running guest's memory, if the
+    /// guest's dirty memory, in bytes, is within this range.
     NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),
     /// On the source node, move the stopped guest's memory to home's disk or back.
     Swap(SwapStep, Answer<Result<(), String>>),
-    /// Source: end the pre-copy, then stop and capture the guest.
+    /// Tells a migration's source node to finish pre-copying the guest's memory, and to stop and checkpoint
+    /// the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),
-    /// Source: all the listed guests, which share memory, are now stopped, so describe this guest's shared
-    /// memory descriptors.
+    /// Asks a migration's source node to describe the guest's shared memory descriptors. The list holds the
+    /// pids of the guests that share the memory, all of which are now stopped.
     Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
-    /// Source: send the next chunk of guest memory.
+    /// Tells a migration's source node to send the next chunk of the guest's memory.
     Pages(Answer<Result<u32, String>>),
-    /// Source: abort the move and resume the guest here.
+    /// Tells a migration's source node to abort the migration and resume the guest.
     Stay,
-    /// Source: the guest runs elsewhere, so kill the local copy.
+    /// Tells a migration's source node to kill its copy of the guest, which now runs on another machine.
     Departed,
-    /// Target: write a chunk of guest memory.
+    /// Gives a migration's target node a chunk of the guest's memory to write into the process being
+    /// restored.
     Fill(Vec<u8>),
     /// On the migration target: reply once all earlier chunks of guest memory are written.
     Filled(Answer<Result<(), String>>),
-    /// Target: apply the guest's final state to the pre-copied process.
+    /// Gives a migration's target node the state of the now stopped guest, to apply to the process that
+    /// received the guest's memory in advance.
     Renew(Box<MovedGuest>, Answer<Result<(), String>>),
-    /// Target: all memory has been sent, so finish the restore.
+    /// Tells a migration's target node to finish restoring the guest, all of whose memory has now been sent.
     Complete(Answer<Result<(), String>>),
-    /// Target: resume the guest here.
+    /// Tells a migration's target node to resume the restored guest.
     Run,
 }
 
 impl Step {
-    /// Rejects a step that is invalid in the current phase, replying with `why` if it expects a reply.
+    /// Rejects a migration step that home requested at the wrong point in the migration. Sends home the error
+    /// `why` if the step expects a reply, and otherwise logs it.
     fn refuse(self, why: &str) {
         match self {
             Self::Depart(answer) => reply(answer, &Err(why.into())),
@@ -167,7 +172,8 @@ impl Moves {
         }
     }
 
-    /// Queues a step for a guest's move worker. Returns the step if there is no worker or its queue is full.
+    /// Queues `step` for the thread that is migrating guest `pid`. Fails, handing `step` back, if there is no
+    /// such thread or its queue is full.
     fn queue_step(&self, pid: u32, step: Step) -> Result<(), TrySendError<Step>> {
         match self
             .lock()
@@ -226,8 +232,9 @@ impl Moves {
         });
     }
 
-    /// Starts an incoming move; with `precopy`, only the address space is set up at first. Called by the link
-    /// reader.
+    /// Starts restoring a guest that is migrating to this node. With `precopy`, the guest still runs
+    /// elsewhere, so only its address space is set up at first. Called by the thread that reads frames from
+    /// home.
     pub fn arrive(
         self: &Arc<Self>,
         (guest, precopy): (MovedGuest, bool),

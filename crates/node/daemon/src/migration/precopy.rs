@@ -102,7 +102,8 @@ fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal
     Ok((guest.describe(supervisor, &image, open)?, still_ns, tracking))
 }
 
-/// Captures a guest, and runs `work` before resuming it. Also returns the pause in nanoseconds.
+/// Stops a guest, passes its checkpoint image to `work`, and resumes the guest. Returns the result of `work`
+/// and how long the guest was stopped, in nanoseconds.
 fn while_stopped<T>(moves: &Moves, pid: u32, work: impl FnOnce(Image) -> T) -> Result<(T, u64), Refusal> {
     let supervisor = &moves.supervisor;
     let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;

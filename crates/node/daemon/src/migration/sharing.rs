@@ -140,8 +140,8 @@ pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> In
     })
 }
 
-/// Lists the files that a guest migrating to this node maps writable. Each item is the id of a file that the
-/// deputy holds open, or `None` for files opened by path.
+/// Lists those of an arriving guest's memory-mapped files that are open for writing. Each item is the file's
+/// handle if the deputy holds the file open, or `None` if the file is opened by path.
 pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     let writes = |flags: u32| flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
     let files = mapped.iter().filter_map(|file| match *file {
@@ -180,8 +180,9 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {
-    /// Makes an arriving guest reuse the memfds already recreated by the `earlier` guests that share memory
-    /// with it, and records its own for those that follow.
+    /// Preserves shared memory among guests that migrate to this node together. Points the `descriptors` of
+    /// guest `pid` at the memfds already recreated for the `earlier` guests, and records this guest's memfds
+    /// for the guests that arrive later.
     pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();

@@ -18,7 +18,8 @@ use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 
-/// The byte with which init begins to add entries for devices.
+/// The byte that the sandbox's init process sends to the FUSE server to announce that directory entries for a
+/// job's devices follow.
 pub(super) const TAG: u8 = b'G';
 
 impl From<InstallError> for SandboxError {
@@ -30,7 +31,8 @@ impl From<InstallError> for SandboxError {
     }
 }
 
-/// Runs in init: mounts the devices and their drivers. The result must stay open as long as the sandbox exists.
+/// Mounts the node's device and driver files in the sandbox. Runs in the sandbox's init process. The returned
+/// descriptors must stay open as long as the sandbox exists.
 pub(super) fn install(sources: Sources<'_>, mut channel: &UnixStream) -> Result<Vec<OwnedFd>, SandboxError> {
     channel
         .write_all(&[TAG])

@@ -26,7 +26,8 @@ use super::{SandboxError, Step};
 /// that it can fail the remaining FUSE requests.
 #[derive(Debug)]
 pub struct SessionEnd {
-    /// Reaches EOF when the session's descriptors are closed.
+    /// The read end of a pipe that reaches EOF when the process that serves the session closes its
+    /// descriptors, as it does on exit.
     session_alive: OwnedFd,
     /// A pipe that reaches EOF when the thread that sends FUSE cache invalidations has exited.
     notifier_alive: OwnedFd,

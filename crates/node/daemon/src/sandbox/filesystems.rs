@@ -75,8 +75,9 @@ fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     points.iter().take(MOUNT_POINTS_MAX).filter(is_plain)
 }
 
-/// Splits the mount points into ordinary ones, grouped by nesting depth, and ones that may hang. `count` is
-/// the number of FUSE connections.
+/// Orders home's mount points for mounting in the sandbox. Returns the ordinary ones grouped by nesting
+/// depth, and separately those whose file server may hang. Skips file systems beyond `count`, the number of
+/// FUSE connections.
 fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&MountPoint>) {
     let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
     // The enclosing mounts, each with the level at which its children are mounted.

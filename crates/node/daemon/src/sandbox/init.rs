@@ -53,7 +53,8 @@ pub(super) fn stage(
     }
 }
 
-/// Opens the FUSE devices, sets the clocks and forks init. Returns the devices that init mounts.
+/// Opens `/dev/fuse` for each FUSE connection, creates a time namespace with home's clocks, and forks the
+/// sandbox's init process. Returns the `/dev/fuse` descriptors that init passes to `mount`.
 fn enter(
     hello: &Hello,
     loan: &Loan,

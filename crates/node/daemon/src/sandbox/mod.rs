@@ -99,7 +99,8 @@ impl<T, E: Into<io::Error>> Step<T> for Result<T, E> {
     }
 }
 
-/// A sandbox that can run guests once its FUSE devices are served.
+/// The namespaces and init process in which a home's guests run on this node. Guests can start only once the
+/// FUSE server is answering requests on `devices`.
 #[derive(Debug)]
 pub struct Sandbox {
     /// The FUSE devices for requests and replies, one per connection, root file system first.
@@ -112,8 +113,8 @@ pub struct Sandbox {
     pub queues: Option<OwnedFd>,
     /// A pipe whose closing tells the sandbox's cleanup process that the session has ended.
     _life: OwnedFd,
-    /// The socket to hand to the revalidation helper; `None` once that helper is started. The helper makes
-    /// the kernel refresh the attributes of changed files.
+    /// The socket on which a helper process will take requests to make the kernel refresh the attributes of
+    /// changed files. `None` once the helper has been started and given the socket.
     revalidator: Option<UnixStream>,
     /// Command socket to init.
     pub commands: UnixStream,
@@ -247,7 +248,8 @@ impl Sandbox {
         matches!(rustix::event::poll(&mut polls, Some(&now)), Ok(count) if count > 0)
     }
 
-    /// Asks init to fork a guest that runs the startup handshake on `channel`.
+    /// Asks the sandbox's init process to fork a new guest. The guest reports its startup progress, or an
+    /// error, on `channel`.
     pub fn spawn(&self, spawn: &Spawn, seekable: &[u32], channel: &UnixStream) -> io::Result<()> {
         let guest = GuestCommand {
             spawn: spawn.clone(),
@@ -293,18 +295,20 @@ impl Sandbox {
 /// A command from the session to the sandbox's init. Each is sent with its own socket for further messages.
 #[derive(Debug, Serialize, Deserialize)]
 enum Command {
-    /// Fork a guest that runs the startup handshake on the channel.
+    /// Tells the sandbox's init process to fork a new guest. The guest reports its startup progress, or an
+    /// error, on the socket sent with this command.
     Spawn(Box<GuestCommand>),
     /// Open a migrating guest's descriptors and pass them to the process that holds its pre-copied memory.
     /// Failures are reported on the socket sent with this command.
     SendDescriptors(Vec<Descriptor>),
-    /// Start serving the channel's requests to install descriptors in guests; see
-    /// [`afield_intercept::installer`].
+    /// Tells the sandbox's init process to start the service that installs descriptors in guests
+    /// ([`afield_intercept::installer`]). The service takes requests on the socket sent with this command.
     StartInstaller,
     /// Start the helper that makes the kernel refresh the attributes of changed files
     /// ([`afield_mount::fs::revalidator`]). It takes requests on the command's socket.
     StartRevalidator,
-    /// Apply home's current mount table, and report on the channel.
+    /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
+    /// with the sandbox's mount IDs on the socket sent with this command.
     Mount(Vec<MountPoint>),
 }
 

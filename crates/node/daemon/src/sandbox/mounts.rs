@@ -50,7 +50,8 @@ impl SandboxDirectories {
         self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
     }
 
-    /// Mounts home's file systems at `points` and reports all current mounts on `channel`.
+    /// Recreates home's mount `points` in the sandbox, then writes the mount IDs and device numbers of all of
+    /// home's file systems in the sandbox to `channel`.
     pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), SandboxError> {
         filesystems::mount_all(points, &self.root, &self.roots, 1)?;
         self.report(channel)
@@ -95,8 +96,8 @@ fn directory(connection: usize) -> String {
     }
 }
 
-/// Mounts a FUSE file system for each of `devices`. The mounts must not be accessed yet, because the FUSE
-/// server has not received the devices.
+/// Mounts a FUSE file system for each `/dev/fuse` descriptor in `devices`. The mounts must not be accessed
+/// yet, because the FUSE server does not yet have the descriptors to serve them.
 pub(super) fn prepare<'a>(
     devices: impl Iterator<Item = &'a OwnedFd>,
     (uid, gid): (u32, u32),

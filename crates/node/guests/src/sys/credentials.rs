@@ -102,9 +102,11 @@ pub fn keeps_ipc(effective: u32) -> bool {
 /// Size of the `capset` header in bytes.
 pub const CAPABILITY_HEADER_BYTES: u64 = 8;
 
-/// Arranges that exactly the guest capabilities survive the next and every later `execve`. Until then the
-/// caller retains `CAP_SYS_ADMIN`, to install a seccomp filter without `no_new_privs`. `ipc_owner` adds
-/// `CAP_IPC_OWNER`, for a process that has it at home.
+/// Sets up the caller's capabilities so that it has exactly `GUEST_CAPABILITIES` after every future `execve`.
+/// `ipc_owner` adds `CAP_IPC_OWNER`, for a process that has it at home.
+///
+/// Until its next `execve` the caller also retains `CAP_SYS_ADMIN`, to install a seccomp filter without
+/// `no_new_privs`.
 pub fn keep_guest_capabilities(ipc_owner: bool) -> io::Result<()> {
     let kept = GUEST_CAPABILITIES | u64::from(ipc_owner) << CAP_IPC_OWNER;
     for capability in (0..=CAP_LAST).filter(|bit| kept & (1 << bit) == 0) {

@@ -12,9 +12,11 @@ use super::credentials;
 
 const PAGE: u64 = 4096;
 
-/// Retries a copy that failed with `EFAULT`, using the guest's fsuid and fsgid. The copy may fault in a file
-/// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a session
-/// running as root.
+/// Retries a read or write of guest memory that failed with `EFAULT`, this time with the guest's fsuid and
+/// fsgid.
+///
+/// The access may fault in a page of a FUSE file, and FUSE rejects requests from IDs that are not mapped in
+/// the sandbox, such as the node's root user.
 fn as_guest<T>(tid: i32, error: io::Error, copy: impl Fn() -> io::Result<T>) -> io::Result<T> {
     if error.raw_os_error() != Some(libc::EFAULT) {
         return Err(error);
@@ -152,7 +154,8 @@ pub fn read_string(tid: i32, address: u64, length_max: usize) -> io::Result<Vec<
     Err(io::Error::from_raw_os_error(libc::ENAMETOOLONG))
 }
 
-/// Reads into `head` and then `buffer` with a single `readv`, as a FUSE device requires for a request.
+/// Reads from `file` into `head` and then `buffer`. Uses a single `readv`, because a FUSE request must be
+/// read in one system call.
 pub fn read_both(file: BorrowedFd<'_>, head: &mut [u8], buffer: &RawSliceMut<'_>) -> io::Result<usize> {
     let pieces = [
         libc::iovec {

@@ -26,8 +26,8 @@ pub fn unshare(flags: i32) -> io::Result<()> {
     super::check(unsafe { libc::unshare(flags) }.into()).map(drop)
 }
 
-/// Gives the calling thread a private descriptor table with only standard error and duplicates of
-/// `descriptors`. Returns the duplicates in order.
+/// Gives the calling thread a private descriptor table that contains only stderr and a duplicate of each of
+/// `descriptors`. Returns the duplicates in the same order.
 pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
     unshare(libc::CLONE_FILES)?;
     let mut kept = Vec::with_capacity(descriptors.len());

@@ -17,7 +17,7 @@ pub fn reap_one() -> Option<u32> {
     (pid > 0).then_some(pid as u32)
 }
 
-/// Waits for a child of any kind to exit and reaps it.
+/// Waits for the process `child` to exit and reaps it, whatever its exit signal (`__WALL`).
 pub fn wait_for_exit(child: u32) {
     // SAFETY: no pointers.
     while unsafe { libc::waitpid(child as i32, std::ptr::null_mut(), libc::__WALL) } == -1

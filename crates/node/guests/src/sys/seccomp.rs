@@ -105,7 +105,7 @@ pub fn install(filter: &[SockFilter]) -> io::Result<OwnedFd> {
 #[derive(Debug)]
 pub struct Listener {
     descriptor: OwnedFd,
-    /// ID by which the session and init refer to this listener.
+    /// The ID of this seccomp listener in requests to the sandbox's init process.
     number: u32,
     /// A lock that, while held for writing, delays all responses to this listener's seccomp notifications.
     gate: RwLock<()>,
@@ -272,8 +272,8 @@ impl Listener {
         super::check(libc::c_long::from(result)).map(|number| number as i32)
     }
 
-    /// Returns whether a notification is still pending, which proves that memory read earlier belonged to its
-    /// thread.
+    /// Returns whether seccomp notification `id` is still pending. If so, the blocked thread's ID has not
+    /// been reused, so memory read through that ID came from the right process.
     pub fn is_waiting(&self, id: u64) -> bool {
         // SAFETY: a pointer to a live integer.
         unsafe { libc::ioctl(self.descriptor.as_raw_fd(), IOCTL_ID_VALID, &raw const id) == 0 }
@@ -289,16 +289,16 @@ pub fn steal_descriptor(pidfd: BorrowedFd<'_>, number: RawFd) -> io::Result<Owne
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Copies descriptor `number` of another process into this one. For a file on the sandbox's root file system,
-/// the caller must be inside the sandbox.
+/// Duplicates descriptor `number` of process `leader` into this process (`pidfd_getfd`). Only a process
+/// inside the sandbox may do this for a file on the sandbox's FUSE root.
 pub fn descriptor_of(leader: i32, number: RawFd) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(leader).ok_or(io::ErrorKind::InvalidInput)?;
     let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
     steal_descriptor(std::os::fd::AsFd::as_fd(&pidfd), number)
 }
 
-/// Issues `F_OFD_GETLK` for the byte at `start` on descriptor `number` of a process. Must be called inside
-/// the sandbox, because it briefly holds the file.
+/// Issues `F_OFD_GETLK` for the byte at `start` on descriptor `number` of process `leader`. This briefly
+/// duplicates the descriptor, so the caller must be inside the sandbox.
 pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let mut lock = libc::flock {
@@ -313,8 +313,8 @@ pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// Sets `O_DIRECT` on descriptor `number` of a process. Must be called inside the sandbox, because it briefly
-/// holds the file.
+/// Sets `O_DIRECT` on descriptor `number` of process `leader`. This briefly duplicates the descriptor, so the
+/// caller must be inside the sandbox.
 pub fn set_direct(leader: i32, number: RawFd) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let flags = rustix::fs::fcntl_getfl(&file)?;

@@ -61,8 +61,8 @@ pub(super) struct Channel {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
-    /// Number of the mailbox connection that receives the message, or 0 to announce that the sending node is
-    /// ready.
+    /// The number of the message queue connection to deliver this message to. The value 0 instead announces
+    /// that the sending node is ready.
     end: U64,
     mark: U64,
     number: U64,
@@ -90,9 +90,11 @@ pub(super) struct PeerRoute {
 }
 
 impl PeerRoute {
-    /// Queues a packet to be sent directly to the peer node. If it could overtake earlier traffic through
-    /// home, returns a sequence number that the caller must send through home; the peer holds the packet
-    /// until that number arrives.
+    /// Queues `packet` to be sent directly to the peer node.
+    ///
+    /// Returns a sequence number if the packet could overtake this node's earlier messages to home. The
+    /// caller must ask home to relay that number to the peer, which holds the packet until the number
+    /// arrives.
     pub fn queue_packet(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
         // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {

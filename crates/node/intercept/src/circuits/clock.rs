@@ -17,7 +17,8 @@ use super::{Task, ThreadKind, run_tasks};
 use crate::SupervisorState;
 
 impl Request {
-    /// Returns the task that fails this timed-out request with `EAGAIN`.
+    /// Returns the task that fails this read with `EAGAIN`, for use when the socket's receive timeout has
+    /// expired.
     pub fn expired(&self) -> Task {
         Task::Answer(self.kind, self.id, answer(-i64::from(libc::EAGAIN)))
     }
@@ -38,7 +39,8 @@ impl State {
         }
     }
 
-    /// Times out the reads whose deadline has passed. Returns the next deadline.
+    /// Times out guests' reads on message queue sockets whose `SO_RCVTIMEO` deadline has passed. Returns the
+    /// earliest remaining deadline.
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let mut waiting = Vec::new();
         for socket in self.sockets.values_mut() {

@@ -21,8 +21,8 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 /// Covers both directions of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// Number of the last ordering marker sent to the peer node through home, and the count of frames
-    /// exchanged with home at that time.
+    /// The last sequence number that this node asked home to relay to the peer node. `sent_at` is the count
+    /// of frames exchanged with home at that time.
     sent: u64,
     sent_at: Option<u64>,
     /// The highest sequence number that the peer node has passed to this node through home. Its direct
@@ -41,9 +41,9 @@ impl Marks {
         self.sent
     }
 
-    /// Returns a new sequence number to send to the peer node through home, unless nothing was exchanged with
-    /// home since the previous one. The peer holds later direct messages until it arrives, so that they
-    /// cannot overtake that traffic.
+    /// Allocates a sequence number for home to relay to the peer node. The peer holds later node-to-node
+    /// messages until the number arrives, so that they cannot overtake traffic through home. Returns `None`
+    /// if there has been no such traffic since the previous number.
     ///
     /// `traffic` is the count of frames exchanged with home, or `None` if that count is unreliable.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {

@@ -55,8 +55,8 @@ use crate::{SupervisorState, calls};
 /// are served only by home.
 const SOCKETS_MAX: usize = 4096;
 
-/// Timeout for home to take back a mailbox connection that this node serves, before it is handed to another
-/// process or node.
+/// Maximum time to wait for home to take back a message queue connection from this node. Home must do so
+/// before the connection can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An action on guests' message queue connections, deferred until the lock on their state is released.
@@ -67,9 +67,10 @@ enum Task {
     /// Answer a guest's request in place of its deputy. Holds the request's frame kind and id, and the
     /// encoded reply.
     Answer(Kind, u64, Vec<u8>),
-    /// Ask home to interrupt a request.
+    /// Ask home to interrupt a guest's forwarded call on a message queue socket. Holds the call's frame id.
     Cancel(u64),
-    /// Notify home that the node now serves this mailbox connection and has received all earlier messages.
+    /// Notify home that the node has started serving the message queue connection with this number, and has
+    /// received all earlier messages on that connection.
     Lent(u64),
     /// Ask home to take back a mailbox connection that the node serves.
     RequestRecall(u64),
@@ -78,7 +79,8 @@ enum Task {
     /// Tell home that a guest has read a mailbox message (connection number, size in bytes). The report must
     /// reach home before anything that the guest does next.
     ReportRead(u64, u32),
-    /// Forward a request to home.
+    /// Forward a guest's call on a message queue socket to home. Holds the kind, id and payload of the frame
+    /// to send.
     Send(Kind, u64, Vec<u8>),
     /// Ask home to relay a numbered marker to a peer node. The peer delays later node-to-node messages until
     /// the marker arrives, so that they cannot overtake traffic through home.
@@ -87,7 +89,7 @@ enum Task {
     ChannelClosed(u64),
     /// Send the messages queued on this connection to another node.
     Flush(Arc<Channel>),
-    /// Wake the threads polling the object with this handle.
+    /// Wake the guest threads that are polling the message queue socket with this handle.
     Wake(u64),
     /// Schedule a wakeup of the timer thread.
     WakeAt(Instant),
@@ -101,8 +103,8 @@ pub struct Circuits {
     /// read.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
-    /// True once any guest has connected a socket to an afield message queue. Until then, requests need not
-    /// lock `state`.
+    /// True once any guest has connected a socket to an afield message queue. While it is false, guests'
+    /// calls are forwarded to home without locking `state`.
     in_use: AtomicBool,
     state: Mutex<State>,
     /// Signalled when home has taken back a mailbox connection that this node served.
@@ -178,8 +180,9 @@ pub fn track_connect(
     }
 }
 
-/// Takes over a file operation that is about to be sent to home, if it targets a mailbox socket, so that the
-/// node can answer it where possible. Returns whether it did.
+/// Takes over a guest's read, write or other file operation on a socket connected to an afield message queue,
+/// so that the node can answer it where possible. Returns false for any other file; the caller must then send
+/// the operation to home.
 pub fn intercept_operation(
     supervisor: &Arc<SupervisorState>,
     header: &HandleHeader,
@@ -262,8 +265,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     is_here
 }
 
-/// Updates the state of mailbox sockets with a reply from home. Returns true if the reply must not reach the
-/// guest, because the node itself cancelled the request.
+/// Updates a message queue socket's state if `frame` is home's reply to a guest's call on that socket.
+/// Returns true if the reply must not reach the guest, because the node itself cancelled the call.
 pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !supervisor.circuits.in_use.load(Ordering::Acquire) {
@@ -327,8 +330,8 @@ fn close_channel(supervisor: &Arc<SupervisorState>, way: u64) {
     run_tasks(supervisor, state, ThreadKind::Unrestricted);
 }
 
-/// Forwards the requests held on a mailbox connection, once home has taken it and its buffered messages back
-/// from this node.
+/// Handles home's confirmation that it has taken back message queue connection `number`, including its
+/// buffered messages. Forwards to home the guests' calls that were held during the handover.
 pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
     supervisor.with_memory(Box::new(move |supervisor| {
@@ -389,8 +392,8 @@ fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn
     true
 }
 
-/// Releases the state lock and runs the deferred tasks in order. If the calling thread may not run them, the
-/// thread dedicated to guest memory access does.
+/// Unlocks `state` and runs the tasks queued in it, in order. Work that a thread of kind `thread` must not do
+/// is passed to the thread that accesses guest memory.
 fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);
@@ -509,6 +512,5 @@ impl Task {
     }
 }
 
-/// Asserts that the result is the first field of a reply, where the code that intercepts home's replies reads
-/// it.
+/// Asserts that `result` is the first field of `HandleReply`, as `intercept_reply` assumes.
 const _: () = assert!(std::mem::offset_of!(HandleReply, result) == 0);

@@ -37,7 +37,7 @@ const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 #[derive(Debug)]
 pub(super) struct Request {
     pub kind: Kind,
-    /// Frame id, or 0 if no reply is expected.
+    /// The id that matches a reply to this socket operation, or 0 if no reply is expected.
     pub id: u64,
     pub pid: u32,
     pub frame: Vec<u8>,

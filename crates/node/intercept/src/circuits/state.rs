@@ -23,7 +23,7 @@ pub(super) struct Socket {
     /// The last two components of the socket's address: the message queue's name and the client's role, as in
     /// `jobs/send`.
     pub place: String,
-    /// Requests that home has not answered.
+    /// The guest's calls on this socket that were forwarded to home and still await a reply.
     pub pending: Vec<PendingRequest>,
     /// Number of messages written to the socket; `read` counts those read from it.
     pub written: u64,
@@ -41,16 +41,17 @@ pub(super) struct Socket {
     pub lent: Option<Loan>,
 }
 
-/// A request that home has not answered.
+/// A guest's call on a message queue socket, forwarded to home and awaiting a reply.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub request: Request,
-    /// The request has been written to the link. Until then it cannot be cancelled at home.
+    /// True once the guest's call has been written to the connection to home. Until then, home cannot be
+    /// asked to cancel the call.
     pub is_sent: bool,
     /// This mailbox request is being cancelled at home because the node is taking over the connection and
     /// will serve the request itself.
     is_taken_back: bool,
-    /// The request is being cancelled because its thread has a signal.
+    /// True if this forwarded call is being cancelled because a signal has interrupted the calling thread.
     is_cancelled: bool,
     /// The request is being cancelled because it timed out.
     pub is_timed_out: bool,
@@ -86,7 +87,8 @@ pub(super) struct Loan {
     /// Number of the node-to-node connection that leads to the guest with which this socket exchanges
     /// messages, or 0 if that guest is in this session.
     pub route: u64,
-    /// Whether the other side of this direct guest-to-guest mailbox connection has announced that it is open.
+    /// True once the other end of this message queue connection has announced that it is ready for messages
+    /// that bypass home.
     pub is_peer_open: bool,
     /// Home has been asked to take the connection back.
     pub is_recall_requested: bool,
@@ -234,7 +236,8 @@ impl State {
         self.request_recall(handle);
     }
 
-    /// Queues a request for sending to home, and tracks it until the reply arrives.
+    /// Queues a guest's call on the message queue socket `handle` for sending to home. If a reply is
+    /// expected, records the call as pending.
     fn send(&mut self, handle: u64, mut request: Request) {
         let frame = match request.read {
             // Keep the frame: a read may be pulled back to the node and sent again.
@@ -255,7 +258,8 @@ impl State {
         }
     }
 
-    /// Records that a request has been sent home. Returns true if it must now be cancelled there.
+    /// Records that call `id` on a message queue socket has been sent to home. Returns true if the call was
+    /// cancelled while it waited to be sent, so that the caller must now send a cancellation.
     pub fn note_sent(&mut self, id: u64) -> bool {
         let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.pending);
         let Some(asked) = all.find(|asked| asked.request.id == id) else {
@@ -420,8 +424,8 @@ impl State {
         }
     }
 
-    /// Sends a packet from mailbox connection `number` to the connection paired with it, on this node or
-    /// another, if that one is open.
+    /// Sends `packet` to the other end of message queue connection `number`, on this node or another. Does
+    /// nothing until that end has announced that it is ready.
     fn send_to_peer(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {
             Some((true, 0)) => self.deliver(supervisor, number ^ 1, packet),

@@ -43,8 +43,8 @@ struct PendingReports {
     /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
     /// sent to home.
     passed: Vec<u8>,
-    /// Deadline for reporting to home which mailbox messages were read. It stays set until it expires, even
-    /// if the reports were sent earlier.
+    /// The time by which home must be told which messages guests have read from message queues. Sending the
+    /// reports earlier does not clear this deadline.
     due: Option<Instant>,
 }
 

@@ -38,8 +38,8 @@ use crate::installer::NewDescriptor;
 #[cfg(test)]
 static STARTING: Mutex<()> = Mutex::new(());
 
-/// Maximum number of bytes sent or received per request. Larger messages are split as on a stream; no
-/// datagram is this large.
+/// Maximum number of bytes of a guest's socket send or receive that are transferred in one round trip to
+/// home. Larger transfers are split, which is safe because no datagram is this large.
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Returns the restart behaviour of a send or receive call that is interrupted at home.
@@ -49,8 +49,9 @@ fn restart(notification: &Notification) -> Restart {
 }
 
 impl SyscallSupervisor {
-    /// Handles socket options whose value is not plain bytes, and `SO_ERROR` for errors pending on the node.
-    /// Returns `None` for all other options.
+    /// Handles `getsockopt` and `setsockopt` for options whose value cannot simply be copied to or from home,
+    /// such as a pointer or descriptor. Also answers `SO_ERROR` if the node has saved an error for the
+    /// socket. Returns `None` otherwise.
     pub(crate) fn set_option(
         &mut self,
         notification: &Notification,

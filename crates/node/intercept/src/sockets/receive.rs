@@ -196,7 +196,8 @@ impl SyscallSupervisor {
         later(supervisor.begin(call, true, send))
     }
 
-    /// Serves a receive from the read-ahead buffer. Returns `Read::WouldBlock` only for a non-blocking call.
+    /// Tries to answer a guest's socket receive call from data that home has already sent to the node.
+    /// Returns `Read::WouldBlock` only for a non-blocking call.
     fn receive_buffered(
         &self,
         (tid, pid): (i32, u32),
@@ -617,7 +618,8 @@ fn open(
     }
 }
 
-/// Completes a receive through the tracer, which finishes setting up the received descriptors.
+/// Asks the tracer to answer a guest's `recvmsg` or `recvmmsg`, and to finish setting up the descriptors that
+/// the call received with `SCM_RIGHTS`.
 fn settle_received(
     supervisor: &SupervisorState,
     call: Call,

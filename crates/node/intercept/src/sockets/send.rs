@@ -183,8 +183,8 @@ impl SyscallSupervisor {
         later(send_from(&supervisor, call, letter, handle, flags, 0))
     }
 
-    /// Sends data on a socket at home without waiting for a reply, if the socket's flow-control window
-    /// allows. Returns the byte count, or `None` if the call must be forwarded normally.
+    /// Sends a guest's data to a socket at home without waiting for home's reply, if flow control allows.
+    /// Returns the number of bytes sent, or `None` if the system call must be forwarded as usual.
     fn send_on_credit(
         &self,
         (tid, pid): (i32, u32),
@@ -371,7 +371,8 @@ fn copy_of(pid: u32, supervisor: &SupervisorState, number: i32) -> Result<OwnedF
     descriptor_of(leader, number).map_err(|error| errno(&error))
 }
 
-/// Sends the rest of a call's messages. For a single message, `done` bytes have already been sent.
+/// Sends home the messages of a guest's `sendto`, `sendmsg` or `sendmmsg`. A single large message is sent in
+/// chunks, and `done` is the number of its bytes already sent.
 fn send_from(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -709,8 +710,8 @@ pub(super) fn keep_failure(supervisor: &SupervisorState, handle: u64, reply: &Re
     supervisor.mount.files.handles.streams.keep_failure(handle, errno);
 }
 
-/// Starts the next chunk of a partly completed transfer. If that fails, the call returns the `done` bytes
-/// transferred so far.
+/// Calls `next` to transfer the next chunk of a large socket send or receive. If that fails, the guest's
+/// system call returns `done`, the number of bytes transferred so far.
 pub(super) fn continue_transfer(
     supervisor: &Arc<SupervisorState>,
     call: Call,

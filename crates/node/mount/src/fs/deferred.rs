@@ -1,8 +1,9 @@
-//! Defers requests that can be served only after inspecting a process.
+//! Postpones FUSE requests that can be answered only after inspecting a guest process, for example through
+//! `/proc`.
 //!
-//! During `execve`, the kernel blocks most inspection of the process until its close-on-exec descriptors are
-//! closed, and each close waits for the FUSE server. The server thread must therefore not inspect processes.
-//! The memory thread does so instead, and then serves the request again.
+//! The FUSE server thread could deadlock if it inspected a process. During `execve`, most inspection blocks
+//! until the close-on-exec descriptors are closed, and each close waits for the FUSE server. So the thread
+//! that accesses guest memory does the inspection, and then retries the request.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -13,12 +14,13 @@ use crate::session::Shared;
 /// The information about guest processes that a deferred FUSE request was waiting for.
 #[derive(Debug)]
 pub enum Inspection {
-    /// No guest is executing the file.
+    /// No guest is executing the file that the postponed FUSE request refers to.
     Unexecuted,
     /// The guest is not creating the looked-up name exclusively (as with `O_EXCL` or `mkdir`), so the lookup
     /// cannot be skipped and must go to home.
     OrdinaryLookup,
-    /// The node's version of a guest's `/proc` file, or `None` if the guest has exited.
+    /// The text of a guest's `/proc` file, such as `status`, from the node's kernel, to be merged with the
+    /// deputy's file from home. `None` if the guest has exited.
     NodeText(Option<String>),
 }
 

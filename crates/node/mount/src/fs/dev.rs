@@ -28,8 +28,8 @@ use crate::session::Shared;
 #[derive(Debug, Default)]
 pub struct SpecialFiles {
     nodes: Mutex<Nodes>,
-    /// The directory in which [`TERMINAL`] is known to be the controlling terminal device, accessible to all
-    /// users. Valid until home invalidates it.
+    /// The inode ID of a directory, normally `/dev`, whose entry [`TERMINAL`] is the controlling terminal
+    /// device and accessible to all users. Cleared when home reports a change to that directory.
     terminals: Mutex<Option<u64>>,
 }
 
@@ -119,8 +119,9 @@ pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
 }
 
-/// Makes the lookup reply for a special file, such as a FIFO or device, uncacheable. If the guest is opening
-/// it, reports a regular file instead, so that the kernel passes the open to FUSE and it happens at home.
+/// Rewrites home's FUSE lookup reply for a special file, such as a FIFO or device, so that the kernel does
+/// not cache it. If the guest is opening the file, also presents it as a regular file, so that the `open`
+/// goes through FUSE to home.
 ///
 /// `directory` is the parent directory if the name looked up was `tty`.
 pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: &mut EntryReply) {

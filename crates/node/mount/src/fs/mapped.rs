@@ -25,8 +25,8 @@ use super::{HANDLE, INIT, RESERVED_BITS, Request, SPECIAL, lock};
 use crate::fs::coherent::barrier::invalidate_pages;
 use crate::session::{self, Shared};
 
-/// Maximum number of FUSE request batches served to drain the writeback of dirty mapped pages. Ends the loop
-/// if other guests keep issuing requests.
+/// Maximum number of batches of FUSE requests to serve while flushing dirty mapped pages to home. Without a
+/// limit, other guests' requests could prolong the flush indefinitely.
 const DRAIN_ROUNDS_MAX: usize = 256;
 
 /// Holds back FUSE requests until dirty mapped pages have been sent home.

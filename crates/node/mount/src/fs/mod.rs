@@ -128,7 +128,7 @@ impl Request<'_> {
     }
 }
 
-/// The result of passing a request to the handler for its inode.
+/// What the FUSE server must do next, after a `Driver` has handled a request from the kernel.
 #[derive(Debug)]
 pub enum Outcome {
     /// Send this complete reply to the kernel.
@@ -155,8 +155,8 @@ pub trait Driver {
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>;
 }
 
-/// Maximum number of FUSE requests served in one pass over the kernel's queue. It exceeds the queue's length
-/// at any one time, but lets the serving thread return to its other work.
+/// Maximum number of FUSE requests that a thread serves before it returns to its other work. The kernel never
+/// queues this many at once, so the limit is reached only if new requests keep arriving.
 const BATCH_REQUESTS_MAX: usize = 4096;
 
 /// The capabilities that the server requests in its `FUSE_INIT` reply.
@@ -183,7 +183,7 @@ const FLAGS: u64 = init_flag::ASYNC_READ
 /// Init's thread ID in the sandbox's pid namespace.
 pub const INIT: u32 = 1;
 
-/// The context needed to process the reply to an in-flight request.
+/// A FUSE request that awaits a reply from home, with the data needed to process that reply.
 #[derive(Debug)]
 enum Pending {
     /// A request to home's file service whose reply needs post-processing.
@@ -209,7 +209,8 @@ pub enum HomeReply {
 }
 
 impl HomeReply {
-    /// Parses a reply from home. `lease` is the shared memory buffer sent with the read request, if any.
+    /// Parses home's reply to a FUSE request. For a read into memory shared with home, `lease` is the buffer
+    /// that holds the data.
     fn new(
         near: &local_home::LocalHome,
         reply: Vec<u8>,
@@ -239,12 +240,12 @@ impl HomeReply {
 pub struct Files {
     /// The sandbox's FUSE connections.
     pub connections: Connections,
-    /// The request buffer. Locked from reading a request until it has been served, so that requests reach
-    /// home in the kernel's order.
+    /// The buffer into which FUSE requests are read. It stays locked until the request has been served, so
+    /// that requests reach home in the kernel's order.
     reading: Mutex<RequestBuffer>,
-    /// In-flight requests whose replies need processing, by FUSE request ID.
+    /// The FUSE requests sent to home whose replies the node must process, by request ID.
     pending: Mutex<HashMap<u64, Pending>>,
-    /// The driver for home's file tree.
+    /// The part of the FUSE server that serves home's file tree.
     pub home: home::Home,
     /// The sandbox's mount points in home's tree.
     pub mount_points: mount_points::MountPoints,
@@ -264,7 +265,8 @@ pub struct Files {
     /// The file and socket descriptors that home has passed for direct use, if it runs on the same machine as
     /// the node.
     pub local_home: local_home::LocalHome,
-    /// The driver for home-side objects, such as sockets and inherited files.
+    /// The part of the FUSE server that serves descriptors held open at home, such as sockets and inherited
+    /// files.
     pub handles: handles::Handles,
     /// The proxy inodes through which guests open devices and FIFOs at home. They appear as regular files, so
     /// that the node's kernel does not open the device or FIFO itself.
@@ -392,7 +394,8 @@ impl Files {
         }
     }
 
-    /// If a pending request only reads or writes back pages of a mapped file, returns that file's inode.
+    /// If the pending FUSE request `unique` only reads or writes back pages of a memory-mapped file, returns
+    /// that file's inode ID.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),
@@ -404,7 +407,7 @@ impl Files {
         lock(&self.pending).insert(unique, pending);
     }
 
-    /// Returns whether a request is still in the table of pending requests.
+    /// Returns whether the node is still waiting to process home's reply to the FUSE request `unique`.
     pub fn awaits(&self, unique: u64) -> bool {
         lock(&self.pending).contains_key(&unique)
     }
@@ -428,8 +431,8 @@ impl Files {
         }
     }
 
-    /// Fails with `EINTR` the pending requests on files and sockets at home of a process that is being
-    /// killed.
+    /// Unblocks guest `pid`, which is being killed, by answering `EINTR` to its pending FUSE requests on
+    /// descriptors held open at home.
     pub fn end_requests_of(&self, pid: u32) {
         let ended: Vec<u64> = {
             let mut pending = lock(&self.pending);
@@ -449,11 +452,11 @@ impl Files {
         }
     }
 
-    /// Handles home's reply to a forwarded FUSE request. Returns the cache invalidations to apply before any
-    /// later message from home is delivered.
+    /// Handles home's reply to a forwarded FUSE request. Returns the file cache invalidations to apply before
+    /// any later message from home is delivered.
     ///
-    /// `passing` is true if an invalidation that home sent before this reply is still unfinished. The
-    /// requesting thread is then stopped before it returns to user mode.
+    /// `passing` is true if this reply has overtaken an unfinished cache invalidation. The guest thread that
+    /// made the request is then stopped before it returns to user mode.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,
@@ -609,7 +612,8 @@ pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
     drain_batch(shared).map(drop)
 }
 
-/// Like [`drain_requests`], but returns true if no requests remain.
+/// Serves the FUSE requests that the kernel has queued, like [`drain_requests`], and returns true if none
+/// remain.
 fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
     drain_connections(shared, None)
 }

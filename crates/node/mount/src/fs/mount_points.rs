@@ -54,7 +54,8 @@ pub struct MountPoints {
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
-    /// Whether the latest mount setup has finished, so that the mount IDs in `made` are current.
+    /// Whether the sandbox's latest attempt to mount home's file systems has finished, so that the mount IDs
+    /// in `made` are current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
@@ -77,8 +78,7 @@ impl MountPoints {
         self.was_made.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether each of home's file systems can have its own FUSE connection, given the number of
-    /// connections.
+    /// Returns whether `connections` FUSE connections are enough to give each of home's file systems its own.
     pub fn have_own_connections(&self, connections: usize) -> bool {
         lock(&self.points)
             .iter()
@@ -96,8 +96,8 @@ impl MountPoints {
         lock(&self.made).mounts.contains(&number)
     }
 
-    /// Returns the device numbers at home and on this node of each file system that has its own FUSE
-    /// connection.
+    /// Returns pairs of a file system's `st_dev` at home and its `st_dev` on this node. Only file systems
+    /// with their own FUSE connection are included.
     pub fn device_numbers(&self) -> DeviceNumbers {
         let (points, made) = (lock(&self.points), lock(&self.made));
         let pair = |point: &MountPoint| Some((point.device, *made.devices.get(point.file_system as usize)?));
@@ -142,9 +142,9 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request is part of setting up the sandbox's mounts. Such a request looks up a
-    /// mount point as `place-N`, with inode ID `N`, or addresses the root of any FUSE connection but the
-    /// first.
+    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox. These are
+    /// lookups of the synthetic `place-N` names of mount points, and requests on the root of any FUSE
+    /// connection but the first.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,

@@ -32,11 +32,14 @@ const LINK_BYTES_MAX: usize = 4096;
 /// File data to prefetch: the inode, home's file handle and the chunks to read.
 type ContentPrefetch = (u64, u64, Vec<Fetch>);
 
-/// Caches a frame of prefetched replies. Must be called in the order in which home sent its frames. If the
-/// frame was delayed in a queue (`late`), its replies are discarded instead: other replies have overtaken
-/// them, so guests may have created names that they report as missing.
+/// Caches a batch of FUSE replies that home sent before the kernel asked for them. Batches must be passed in
+/// the order in which home sent them.
+///
+/// A batch that other replies have overtaken (`late`) is discarded instead, because guests may since have
+/// created files that it reports as missing.
 ///
 /// # Errors
+///
 /// Fails if the payload is malformed.
 pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), LinkError> {
     let mut back = Vec::new();
@@ -172,8 +175,8 @@ fn checked(
     }
 }
 
-/// Adds the file data or chunk hashes in `encoded`, which home attached to a prefetched `OPEN` reply, to the
-/// cache of file contents at once. Appends only the remaining metadata to the reply's `body`.
+/// Immediately caches the file data or chunk hashes that home attached to a prefetched FUSE `OPEN` reply.
+/// `encoded` is that attachment; only its metadata is appended to the reply's `body`.
 fn register_contents(
     shared: &Shared,
     node: u64,

@@ -59,7 +59,8 @@ pub enum WriteCompletion {
     Wait(SyncPoint),
 }
 
-/// Home's result for a write that has already been reported as successful.
+/// The outcome at home of an asynchronous file write, which the node has already reported to the guest as
+/// successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteResult {
     /// The write succeeded.
@@ -88,7 +89,8 @@ pub enum CloseMode {
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
-    /// The request also asks home to extend its permission to use write-behind for the file.
+    /// Whether the FUSE request also asks home to renew its time-limited permission to write to the file
+    /// asynchronously.
     asks: bool,
     /// Number of asynchronous file writes sent to home before this request. Its reply confirms that home has
     /// executed them all.
@@ -134,7 +136,8 @@ struct File {
     /// Home has been asked to extend its permission to use write-behind for this file, and has not replied
     /// yet.
     is_renewing: bool,
-    /// The number of failed writes to the inode at the time this open file last reported an error.
+    /// The inode's count of failed writes when a write error was last reported through this open file. A
+    /// higher count means that there is a new error to report.
     reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
@@ -314,11 +317,12 @@ impl WriteBehind {
         state.files.get(&handle).is_some_and(|file| file.node == node)
     }
 
-    /// Decides whether a write that is about to be sent waits for home, and sets the request's flags
-    /// accordingly.
+    /// Decides whether a guest's file write returns at once or waits for home's reply, and sets the flags of
+    /// the FUSE `request` accordingly.
     ///
     /// # Errors
-    /// Returns the errno of an earlier failed write, to be used as the reply.
+    ///
+    /// Returns the errno of an earlier failed write to the file. This write must then fail with that errno.
     pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<WriteCompletion>, i32> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;

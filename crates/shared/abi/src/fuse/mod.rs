@@ -15,7 +15,8 @@ pub use records::*;
 /// Major version of the protocol.
 pub const VERSION_MAJOR: u32 = 7;
 
-/// Minor version that these records follow. Later versions only add to the protocol.
+/// The minor version of the FUSE protocol that this module's structs follow. Later versions only add to the
+/// protocol.
 pub const VERSION_MINOR: u32 = 40;
 
 /// First minor version that can expire a dentry without dropping it (`EXPIRE_ONLY`).
@@ -263,7 +264,7 @@ pub mod init_flag {
 
 /// Bits of [`OpenReply::open_flags`].
 pub mod open_reply_flag {
-    /// Bypass the page cache: every read and write is a request.
+    /// Bypass the page cache: every read and write of the file goes to the FUSE server.
     pub const DIRECT_IO: u32 = 1 << 0;
     /// Do not invalidate the file's page cache on open.
     pub const KEEP_CACHE: u32 = 1 << 1;
@@ -275,19 +276,20 @@ pub mod open_reply_flag {
     pub const NO_FLUSH: u32 = 1 << 5;
     /// Allows concurrent direct writes to one inode.
     pub const PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
-    /// Reads and writes go to the backing file.
+    /// The kernel reads and writes a backing file directly, bypassing the FUSE server.
     pub const PASSTHROUGH: u32 = 1 << 7;
-    /// afield extension, set by home and hidden from the kernel: [write-behind](super::write_flag::BEHIND) is
-    /// allowed.
+    /// Home allows [write-behind](super::write_flag::BEHIND) for the opened file: a guest's write may return
+    /// before home has executed it. This afield extension is hidden from the kernel.
     pub const BEHIND: u32 = 1 << 31;
-    /// afield extension, set by home and hidden from the kernel: home created the file and [locked
-    /// it](super::CREATE_LOCKED).
+    /// Home has created the file and [taken an exclusive `flock`](super::CREATE_LOCKED) on it, as the node
+    /// requested. This afield extension is hidden from the kernel.
     pub const LOCKED: u32 = 1 << 30;
-    /// afield extension, set by home and hidden from the kernel: the new file is in the job's private `/tmp`,
-    /// and the node may [store its data locally](super::write_flag::RETAINED) instead of sending it home.
+    /// Home allows the node to [store the new file's data locally](super::write_flag::RETAINED) instead of
+    /// sending it home, because the file is in the job's private `/tmp`. This afield extension is hidden from
+    /// the kernel.
     pub const RETAIN: u32 = 1 << 29;
-    /// afield extension, set by home and hidden from the kernel: the node may put whatever this session writes
-    /// into its on-disk content cache.
+    /// Home allows the node to keep the data that this session's guests write in its disk cache of file
+    /// contents. This afield extension is hidden from the kernel.
     pub const STORE_WRITES: u32 = 1 << 24;
 }
 
@@ -305,7 +307,7 @@ pub mod set_flag {
     pub const ACCESS_TIME: u32 = 1 << 4;
     /// Set `mtime`.
     pub const MODIFY_TIME: u32 = 1 << 5;
-    /// `handle` is the open file that the call was made on.
+    /// The `handle` field is valid: the attributes are changed through that open file, as by `ftruncate`.
     pub const HANDLE: u32 = 1 << 6;
     /// Set `atime` to the server's current time.
     pub const ACCESS_TIME_NOW: u32 = 1 << 7;
@@ -317,7 +319,8 @@ pub mod set_flag {
     pub const CHANGE_TIME: u32 = 1 << 10;
     /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 11;
-    /// afield extension, set by the node: the request is asynchronous, and home replies only on failure.
+    /// The node has already reported this `SETATTR` to the guest as successful, so home replies only on
+    /// failure. This flag is an afield extension.
     pub const BEHIND: u32 = 1 << 31;
 }
 
@@ -330,38 +333,39 @@ pub mod release_flag {
     pub const FLUSH: u32 = 1 << 0;
     /// Drop the open file's `flock` lock.
     pub const FLOCK_UNLOCK: u32 = 1 << 1;
-    /// afield extension, set by the node: the file is idle. Home closes it and reopens it on the next use of
-    /// the handle. An error reply means that the file stays open.
+    /// The node asks home to close an idle file but keep its FUSE handle valid, reopening the file on next
+    /// use (afield extension). If home replies with an error, the file stays open.
     pub const SUSPEND: u32 = 1 << 31;
 }
 
 /// Bit of [`LockRequest::flags`]: a `flock` lock, not a POSIX record lock.
 pub const LOCK_FLOCK: u32 = 1 << 0;
 
-/// [`LockRequest`] flag set by afield on the node: the caller used an open file description lock
-/// (`F_OFD_SETLK` and related commands). The kernel's request does not indicate this.
+/// [`LockRequest`] flag that marks an open file description lock (`F_OFD_SETLK` and related commands). The
+/// node adds it because FUSE does not distinguish these from POSIX record locks.
 pub const LOCK_OFD: u32 = 1 << 31;
 
-/// [`FlushRequest`] flag set by the node: `close` has already returned to the caller. Home's reply only
-/// acknowledges earlier writes.
+/// [`FlushRequest`] flag set by the node when the guest's `close` has already returned. Home's reply then
+/// only confirms that it has executed the earlier file writes.
 pub const FLUSH_ASYNC: u32 = 1;
 
-/// [`LockRequest`] flag set by afield on the node: an asynchronous unlock whose caller has already continued.
-/// There is no reply.
+/// [`LockRequest`] flag set by the node on an unlock that it has already reported to the guest as successful.
+/// Home sends no reply.
 pub const LOCK_ASYNC: u32 = 1 << 30;
 
-/// [`AccessRequest`] mask bit set by afield on the node: if access is granted, the directory becomes the
-/// caller's working directory.
+/// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If home grants access to the
+/// directory, it becomes the caller's working directory.
 pub const ACCESS_CHDIR: u32 = 1 << 31;
 
-/// Mask bit set together with [`ACCESS_CHDIR`]: the directory is the job's initial working directory,
-/// which its deputy already has. There is no permission check, as in a native run, and no reply.
+/// FUSE `ACCESS` mask bit, set with [`ACCESS_CHDIR`] when a new job enters its initial working directory. The
+/// deputy is already in that directory, so home checks no permissions, as in a native run, and sends no
+/// reply.
 pub const ACCESS_JOB_START: u32 = 1 << 30;
 
 /// Bits of [`WriteRequest::write_flags`].
 pub mod write_flag {
-    /// A delayed write from the page cache. The kernel picks any writable handle of the file, not necessarily
-    /// the writer's.
+    /// The write is a writeback from the page cache. Its file handle may be any writable handle of the file,
+    /// not necessarily that of the process that dirtied the pages.
     pub const CACHE: u32 = 1 << 0;
     /// `lock_owner` is valid.
     pub const LOCK_OWNER: u32 = 1 << 1;
@@ -371,36 +375,37 @@ pub mod write_flag {
     /// complete. Home performs it before handling any later message from the node. Home replies only if the
     /// write fails, is slow, or [requests a reply](WANTS_REPLY).
     pub const BEHIND: u32 = 1 << 31;
-    /// Set by the node: asks home for a reply that states whether later writes may use
+    /// The node asks home to reply to this write, and to state whether later writes to the file may use
     /// [write-behind](BEHIND).
     pub const WANTS_REPLY: u32 = 1 << 30;
-    /// Set by the node: the data is in memory shared with home instead of following the request.
+    /// The node has put the data to write in memory shared with home, instead of appending it to the FUSE
+    /// request.
     pub const SHARED: u32 = 1 << 29;
-    /// Set by the node on a write to a temporary file whose data it stores on its own disk. The request
-    /// carries no data; home only updates the file's size and modification time.
+    /// The node keeps the data of this write to a temporary file on its own disk. Home receives no data, and
+    /// only updates the file's size and modification time.
     pub const RETAINED: u32 = 1 << 28;
-    /// Set by the node on a write that sends home the data of a file [stored on the node](RETAINED). Such a
-    /// write has no file handle. An empty one ends the series, and is the only one with a reply.
+    /// The write uploads part of a temporary file that was so far [stored only on the node](RETAINED), and
+    /// has no file handle. An empty write ends the upload; home replies only to that one.
     pub const SPILL: u32 = 1 << 27;
 }
 
-/// Bit of [`WriteReply::padding`], set by home and hidden from the kernel: later writes may use
-/// [write-behind](write_flag::BEHIND).
+/// Bit of [`WriteReply::padding`] with which home allows [write-behind](write_flag::BEHIND) for later writes
+/// to the file. The node clears it before passing the reply to the kernel.
 pub const WRITE_BEHIND_ALLOWED: u32 = 1 << 0;
 
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
 
-/// Bit of [`ReadRequest::read_flags`], set by afield on the node: home reads into shared memory and replies
-/// with a [`SharedReadReply`].
+/// Bit of [`ReadRequest::read_flags`] with which a node on the same machine asks home to put the file data in
+/// memory that they share. Home replies with a [`SharedReadReply`] instead of the data.
 pub const READ_SHARED: u32 = 1 << 31;
 
-/// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]: asks home to pass the file's descriptor to
-/// a node on the same machine, if allowed.
+/// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]. A node on the same machine as home sets it
+/// to ask for the file's descriptor, so that it can read the file directly. Home may refuse.
 pub const READ_HAND_OVER: u32 = 1 << 30;
 
-/// Bit of [`ReadRequest::read_flags`], set by afield on the node: the request ends with the hash of the data
-/// that the node expects. If it is right, home replies with [`READ_MATCHES`] instead of the data.
+/// Bit of [`ReadRequest::read_flags`] that makes a read conditional: the node appends the hash of the data
+/// that it expects. If the file's data has that hash, home replies with [`READ_MATCHES`] instead of the data.
 pub const READ_IF_DIFFERENT: u32 = 1 << 29;
 
 /// The error number with which home answers a [`READ_IF_DIFFERENT`] read if the node already has the right
@@ -420,13 +425,13 @@ pub struct FileIoctl {
     pub command: u32,
     /// Size of the argument buffer in bytes.
     pub bytes: usize,
-    /// Whether the command sets a value, so that the buffer is an input.
+    /// Whether the `ioctl` sets a value, and so reads its argument buffer instead of filling it.
     pub sets: bool,
 }
 
 impl FileIoctl {
-    /// All file `ioctl` commands that home supports. Each is either harmless or subject to the file owner's
-    /// permissions.
+    /// The `ioctl` commands that home executes on files for guests. They only get or set inode attributes,
+    /// and setting is subject to the file owner's permissions.
     pub const ALL: [Self; 5] = [
         // FS_IOC_GETFLAGS and FS_IOC_SETFLAGS encode the size of a `long` but take an `int`.
         Self::new(0x8008_6601, 4, false),
@@ -453,8 +458,8 @@ impl FileIoctl {
     }
 }
 
-/// Private `ioctl` command for `flock` on a directory, with the operation as its argument. The kernel does
-/// not forward directory locks to FUSE servers.
+/// An afield-specific `ioctl` command that replaces `flock` on a directory, which the kernel does not forward
+/// to FUSE servers. Its argument is the `LOCK_*` value passed to `flock`.
 pub const FLOCK_DIRECTORY: u32 = 0xfa66;
 
 /// Bits of [`IoctlRequest::flags`] and [`IoctlReply::flags`].
@@ -463,7 +468,8 @@ pub mod ioctl_flag {
     pub const COMPAT: u32 = 1 << 0;
     /// The data size is not restricted to the size encoded in the command number.
     pub const UNRESTRICTED: u32 = 1 << 1;
-    /// Asks the kernel to retry with the iovecs in the reply.
+    /// Asks the kernel to resend the `ioctl` request with the ranges of the caller's memory that the FUSE
+    /// reply lists.
     pub const RETRY: u32 = 1 << 2;
     /// The `ioctl` uses the 32-bit ABI.
     pub const BITS_32: u32 = 1 << 3;
@@ -498,20 +504,21 @@ pub const EXPIRE_ONLY: u32 = 1 << 0;
 /// Flag that `execve` adds to an open file's flags when it opens a program (`__FMODE_EXEC`).
 pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 
-/// Bit of an [`OpenRequest`]'s `open_flags`, set by afield on the node: the caller's `open` has already
-/// returned. Home must open the file before handling any later request, and sends no information about the
-/// file's contents.
+/// Bit of an [`OpenRequest`]'s `open_flags` that the node sets when the guest's `open` has already returned.
+/// Home must open the file before handling any later FUSE request, and attaches no file data or hashes to its
+/// reply.
 pub const OPEN_ASYNC: u32 = 1 << 31;
 
-/// Bit of an [`OpenRequest`]'s `open_flags`, set by afield on the node: it has the hashes of the file's
-/// contents, so home need not send them.
+/// Bit of an [`OpenRequest`]'s `open_flags` that the node sets when it already has the hashes of the file's
+/// contents. Home then need not attach them to its reply.
 pub const OPEN_HAS_HASHES: u32 = 1 << 24;
 
 /// Bit of a [`CreateRequest`]'s `open_flags`, set by afield on the node: if the request creates the file,
 /// home immediately takes an exclusive `flock` on it.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
-/// [`Attributes`] flag set by home for the node: reads will not update the atime for the next hour.
+/// [`Attributes`] flag with which home tells the node that reading the file will not change its atime for the
+/// next hour.
 pub const ATTRIBUTES_ATIME_STABLE: u32 = 1 << 31;
 
 /// A device number in the 32-bit encoding of [`Attributes::device`] and [`MakeNodeRequest::device`].

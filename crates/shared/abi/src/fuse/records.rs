@@ -26,7 +26,7 @@ records! {
         length: u32,
         /// An [`Opcode`](super::Opcode).
         opcode: u32,
-        /// Pairs the request with its reply.
+        /// The ID of the FUSE request, which its reply repeats.
         unique: u64,
         /// ID of the inode that the request operates on.
         node: u64,
@@ -298,7 +298,8 @@ records! {
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// Location in shared memory if `READ_SHARED` is set. Zero padding in the kernel's struct.
+        /// If `READ_SHARED` is set, where home must put the file data in the memory that it shares with the
+        /// node. In the kernel's struct this field is zero padding.
         shared_offset: u32,
     }
 
@@ -316,11 +317,13 @@ records! {
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// Location in shared memory if `write_flag::SHARED` is set. Zero padding in the kernel's struct.
+        /// If `write_flag::SHARED` is set, where the data to write is in the memory shared by the node and
+        /// home. In the kernel's struct this field is zero padding.
         shared_offset: u32,
     }
 
-    /// Home's reply to a read into shared memory. Never passed to the kernel.
+    /// Home's reply to a FUSE read whose data it has put in memory shared with the node. The kernel gets that
+    /// data, never this struct.
     SharedReadReply, 8 {
         /// Number of bytes read.
         size: u32,
@@ -332,8 +335,8 @@ records! {
     WriteReply, 8 {
         /// Number of bytes written.
         size: u32,
-        /// Carries [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) from home to the node. Zero when
-        /// passed to the kernel.
+        /// Padding that home uses to send the [`WRITE_BEHIND_ALLOWED`](super::WRITE_BEHIND_ALLOWED) flag. The
+        /// node clears it before passing the reply to the kernel.
         padding: u32,
     }
 
@@ -397,7 +400,7 @@ records! {
         padding: u32,
     }
 
-    /// Size of a value or list of extended attributes.
+    /// The reply to a `GETXATTR` or `LISTXATTR` request that asks only for the required buffer size.
     GetExtendedReply, 8 {
         /// Size in bytes.
         size: u32,
@@ -729,8 +732,8 @@ records! {
     /// Header of a `READDIRPLUS` entry. The name follows, padded to
     /// [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
     DirectoryEntryPlus, 152 {
-        /// Lookup result, which increments the inode's lookup count. Inode ID zero means that no result is
-        /// provided.
+        /// The result of looking up this directory entry. It increments the inode's lookup count as a
+        /// `LOOKUP` reply does, unless the inode ID is zero, which means no result.
         entry: EntryReply,
         /// The directory entry header.
         directory: DirectoryEntry,

@@ -7,7 +7,8 @@
 
 use std::fmt::{Display, Write};
 
-/// Defines one constant per row, and `ROWS` with all of them: `NAME: outcomes, "what", "note";`.
+/// Defines rows of the table that says which process state survives migration. Each `NAME: outcomes, "what",
+/// "note";` becomes a constant, and `ROWS` lists them all.
 macro_rules! rows {
     ($($name:ident: $outcomes:expr, $what:literal, $note:literal;)*) => {
         $(
@@ -51,7 +52,7 @@ pub enum Outcome {
     Carried,
     /// This state prevents migration, so the process continues where it is.
     Refused,
-    /// A process cannot acquire this state on the machine that it would migrate from.
+    /// The case cannot arise: a process cannot have this kind of state on the migration's source machine.
     Impossible,
 }
 
@@ -59,21 +60,23 @@ pub enum Outcome {
 pub const CARRIED: [Outcome; 3] = [Outcome::Carried; 3];
 /// The outcomes for state that prevents migration in every direction.
 pub const REFUSED: [Outcome; 3] = [Outcome::Refused; 3];
-/// The migration outcomes for state that no guest can have: a native process with such state cannot leave
-/// home.
+/// The migration outcomes for a kind of process state that can exist only at home. It prevents migration to a
+/// node, and no guest can acquire it.
 pub const HOME_ONLY: [Outcome; 3] = [Outcome::Refused, Outcome::Impossible, Outcome::Impossible];
 
 /// One kind of process state, and how migration treats it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Row {
-    /// The name of the row's constant, and of the end-to-end test case that checks the row.
+    /// The identifier of this kind of process state. It names both the Rust constant and the end-to-end
+    /// migration test case.
     pub name: &'static str,
-    /// Describes the state, as a noun phrase that follows "it has" in the error for a refused migration.
+    /// A noun phrase for this kind of process state. The error for a refused migration prints it after "it
+    /// has".
     pub what: &'static str,
     /// Whether the state survives or prevents migration, for each direction in [`Route::ALL`].
     pub outcomes: [Outcome; 3],
-    /// Advice for the user if this state prevents migration, or which parts of it are not preserved. May be
-    /// empty.
+    /// A remark for users on this kind of process state: what to do if it prevents migration, or which parts
+    /// migration loses. May be empty.
     pub note: &'static str,
 }
 
@@ -110,7 +113,7 @@ impl Row {
 /// A section of the table of process state, such as memory or descriptors.
 #[derive(Debug, Clone, Copy)]
 pub struct Area {
-    /// The name of the module that defines the section's rows.
+    /// The name of the Rust module that defines this section of the table of process state.
     pub name: &'static str,
     /// The section's heading in `docs/state.md`.
     pub title: &'static str,

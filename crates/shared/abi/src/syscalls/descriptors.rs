@@ -26,21 +26,22 @@ pub const SET_FILE_ATTRIBUTES: u32 = 0x401c_5820;
 /// `F_GETOWN_EX`.
 const OWNER_COMMANDS: &[u32] = &[libc::F_SETOWN as u32, libc::F_GETOWN as u32, 10, 11, 15, 16];
 
-/// Length of an input socket address. The kernel rejects addresses longer than `sockaddr_storage`.
+/// The length of the socket address passed to `bind` or `connect`. It is capped at the size of
+/// `sockaddr_storage`, since the kernel rejects longer addresses.
 const ADDRESS: Len = Argument {
     index: 2,
     unit: 1,
     max: 128,
 };
-/// Length of an output socket address buffer, read from the `addrlen` argument.
+/// The length of the buffer in which a call such as `accept` returns a socket address, read from `*addrlen`.
 const ADDRESS_BUFFER: Len = Pointee { index: 2, max: 128 };
 
 /// Maximum size of a socket option value.
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
 const PRIVATE: &str = "on the node for private sockets";
-/// The note in `docs/syscalls.md` for `bind` and `connect`. They fail on a socket pair that exists only on
-/// the node, because home would not know the address.
+/// The note in `docs/syscalls.md` that `bind` and `connect` fail on a socket pair that exists only on the
+/// node. Home would not know of an address given to such a socket.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
 const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";

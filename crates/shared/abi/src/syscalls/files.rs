@@ -1,4 +1,5 @@
-//! Table rows for file calls, which the node's kernel executes on a root file system served by home.
+//! System call table rows for file system calls. The node's kernel executes them on a FUSE mount of home's
+//! file tree.
 
 use super::Arg::{Fd, In, Out, String, Value};
 use super::Class::{Both, Event, File, Home, Never};
@@ -16,8 +17,8 @@ const XATTR_NOTE: &str =
 const DEVICE: u32 = libc::S_IFCHR;
 /// Documentation text for the condition that the mode passed to `mknod` specifies a device.
 const IS_DEVICE: &str = "mode specifies a device";
-/// The system call table's explanation of which file types `mknod` creates directly and which through the
-/// deputy.
+/// The note in `docs/syscalls.md` for `mknod`: the deputy creates devices, and other file types are created
+/// through FUSE.
 const DEVICES: &str = "FIFOs, sockets and regular files; devices by the deputy";
 
 /// Length of an xattr value: the fourth argument, capped at `XATTR_SIZE_MAX`.

@@ -46,17 +46,20 @@ pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 /// Where a call is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Class {
-    /// Executed by the node's kernel on node-local objects.
+    /// The node's kernel executes the system call without involving home.
     Node,
-    /// Executed by the node's kernel, which reaches home through the FUSE server when necessary.
+    /// The node's kernel executes the system call, and reaches home's files through the FUSE server when
+    /// necessary.
     File,
     /// Executed by the deputy.
     Home,
-    /// Executed by the deputy and, on success, also by the node's kernel, whose result is returned.
+    /// The deputy executes the system call first. If it succeeds, the node's kernel executes it too, and the
+    /// guest gets the node's result.
     Both,
-    /// Intercepted because afield must observe or handle the call itself.
+    /// afield intercepts the system call on the node, to observe it or to handle it itself.
     Event(Interception),
-    /// Unsupported on a node. Fails with this errno and is reported to the user once.
+    /// The system call is unsupported on a node and fails with this errno. The user is notified the first
+    /// time.
     Never(i32),
 }
 
@@ -104,7 +107,7 @@ pub struct Rule {
     pub test: Test,
     /// Where the call is executed if the rule matches.
     pub class: Class,
-    /// Argument types if the rule matches; `None` keeps the system call's default types.
+    /// How each argument is forwarded to home if this rule matches. `None` keeps the system call's default.
     pub shape: Option<[Arg; 6]>,
     /// Restart behavior of an interrupted call if the rule matches.
     pub restart: Restart,
@@ -115,7 +118,8 @@ pub struct Rule {
 /// How a system call argument is marshalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arg {
-    /// Ignored by the kernel, or not needed from home; passed as 0.
+    /// The argument is forwarded to home as 0, because the kernel ignores it or the node does not need its
+    /// output from home.
     None,
     /// An integer, passed unchanged.
     Value,
@@ -126,17 +130,19 @@ pub enum Arg {
     In(Len),
     /// Memory that the call writes in full if it succeeds.
     Out(Len),
-    /// Memory that the call reads and writes, or writes only in part, so that the rest has to survive the round trip.
+    /// A pointer to memory that is copied to home and back. The system call either reads and writes it, or
+    /// writes only a part and must leave the rest intact.
     InOut(Len),
     /// A path of at most 4096 bytes with its NUL.
     String,
 }
 
 impl Arg {
-    /// Returns the buffer size of the argument at position `index`, given the call's registers.
+    /// Returns the size of the buffer that system call argument `index` points to, or `None` if the argument
+    /// is a string or not a pointer.
     ///
-    /// Returns `None` unless the argument is a buffer whose length follows from the registers. Returns
-    /// `Some(0)` if there is nothing to transfer, as for a NULL pointer, which is forwarded as NULL.
+    /// Returns `Some(0)` if there is nothing to copy between node and home, as for a NULL pointer, which is
+    /// forwarded as NULL.
     pub fn bytes(self, index: usize, arguments: &[u64; 6]) -> Option<u32> {
         match self {
             Self::In(length) | Self::Out(length) | Self::InOut(length) => Some(if arguments[index] == 0 {
@@ -148,12 +154,13 @@ impl Arg {
         }
     }
 
-    /// Returns true if the buffer is copied to home.
+    /// Returns whether this system call argument points to memory that is copied to home before the call.
     pub fn is_input(self) -> bool {
         matches!(self, Self::In(_) | Self::InOut(_) | Self::String)
     }
 
-    /// Returns true if the buffer is copied back from home.
+    /// Returns whether this system call argument points to memory that is copied back from home after the
+    /// call.
     pub fn is_output(self) -> bool {
         matches!(self, Self::Out(_) | Self::InOut(_))
     }
@@ -174,8 +181,8 @@ pub enum Len {
         /// Maximum number of elements.
         max: u32,
     },
-    /// A byte count read from the `int` that argument `index` points to (a 4-byte in-out buffer), capped at
-    /// `max`. A negative count means zero.
+    /// The length in bytes is in the `int` that system call argument `index` points to, which the call may
+    /// update, as with `addrlen`. It is capped at `max`, and a negative value means zero.
     Pointee {
         /// Index of the argument that points to the count.
         index: u8,
@@ -185,8 +192,8 @@ pub enum Len {
 }
 
 impl Len {
-    /// Returns the length in bytes for the given registers. For [`Len::Pointee`], whose count is in memory,
-    /// returns the maximum.
+    /// Returns the length in bytes of a system call's buffer, given the call's `arguments`. For
+    /// [`Len::Pointee`], returns the maximum, because the actual length is in guest memory.
     pub fn bytes(self, arguments: &[u64; 6]) -> u32 {
         match self {
             Self::Fixed(bytes) => bytes,
@@ -202,10 +209,10 @@ impl Len {
 /// Restart behavior of a call that a signal interrupts before it has had any effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Restart {
-    /// Always restarted, whichever handler ran, because the call is natively uninterruptible
-    /// (`ERESTARTNOINTR`).
+    /// The system call restarts after any signal handler (`ERESTARTNOINTR`), because signals cannot interrupt
+    /// it natively.
     Always,
-    /// Fails with `EINTR`, whether or not a handler ran.
+    /// The interrupted system call fails with `EINTR`, whether or not a signal handler ran.
     Fails,
     /// Restarted if there is no handler or the handler has `SA_RESTART` (`ERESTARTSYS`).
     Restart,
@@ -250,7 +257,7 @@ pub struct Row {
     /// Selects the call-specific code that the node runs when this system call raises a seccomp user
     /// notification.
     pub handler: Handler,
-    /// Argument types for forwarding, unless a matching rule overrides them.
+    /// How each argument is forwarded to home, unless a matching entry of `rules` overrides this.
     pub shape: [Arg; 6],
     /// Restart behavior of an interrupted call if no rule matches.
     pub restart: Restart,
@@ -273,7 +280,7 @@ impl Row {
         self.rule(arguments).map_or(self.class, |rule| rule.class)
     }
 
-    /// Returns the call's argument types for the given arguments.
+    /// Returns how each argument is forwarded to home when the system call is made with these values.
     pub fn shape(&self, arguments: &[u64; 6]) -> &[Arg; 6] {
         self.rule(arguments)
             .and_then(|rule| rule.shape.as_ref())
@@ -361,7 +368,7 @@ impl Rule {
     }
 }
 
-/// Creates a row with default settings, to be refined by the builder methods.
+/// Creates the table entry for system call `number`, with defaults that the builder methods can override.
 const fn call(number: u32, class: Class) -> Row {
     Row {
         number,

@@ -69,12 +69,12 @@ struct Peer {
     pid: u32,
     /// The key that identifies the client's home machine, if the client is remote.
     home: Option<String>,
-    /// The mailbox that the client is bound to, if it connected through that mailbox's own socket.
+    /// The name of a mailbox, if the client connected to the socket dedicated to that mailbox.
     mailbox: Option<Arc<str>>,
     open: BTreeSet<Ticket>,
 }
 
-/// An outstanding request.
+/// A client's outstanding request to the coordination server, for example for a lock or a message.
 #[derive(Debug)]
 struct PendingRequest {
     connection: Connection,
@@ -141,8 +141,8 @@ impl Hub {
         }
     }
 
-    /// Returns whether the server has run out of [fencing tokens](Self::add_tokens) and should be given more
-    /// before the next message.
+    /// Returns whether the server has no [fencing tokens](Self::add_tokens) left for granting locks. If so,
+    /// the caller should supply more before passing it the next client message.
     pub fn wants_tokens(&self) -> bool {
         self.locks.tokens_left() == 0
     }
@@ -164,7 +164,8 @@ impl Hub {
         self.flush_outcomes(now);
     }
 
-    /// Registers a new client. `mailbox` is set if it connected through that mailbox's own socket.
+    /// Registers a new client of the coordination server. If the client connected to a socket dedicated to
+    /// one mailbox, `mailbox` is that mailbox's name.
     pub fn open(&mut self, connection: Connection, pid: u32, mailbox: Option<Arc<str>>) {
         let peer = Peer {
             pid,
@@ -256,7 +257,8 @@ impl Hub {
         own.chain(others.into_iter().flatten()).min()
     }
 
-    /// Processes expired timeouts and leases.
+    /// Times out clients' overdue requests, and takes locks and messages back from clients that have been
+    /// unreachable for too long.
     pub fn advance(&mut self, now: Now) {
         self.locks.advance(now.time);
         self.mailboxes.advance(now.time);
@@ -284,7 +286,8 @@ impl Hub {
         self.last_ticket
     }
 
-    /// Registers an outstanding request and returns the unique ID assigned to it.
+    /// Records a client's request to the coordination server as outstanding, and returns the unique ID
+    /// assigned to it.
     fn add_request(&mut self, connection: Connection, id: Option<String>, what: RequestKind) -> Ticket {
         self.last_ticket += 1;
         let ticket = Ticket(self.last_ticket);
@@ -300,7 +303,7 @@ impl Hub {
         ticket
     }
 
-    /// Removes an outstanding request and returns it.
+    /// Removes and returns the record of the outstanding client request with ID `ticket`.
     fn finish(&mut self, ticket: Ticket) -> Option<PendingRequest> {
         let asked = self.pending.remove(&ticket)?;
         self.finding.remove(&ticket);

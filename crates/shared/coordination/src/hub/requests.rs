@@ -14,14 +14,15 @@ use crate::{Connection, Ticket, Time};
 /// The default lease: how long an unreachable holder retains its lock.
 pub const LEASE_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The minimum lock lease. Home and node detect a lost connection within about two seconds of each other, and
-/// the node then stops its guests. With a shorter lease, the next holder could overlap with the previous one.
+/// The minimum time for which an unreachable client keeps its lock. A node that loses its connection stops
+/// its guests within about two seconds of home noticing, so with less time the old holder could still be
+/// running when the next gets the lock.
 pub const LEASE_MIN: Duration = Duration::from_secs(3);
 
 /// Timeouts of this length or more are treated as infinite.
 const TIME_MAX: Duration = Duration::from_secs(10 * 365 * 86_400);
 
-/// The reason for refusing a request.
+/// The reason why the coordination server rejects a client's request.
 enum Refusal {
     Malformed(ProtocolError),
     Unknown,

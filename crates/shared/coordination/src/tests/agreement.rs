@@ -76,7 +76,7 @@ struct Home {
     connections: [Option<u64>; NODES],
     /// The time at which the simulated command that ran under the lock exits. Set when the lock is lost.
     ends: Option<Time>,
-    /// The time of the home's next action.
+    /// The simulated time at which this lock client acts next.
     due: Time,
     call: usize,
 }
@@ -87,7 +87,8 @@ struct Simulation {
     is_lossy: bool,
     nodes: Vec<Node>,
     homes: Vec<Home>,
-    /// The home and node indices of each connection.
+    /// Maps each simulated connection to the indices of its lock client (a home) and its lock server (a
+    /// node).
     ends: BTreeMap<u64, (usize, usize)>,
     register: Register,
     history: Vec<(usize, Act<RegisterOperation>)>,
@@ -180,7 +181,7 @@ impl Simulation {
         self.deliver();
     }
 
-    /// Sends the pending output of all nodes and homes.
+    /// Passes the pending messages of all lock servers and clients to the simulated network.
     fn deliver(&mut self) {
         for node in &mut self.nodes {
             while let Some(output) = node.hub.poll() {

@@ -21,16 +21,14 @@ struct Simulation {
     hub: Hub,
     now: u64,
     is_call: bool,
-    /// The two clients' endpoints while they exchange messages directly; `None` while the mailbox server
-    /// relays. The next field holds the packets in flight to each.
+    /// The state of both ends of the direct channel between the two clients. `None` while the mailbox server
+    /// relays their messages.
     ends: Option<[Endpoint; 2]>,
     in_flight: [VecDeque<Packet>; 2],
-    /// Simulated socket buffer of the messages that the mailbox server has not read yet. The next field
-    /// buffers the server's messages to each client.
+    /// Messages that have been sent to the mailbox server and that it has not read yet.
     outbox: VecDeque<Vec<u8>>,
     inbox: [VecDeque<Vec<u8>>; 2],
-    /// Whether each client is asleep in `poll`. The next field says whether a one-shot wakeup is armed on the
-    /// client's socket to the mailbox server.
+    /// Whether each of the two simulated mailbox clients is asleep in `poll`.
     sleeps: [bool; 2],
     is_watched: [bool; 2],
     is_sending: bool,
@@ -126,7 +124,7 @@ impl Simulation {
         self.is_watched[end] |= !is_ready && self.ends.is_none();
     }
 
-    /// Wakes a client if its endpoint has a newly readable message.
+    /// Wakes a client from `poll` if a message has become readable on the direct channel from its peer.
     fn wake(&mut self, end: usize) {
         if self.ends.as_mut().is_some_and(|ends| ends[end].take_wakeup()) {
             self.sleeps[end] = false;
@@ -289,8 +287,8 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// When one endpoint of a direct mailbox channel fails, the outstanding messages are recovered from the
-/// other.
+/// If one of two directly connected mailbox clients fails, their unfinished messages are recovered from the
+/// surviving client's state.
 #[test]
 fn messages_survive_a_lost_endpoint() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
@@ -328,8 +326,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// If a client is lost while its request is being served, the reply must not be delivered to the next
-/// requesting client.
+/// If a mailbox client disappears while a server is handling its request, the server's reply must not reach
+/// the next client.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

@@ -61,8 +61,7 @@ struct Simulation {
     hub: Hub,
     clients: Vec<Client>,
     owners: BTreeMap<u64, usize>,
-    /// Number of messages sent. The next two fields hold the messages that the mailbox confirmed as stored,
-    /// and those that it delivered.
+    /// Number of messages that the simulated clients have sent to the mailbox.
     sent: u64,
     kept: BTreeSet<u64>,
     received: BTreeSet<u64>,

@@ -25,8 +25,8 @@ pub type End = usize;
 enum State {
     #[default]
     Open,
-    /// The client's end of the connection has timed out but sends no close notice yet. The notice would make
-    /// the server release a lock under which a process may still be working.
+    /// The client has timed out but has not told the server yet. Closing the connection now would make the
+    /// server release a lock that a process may still rely on.
     Quiet,
     /// The end is closed, and keeps announcing that until its peer has closed too.
     Closed,

@@ -39,11 +39,12 @@ impl Random {
 /// A simulated client's operation on the shared counter that the lock protects.
 #[derive(Debug, Clone, PartialEq)]
 pub enum RegisterOperation {
-    /// A read that returned this value.
+    /// A read of the shared counter, which returned this value.
     Read(u64),
     /// An increment of the shared counter, which had this value before.
     Increment(u64),
-    /// An operation without effect, because the lock-protected counter rejected it or the client exited.
+    /// An attempt to access the shared counter that had no effect, because the counter rejected it or the
+    /// client exited.
     Nothing,
 }
 
@@ -181,8 +182,8 @@ impl Simulation {
         }
     }
 
-    /// Checks that first deliveries are in per-sender order and that exactly the redeliveries are flagged
-    /// `again`.
+    /// Checks a delivered mailbox message. `again` must be set if and only if the message was delivered
+    /// before, and new messages from one sender must arrive in order.
     fn check_message(&mut self, number: u64, again: bool) {
         assert_eq!(!self.seen.insert(number), again, "message {number}");
         let (sender, count) = self.sent[&number];

@@ -15,8 +15,9 @@ use crate::injector::Caller;
 /// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binding {
-    /// An open file in the process's own `/proc/PID` directory. Descriptor `number` initially refers to
-    /// `/proc`; the thread with index `thread` replaces it by opening `path` relative to it.
+    /// Reopens a file in the process's own `/proc/PID` directory as descriptor `number`, which until then
+    /// refers to `/proc`. `path` is relative to `/proc`, and `thread` is the index of the thread that must
+    /// open it.
     ProcFile {
         number: u32,
         thread: usize,

@@ -10,7 +10,8 @@ use crate::restore::Restore;
 const NAME_BYTES_MAX: usize = 249;
 
 impl Restore {
-    /// Creates a `memfd` for each shared memory object that the caller has not opened.
+    /// Creates a memfd in the process being restored for each mapped shared memory object that has no
+    /// descriptor yet.
     pub(super) fn open_memory(&mut self) -> Result<(), Error> {
         for index in 0..self.files.len() {
             if self.files[index] >= 0 {
@@ -49,7 +50,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Returns the highest mapped offset of a file.
+    /// Returns the file offset up to which the process maps `image.files[index]`, or 0 if it does not map
+    /// that file.
     fn mapped_end(&self, index: usize) -> u64 {
         let end_of = |mapping: &Mapping| match mapping.content {
             Content::File { file, offset, .. } if file as usize == index => offset + mapping.span.length(),

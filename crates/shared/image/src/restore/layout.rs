@@ -20,8 +20,8 @@ pub(super) struct Layout {
     pub(super) scratch: Span,
     /// Location of this kernel's vDSO.
     pub(super) vdso: Span,
-    /// The address range of the source machine's vDSO, including its data pages, and the address of its code.
-    /// `None` unless that vDSO has to be copied.
+    /// Where to place a copy of the source machine's vDSO: its address range including data pages, and the
+    /// address of its code. `None` if no copy is needed.
     pub(super) foreign: Option<(Span, u64)>,
 }
 
@@ -42,7 +42,7 @@ fn kernel_parts(mappings: &[Mapping]) -> Vec<(&str, Span)> {
     parts
 }
 
-/// Finds a range that is unmapped in both address spaces.
+/// Finds an address range of `length` bytes that overlaps no mapping in either list of `spaces`.
 fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     // Start above non-PIE executables and far below the kernel's mmap area.
     let mut free_range = Span {

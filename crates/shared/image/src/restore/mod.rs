@@ -112,7 +112,8 @@ impl Restore {
         self.layout.data()
     }
 
-    /// Returns the image for modification. [`Restore::finish`] applies any changes except those to mappings.
+    /// Returns the saved process state that is being restored, for modification. Changes take effect in
+    /// [`Restore::finish`], except for changes to mappings.
     pub fn image_mut(&mut self) -> &mut Image {
         &mut self.image
     }
@@ -156,10 +157,12 @@ pub struct Filler {
 }
 
 impl Filler {
-    /// Writes the parts of a pre-copied chunk that lie in `within`, the sorted ranges that were still
-    /// populated at the final stop ([`Image::present`]).
+    /// Writes the pre-copied pages in `piece` into the process being restored, skipping those outside
+    /// `within`. `within` lists, in order, the address ranges that still held pages when the source process
+    /// was last stopped ([`Image::present`]).
     ///
     /// # Errors
+    ///
     /// Same as [`Filler::fill`].
     pub fn fill_within(&self, piece: &[u8], within: &[Span]) -> io::Result<()> {
         let (spans, mut bytes) = pages::parse(piece).ok_or(io::ErrorKind::InvalidData)?;

@@ -21,15 +21,16 @@ const GUARD_REMOVE: u64 = 103;
 enum Change {
     /// The range is no longer mapped.
     Unmap,
-    /// The range belongs to a new mapping with this index. If `replaces` is set, the old one must be unmapped
-    /// first.
+    /// The address range now belongs to a new mapping, `Image::mappings[mapping]`. If `replaces` is set, the
+    /// range was mapped before and must be unmapped first.
     Map { mapping: usize, replaces: bool },
     /// Only the protection has changed.
     Protect { protection: u32 },
 }
 
 impl Restore {
-    /// Returns the descriptor of `file` if this restore already has it open with sufficient access.
+    /// Returns the descriptor with which the process being restored already has `file` open. A read-only
+    /// descriptor does not count if `file` must be writable.
     pub fn descriptor_of(&self, file: &MappedFile) -> Option<i32> {
         let is_it = |known: &MappedFile| {
             (known.device, known.inode, &known.path) == (file.device, file.inode, &file.path)
@@ -198,7 +199,8 @@ fn has_same_kernel(one: &Image, other: &Image) -> bool {
     parts(one) == parts(other) && one.vdso == other.vdso && one.origin.cpu == other.origin.cpu
 }
 
-/// Returns whether two mappings have the same backing where they overlap.
+/// Returns whether a mapping from an earlier image of a process and one from a later image map the same thing
+/// where they overlap: the same kind of anonymous memory, or the same part of a file.
 fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) -> bool {
     match (&old.content, &new.content) {
         (Content::Anonymous { .. }, Content::Anonymous { .. }) => {

@@ -44,8 +44,8 @@ fn function(vdso: &[u8], name: &str) -> Option<u64> {
     found.map(|(_, offset)| offset)
 }
 
-/// Patches the functions in `vdso`, a copy of another kernel's vDSO, to jump to trampolines in the page below
-/// it. These lead to this kernel's implementation.
+/// Patches `vdso`, a copy of another kernel's vDSO, so that its functions call this kernel's instead. Each
+/// patched function jumps through a trampoline in the page below the copy.
 fn redirect(vdso: &mut [u8]) -> Option<()> {
     functions(vdso)?.next()?;
     for (index, (name, _)) in VDSO_CALLS.iter().enumerate() {

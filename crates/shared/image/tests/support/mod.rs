@@ -366,7 +366,8 @@ impl Skeleton {
         }
     }
 
-    /// Restores the image into this process, with pages read from `source`, and resumes it.
+    /// Restores `image` into this stopped process, copying memory from the process with pid `source`, and
+    /// resumes the restored threads.
     fn fill(self, image: Image, source: i32, threads: usize) {
         let mut pages = Pages::new(source, &image).unwrap();
         let restore = Restore::begin(self.leader, image, &self.files).unwrap();

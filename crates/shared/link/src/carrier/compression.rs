@@ -22,8 +22,8 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The CPU time for compressing and decompressing, relative to that for compressing alone.
 const COST_FACTOR: f64 = 1.4;
 
-/// Limit on the back-off when compressing a frame saves no time: at most this many times its size is sent
-/// uncompressed before the next attempt.
+/// Limit on how long compression is suspended after compressing a frame saved no time. It is the amount of
+/// data to send uncompressed, as a multiple of that frame's size.
 const BACKOFF_MAX: usize = 256;
 
 /// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
@@ -36,8 +36,8 @@ const SAMPLES_MAX: usize = 64;
 /// Number of initial bandwidth measurements that may be less than [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Limits the cost of measuring bandwidth with uncompressed frames. They take at most `1 / PROBED_PART` of
-/// the bytes that could be compressed, and of the link's time.
+/// Limits how often a frame is sent uncompressed to measure the link's bandwidth. Such frames make up at most
+/// `1 / PROBED_PART` of the compressible bytes and of the link's time.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -55,7 +55,8 @@ struct Probe {
 pub(super) struct Policy {
     pending: Option<Probe>,
     previous: Option<Probe>,
-    /// The frame id of the latest bandwidth probe. It is even, and the reply has this id plus one.
+    /// The id of the latest `Probe` frame sent to measure bandwidth. The id is even, and the peer replies
+    /// with this id plus one.
     probe_id: u64,
     /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
@@ -107,8 +108,8 @@ impl Policy {
         self.skip_bytes = length * self.backoff;
     }
 
-    /// Starts timing the frame that was just queued, if a bandwidth measurement is due. Returns the id for
-    /// the `Probe` frame to send after it.
+    /// Starts a bandwidth measurement, if one is due, using the frame that was just queued. The caller must
+    /// then send a `Probe` frame with the returned id; the peer's reply ends the measurement.
     pub(super) fn start_probe(&mut self, now: Time, frame_bytes: usize, traffic: &Traffic) -> Option<u64> {
         if !self.is_probe_due(now, frame_bytes) {
             return None;
@@ -154,7 +155,7 @@ pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>
     (payload, cpu_time().saturating_sub(began))
 }
 
-/// Recovers the frame in the payload of a [`Kind::Compressed`] frame.
+/// Decompresses the payload of a [`Kind::Compressed`] frame into the original frame.
 pub(super) fn decompress(payload: &[u8]) -> Result<Frame, FrameError> {
     let (head, body) = payload.split_first_chunk().ok_or(FrameError::Compression)?;
     let frame::Head { kind, id, length } = frame::decode_head(head)?;

@@ -17,7 +17,8 @@ use crate::resume::{Phase, Timeout};
 const BACK_OFF_FIRST: Duration = Duration::from_millis(20);
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum sleep of the maintenance thread, in case a change does not wake it.
+/// Maximum time for which the link's timer and reconnection thread sleeps, as a safeguard against a missed
+/// wakeup.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
 /// Home's reconnection state.

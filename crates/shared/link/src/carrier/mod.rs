@@ -44,8 +44,8 @@ use handshake::{run_handshake, timespec};
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
-/// A thread writing a frame of at least `BULK_BYTES_MIN` bytes first reads pending acknowledgements if at
-/// least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
+/// Minimum size of a frame whose sender first reads the peer's acknowledgements, to free retransmission
+/// buffers. It does so only if at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
 const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
@@ -141,8 +141,8 @@ struct Shared {
     arrived: OwnedFd,
     /// Eventfd that wakes the thread that runs the link's timers and reconnects.
     wake: OwnedFd,
-    /// Eventfd that wakes the blocked writer that is polling the connection in place of the maintenance
-    /// thread.
+    /// Eventfd that wakes a sending thread that is polling the connection while it waits for space in the
+    /// send queue.
     wake_writer: OwnedFd,
     /// The instant from which the protocol state machine's timestamps are measured.
     began: Instant,
@@ -162,12 +162,14 @@ struct Inner {
     generation: u64,
     /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
     blocked: bool,
-    /// A writer waiting for queue space is polling the connection in place of the maintenance thread.
+    /// Whether a thread that waits for space in the send queue is polling the connection, so that the link's
+    /// maintenance thread need not.
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
     /// True while the `arrived` eventfd is readable, announcing pending frames or the session's end.
     signalled: bool,
-    /// Events not yet delivered to `on_event`. Recorded only once a callback is registered.
+    /// Connection state changes not yet passed to the `on_event` callback. None are queued before that
+    /// callback is registered.
     events: VecDeque<LinkEvent>,
     on_event: Option<OnEvent>,
     has_callback: bool,
@@ -175,7 +177,7 @@ struct Inner {
     closing_until: Option<Instant>,
     /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
-    /// Whether the maintenance thread has started. `finished` is set when it exits.
+    /// Whether the thread that runs the link's timers and reconnects has been started.
     maintenance_started: bool,
     finished: bool,
     /// The reason the last connection or reconnection attempt failed.
@@ -206,8 +208,9 @@ impl Carrier {
         )?)
     }
 
-    /// Starts a session on a node, with the id under which the daemon knows it. The time allowed for
-    /// reconnecting is what home requests, capped by `limits`.
+    /// Runs the node's side of the handshake for a new session with home. `session` is the id by which the
+    /// node's daemon knows the session. Home chooses how long the session survives a disconnection, up to
+    /// `limits.grace`.
     pub fn begin_on_node(
         stream: Arc<dyn ByteStream>,
         mut limits: Limits,
@@ -345,8 +348,9 @@ impl Carrier {
         self.write_with_hooks(class, kind, id, parts, around)
     }
 
-    /// Like `write_frame`, but also sends the extra frames, such as cache invalidations, that the `around`
-    /// hooks put before and after it. These are exempt from the queue limit.
+    /// Sends a frame like `write_frame`, preceded and followed by any extra frames, such as cache
+    /// invalidations, that the callbacks in `around` supply. The extra frames may exceed the send queue's
+    /// size limit.
     pub(crate) fn write_with_hooks(
         &self,
         class: Class,
@@ -495,7 +499,8 @@ impl Carrier {
         }
     }
 
-    /// Returns true if all data received so far has been consumed.
+    /// Returns true if the link has nothing to read: no queued frame, no bytes waiting on the connection, and
+    /// no end of session to report.
     pub fn is_drained(&self) -> bool {
         let stream = {
             let inner = self.shared.lock();
@@ -517,8 +522,8 @@ impl Carrier {
         self.shared.ready.as_fd()
     }
 
-    /// Closes the session in both directions. Local readers and writers see the close immediately, the peer's
-    /// after receiving everything sent before it.
+    /// Closes the session in both directions. Threads on this side see the close immediately; the peer sees
+    /// it after receiving all frames sent earlier.
     pub fn shutdown(&self) {
         let mut inner = self.shared.lock();
         if inner.close_reason.is_some() {
@@ -578,9 +583,9 @@ pub enum CarrierError {
     Timeout,
 }
 
-/// Returns the reordering class of a frame that is piggybacked on another. Invalidations must not overtake
-/// the file data they invalidate. Socket and pipe state updates may overtake bulk data, since they never
-/// refer to it.
+/// Returns whether an update frame of this kind may overtake queued bulk data, as a `Class`. Cache
+/// invalidations may not, because they must arrive after the file data that they invalidate. Socket and pipe
+/// state updates may, since they never refer to bulk data.
 fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
@@ -681,8 +686,8 @@ impl Shared {
         }
     }
 
-    /// Waits for an event that may free queue space. One of the waiting writers polls the connection itself,
-    /// which saves waking the maintenance thread.
+    /// Blocks a sending thread until the link's send queue may have free space. One of the blocked threads
+    /// polls the connection itself, which saves waking the maintenance thread.
     fn wait_for_capacity<'a>(&'a self, mut inner: MutexGuard<'a, Inner>) -> MutexGuard<'a, Inner> {
         let stream = match &inner.stream {
             Some(stream) if !inner.writer_is_polling => Arc::clone(stream),

@@ -19,9 +19,9 @@ struct RelayState {
     sockets: Mutex<Vec<TcpStream>>,
     /// If true, the test proxy closes new connections immediately.
     closed: AtomicBool,
-    /// Connections stay open, but no data is forwarded.
+    /// If true, the test proxy keeps connections open but forwards no data.
     silent: AtomicBool,
-    /// Data is forwarded at 1 MB/s at most.
+    /// If true, the test proxy forwards at most 1 MB/s.
     slow: AtomicBool,
     connections: AtomicUsize,
     passed_bytes: AtomicUsize,
@@ -252,7 +252,7 @@ fn an_orderly_end_comes_after_everything_that_was_sent() {
     node.finish();
 }
 
-/// The writer fills the receive window and its send queue before the peer starts reading.
+/// A sender that is blocked by a full receive window and send queue continues once the peer starts reading.
 #[test]
 fn blocked_writer_resumes_when_the_peer_reads() {
     let limits = Limits {

@@ -1,12 +1,13 @@
-//! The cgroup files by which runtimes choose the size of their thread pools and heaps.
+//! Shows guests the node's limits in the cgroup files, such as `cpu.max`, from which language runtimes size
+//! their thread pools and heaps.
 //!
-//! A guest sees home's hierarchy, so the paths that it has found stay valid when it moves. Only the contents
-//! of these files are the node's, in the format of home's cgroup version. Home recognizes such a file when
-//! it is opened and puts its [code](LimitFile::code) into the reply; the node then answers the reads.
+//! A guest sees home's cgroup hierarchy, so that paths stay valid when the guest moves. When a guest opens
+//! one of these files, home puts the file's [code](LimitFile::code) into the FUSE open reply. The node then
+//! answers reads with its own values, in the format of home's cgroup version.
 
 use super::{Memory, UNLIMITED_V1};
 
-/// The period in which CPU quotas are shown to guests, in microseconds.
+/// The CPU quota period that guests read from `cpu.max` and `cpu.cfs_period_us`, in microseconds.
 const PERIOD_US: u64 = 100_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -19,7 +20,8 @@ enum Value {
     LimitV2,
     Usage,
     Statistics,
-    /// The file always shows this text, the kernel's default, instead of home's setting.
+    /// Guests always read this text, the kernel's default value, from the cgroup file, whatever is set at
+    /// home.
     Default(&'static str),
 }
 
@@ -47,8 +49,9 @@ const FILES: [(&str, Value); 16] = [
 pub struct LimitFile(usize);
 
 impl LimitFile {
-    /// Flag in the padding field of a FUSE lookup's header: the node enforces the limit in this cgroup file,
-    /// so the file must appear to exist even if home's cgroup does not have the controller enabled.
+    /// Flag that a node sets in the header padding of a FUSE lookup for a cgroup file, such as `cpu.max`,
+    /// whose limit the node enforces. Home must then report that the file exists, even if its own cgroup
+    /// lacks that controller.
     pub const LOOKUP_REQUIRED: u16 = 1;
 
     pub fn named(name: &[u8]) -> Option<Self> {
@@ -68,7 +71,8 @@ impl LimitFile {
         (0..FILES.len()).map(Self).find(|file| file.code() == code)
     }
 
-    /// Returns whether this file must exist in a version 2 cgroup to show the given CPU and memory limits.
+    /// Returns whether a guest needs this cgroup v2 file to learn of the node's limits `cpus` and `memory`.
+    /// For example, it needs `cpu.max` only if there is a CPU quota.
     pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
         match FILES[self.0].0 {
             "cpu.max" => cpus.is_some(),

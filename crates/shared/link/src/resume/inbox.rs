@@ -23,7 +23,8 @@ struct Partial {
 /// Receive-side state of a session.
 #[derive(Debug)]
 pub struct Inbox {
-    /// The bytes received so far of an incomplete record.
+    /// The bytes of a record (a frame fragment or control message) that has only partly arrived from the
+    /// peer.
     part: Vec<u8>,
     /// Number of frame fragments received from the peer in this session.
     received: u64,
@@ -34,8 +35,8 @@ pub struct Inbox {
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
-    /// Total size of all frames that have begun to arrive, for flow control. Of these bytes, `taken_bytes`
-    /// have been consumed, and `credited_bytes` have been reported to the peer as consumed.
+    /// Total size of all frames that have begun to arrive in this session, consumed or not. Used to enforce
+    /// the receive window.
     begun_bytes: u64,
     taken_bytes: u64,
     credited_bytes: u64,
@@ -44,7 +45,7 @@ pub struct Inbox {
     window: u64,
 }
 
-/// A decoded control record.
+/// A flow-control, keepalive or close message received from the link's peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ControlRecord {
     /// The total number of frame bytes that the peer has consumed.
@@ -83,7 +84,7 @@ impl Inbox {
         self.taken_bytes
     }
 
-    /// Returns the number of bytes buffered.
+    /// Returns the number of bytes received from the peer and not yet consumed, including incomplete frames.
     pub fn held_bytes(&self) -> usize {
         let partial: usize = self
             .partial
@@ -94,7 +95,8 @@ impl Inbox {
         self.part.len() + partial + ready
     }
 
-    /// Discards the incomplete record from a lost connection.
+    /// Discards the frame fragment or control message that had only partly arrived when the connection was
+    /// lost.
     pub fn discard_partial_record(&mut self) {
         self.part.clear();
     }
@@ -133,8 +135,9 @@ impl Inbox {
         self.credited_bytes = self.taken_bytes;
     }
 
-    /// Parses received bytes and calls `hear` with each record's acknowledgement and control message, if any.
-    /// Stops at the first error; `hear` is responsible for rejecting records after [`ControlRecord::Close`].
+    /// Parses bytes from the peer into records (frame fragments and control messages), stopping at the first
+    /// error. For each record, calls `hear` with the number of fragments that it acknowledges and its control
+    /// message, if any. `hear` must reject records that follow [`ControlRecord::Close`].
     pub fn receive(
         &mut self,
         mut bytes: &[u8],

@@ -25,8 +25,8 @@ pub struct Keepalive {
     /// Number and send time of the outstanding ping.
     outstanding_ping: Option<(u64, Time)>,
     number_last: u64,
-    /// Round-trip time, smoothed as in TCP (gain 1/8); `least` is the minimum on this connection. After a
-    /// reconnection, both keep their old values until the first new sample.
+    /// The link's round-trip time, smoothed as in TCP (gain 1/8). After a reconnection, this and the minimum
+    /// in `least` keep their old values until the first new sample.
     smoothed: Option<Duration>,
     least: Option<Duration>,
     /// Number of round-trip samples on this connection.

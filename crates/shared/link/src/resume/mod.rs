@@ -47,17 +47,19 @@ pub type Time = Duration;
 /// Maximum number of slices in one vectored write.
 pub const SLICES: usize = 8;
 
-/// Maximum size of the queue of unsent control records.
+/// Maximum total size of the flow-control and keepalive messages waiting to be sent to the peer.
 const CONTROL_BYTES_MAX: usize = 4 << 10;
 
-/// How a frame may be reordered.
+/// Determines which frames an outgoing frame may overtake in the link's send queues, and which may overtake
+/// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// The default class: delivered in order with other ordered frames, but may overtake data frames.
+    /// The frame is delivered in order with other `Ordered` frames, but may overtake bulk data. This is the
+    /// default.
     Ordered,
-    /// Bulk data that a process is waiting for and no later frame depends on, such as requested file
-    /// contents. Later frames may overtake it. It never overtakes an ordered frame or a data frame of the
-    /// same stream.
+    /// The frame carries bulk data for one process, such as file contents. Later frames may overtake it, so
+    /// they must not depend on it. It never overtakes an `Ordered` frame or earlier bulk data with the same
+    /// `stream`.
     Data {
         /// Identifies the process that the data is for. Each such stream gets an equal share of the link's
         /// bandwidth.
@@ -71,7 +73,8 @@ pub enum Class {
 /// Buffer limits and timeouts for one end of a session.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// The receive window: maximum total size of incoming frames that are started but not yet consumed.
+    /// The receive window: the maximum total size of the frames that have begun to arrive and that this end
+    /// has not yet consumed.
     pub window_bytes: usize,
     /// Maximum total size of the frames queued for in-order delivery. Bulk data has its own limit.
     pub ordered_bytes_max: usize,
@@ -83,7 +86,8 @@ pub struct Limits {
     /// Extra send queue space beyond `ordered_bytes_max`, reserved for frames of at most `small_bytes_max`
     /// bytes.
     pub small_reserve_bytes: usize,
-    /// Limit on the bytes that are fragmented but not yet written to the connection.
+    /// Limit on the bytes in the send buffer that have not been written to the connection yet. At this limit,
+    /// no more queued frames are split into fragments.
     pub unsent_bytes_max: usize,
     /// Maximum size of the fragments into which frames are split for sending, at most 60 KiB.
     pub fragment_bytes_max: usize,
@@ -118,7 +122,7 @@ impl Default for Limits {
 /// A protocol violation by the peer.
 #[derive(Debug, Error, PartialEq, Eq, Clone, Copy)]
 pub enum ProtocolError {
-    /// A record is invalid.
+    /// The peer sent a malformed frame fragment or control message.
     #[error("the other side sent a record {0}")]
     Record(&'static str),
     /// A frame header is invalid.
@@ -194,7 +198,8 @@ pub struct Traffic {
 pub struct Core {
     limits: Limits,
     phase: Phase,
-    /// The attempt number of the latest accepted connection.
+    /// The sequence number that home gave to the latest accepted connection. Only a connection with a higher
+    /// number may replace it.
     epoch: u64,
     outbox: Outbox,
     inbox: Inbox,
@@ -203,7 +208,8 @@ pub struct Core {
     /// The first `control_sent` bytes have already been written.
     control: Vec<u8>,
     control_sent: usize,
-    /// Progress of a local close. 0: open; 1: requested; 2: close record queued.
+    /// How far this end has got in closing the session. 0: open; 1: closing was requested; 2: the close
+    /// message for the peer is queued.
     closing: u8,
     traffic: Traffic,
 }
@@ -282,8 +288,9 @@ impl Core {
             + self.control.len()
     }
 
-    /// Switches to a connection whose handshake is complete, replacing any current connection. Returns false
-    /// if its epoch is stale or the session has ended; the caller must then drop it.
+    /// Switches the session to a new connection whose handshake is complete. Returns false if the session has
+    /// ended or has already accepted the same or a later connection attempt; the caller must then drop the
+    /// new connection.
     pub fn up(&mut self, now: Time, agreed: &ConnectionParameters) -> Result<bool, ProtocolError> {
         if self.is_over() || agreed.epoch <= self.epoch {
             return Ok(false);

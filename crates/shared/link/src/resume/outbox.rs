@@ -22,7 +22,7 @@ use super::send_buffer::SendBuffer;
 use super::{Class, Limits, ProtocolError};
 use crate::frame::HEADER_BYTES;
 
-/// A queued frame that is not yet fully fragmented.
+/// An outgoing frame that has not yet been completely copied into the send buffer as fragments.
 #[derive(Debug)]
 struct QueuedFrame {
     /// The encoded frame, including its header.
@@ -32,11 +32,11 @@ struct QueuedFrame {
     /// The id by which the peer matches up this frame's fragments for reassembly; 0 for frames that are
     /// delivered in order.
     slot: u32,
-    /// For a bulk data frame: how many in-order frames the session had queued before it. All of them must be
-    /// fully fragmented before this frame starts.
+    /// Number of in-order frames queued before this frame in the session. If this frame is bulk data, it
+    /// waits until they are all in the send buffer, so that it cannot overtake them.
     after: u64,
-    /// Whether the frame counts towards `ordered_in` and `ordered_out`, the counters that keep bulk data from
-    /// overtaking earlier ordered frames.
+    /// Whether the frame was queued for in-order delivery rather than as bulk data. Only such frames are
+    /// counted in `ordered_in` and `ordered_out`.
     ordered: bool,
 }
 
@@ -75,12 +75,12 @@ pub struct Outbox {
     /// The non-empty queues of bulk data frames, one per receiving process, in round-robin order.
     streams: VecDeque<Stream>,
     data_bytes: usize,
-    /// Total number of in-order frames ever queued. `ordered_out` counts those that have been fully
-    /// fragmented.
+    /// Total number of frames queued for in-order delivery since the session began.
     ordered_in: u64,
     ordered_out: u64,
     slot_last: u32,
-    /// Fragment records: first those sent but unacknowledged, then the unsent ones.
+    /// The encoded frame fragments that the peer has not acknowledged: first those already sent, then the
+    /// unsent ones.
     send_buffer: SendBuffer,
     /// The length of each record in `send_buffer`.
     lengths: VecDeque<u32>,
@@ -90,12 +90,13 @@ pub struct Outbox {
     /// total size.
     sent: usize,
     sent_bytes: usize,
-    /// Bytes already sent of the current, partially sent record.
+    /// If a frame fragment has been only partly written to the connection, the number of its bytes written so
+    /// far.
     sent_part: usize,
     /// One past the highest sequence number fully sent on any connection.
     sent_end: u64,
-    /// Total size of all frames whose transmission has begun, for flow control. `taken_bytes` is the part
-    /// that the peer has reported as consumed.
+    /// Total size of all frames that this end has begun to send in this session. Used to stay within the
+    /// peer's receive window.
     begun_bytes: u64,
     taken_bytes: u64,
     /// The peer's receive window in bytes.
@@ -296,8 +297,8 @@ impl Outbox {
         }
     }
 
-    /// Selects the queue that supplies the next fragment. If it is a bulk data queue (`Data`), also rotates
-    /// it to the front of `streams`.
+    /// Decides whether to send a fragment of an in-order frame or of bulk data next. For bulk data, also
+    /// rotates the chosen process's queue to the front of `streams`.
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,
@@ -399,13 +400,13 @@ impl Outbox {
             .extend(Head::fragment(flags, length, slot, number, received).as_bytes());
     }
 
-    /// Returns true if no record is partially sent.
+    /// Returns true unless a frame fragment has been only partly written to the connection.
     pub fn at_boundary(&self) -> bool {
         self.sent_part == 0
     }
 
-    /// Fills `slices` with as many unsent bytes as fit. With `only_this`, stops at the end of the current
-    /// record.
+    /// Points `slices` at as many of the send buffer's unsent bytes as they can cover. With `only_this`,
+    /// stops at the end of the current frame fragment.
     pub fn unsent<'a>(&'a self, only_this: bool, slices: &mut [IoSlice<'a>]) {
         let start = self.sent_bytes + self.sent_part;
         let end = match (only_this, self.lengths.get(self.sent)) {

@@ -35,8 +35,8 @@ pub type Nonce = [u8; 32];
 /// The connection parameters established by the session handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionParameters {
-    /// Which of home's connection attempts in this session this is. Of two connections, the one with the
-    /// higher number wins.
+    /// The sequence number of home's connection attempt within the session. A connection with a higher number
+    /// replaces one with a lower number.
     pub epoch: u64,
     /// Number of frame fragments that the peer has received.
     pub received: u64,
@@ -92,7 +92,8 @@ pub struct Challenge {
     proof: [u8; 32],
 }
 
-/// Home's proof of the session secret.
+/// The last handshake message when a session resumes, in which home proves that it knows the session's
+/// secret.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Proof {
@@ -147,7 +148,8 @@ impl Begun {
         }
     }
 
-    /// Validates the reply at home. Returns the connection parameters, session id and secret.
+    /// Validates the node's reply to home's request for a new session. Returns the connection parameters,
+    /// session id and secret.
     pub fn accept(&self) -> Result<(ConnectionParameters, SessionId, Secret), ProtocolError> {
         expect(self.kind, BEGUN)?;
         let agreed = ConnectionParameters {
@@ -171,7 +173,9 @@ impl Resume {
         }
     }
 
-    /// Creates the node's challenge. `received` is the number of fragments that the node has received.
+    /// Creates the node's reply to home's request to resume a session. The reply proves that the node knows
+    /// `secret` and challenges home with `nonce`. `received` is the number of frame fragments that the node
+    /// has received.
     pub fn challenge(
         &self,
         limits: &Limits,
@@ -192,7 +196,8 @@ impl Resume {
         Ok(challenge)
     }
 
-    /// Verifies the node's challenge and creates home's proof.
+    /// Checks that the node's `challenge` proves knowledge of the session's secret. Returns home's own proof
+    /// and the parameters of the new connection.
     pub fn prove(
         &self,
         challenge: &Challenge,
@@ -219,7 +224,8 @@ impl Resume {
         Ok((proof, agreed))
     }
 
-    /// Verifies home's proof on the node.
+    /// Checks, on the node, that home's `proof` shows knowledge of the session's secret. Returns the
+    /// parameters of the new connection.
     pub fn accept(
         &self,
         challenge: &Challenge,

@@ -196,7 +196,8 @@ pub fn change<T>(
     change_with(path, OthersAccess::Read, change)
 }
 
-/// Like [`change`], with a choice of the permission check and the error type.
+/// Updates a file under a lock, like [`change`]. `others` is the access that other users may have to the
+/// file, and the callback may return its own error type.
 pub fn change_with<T, E: From<FileError>>(
     path: &Path,
     others: OthersAccess,

@@ -248,7 +248,8 @@ fn handshake(tls: &mut Connection, mut socket: &TcpStream, deadline: Instant) ->
     Ok(socket.set_write_timeout(None)?)
 }
 
-/// Sends the queued records from one buffer, because a vectored write to a `TcpStream` can raise `SIGPIPE`.
+/// Writes the pending TLS records to the socket. They are first copied into one buffer, because a vectored
+/// write to a `TcpStream` can raise `SIGPIPE`.
 fn send_pending(tls: &mut Connection, mut socket: &TcpStream) -> io::Result<()> {
     let mut records = Vec::new();
     tls.write_tls(&mut records)?;

@@ -14,10 +14,10 @@ use crate::byte_stream::{ByteStream, PlainStream};
 /// Maximum number of bytes that one write encrypts.
 const SEND_BYTES_MAX: usize = 256 << 10;
 
-/// Size of the receive buffer. Without one, rustls makes a system call for every 4 KiB.
+/// Size of the buffer for encrypted input, without which rustls makes a system call for every 4 KiB.
 ///
-/// The link's reader must be able to empty it in one read, because it then polls the socket and would miss
-/// buffered data.
+/// One read by the link's reader must be able to empty this buffer. The reader polls the socket next, and
+/// would not notice data left here.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.

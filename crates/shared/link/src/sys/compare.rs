@@ -42,7 +42,8 @@ pub fn same_memory(one: i32, other: i32) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) == 0 }
 }
 
-/// Returns whether `file` is the `which`th entry registered in `epoll` under descriptor `number`.
+/// Returns whether the instance `epoll` watches `file` under descriptor `number`; both are given as `(tid,
+/// descriptor)`. If several files were registered under that number, `which` selects the one to compare.
 pub fn is_watched(file: (i32, u32), epoll: (i32, u32), (number, which): (u32, u32)) -> bool {
     #[repr(C)]
     struct Slot {

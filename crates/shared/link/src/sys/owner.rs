@@ -8,7 +8,7 @@ pub const THREAD: i32 = 0;
 /// `F_OWNER_PGRP`: a file's I/O signals go to a process group.
 pub const GROUP: i32 = 2;
 
-/// The results of `F_GETOWN_EX` and `F_GETSIG`.
+/// The receiver and signal number of an open file's I/O signals, from `F_GETOWN_EX` and `F_GETSIG`.
 #[derive(Debug, Clone, Copy)]
 pub struct Owner {
     /// Whether I/O signals go to a thread, a process or a process group (`F_OWNER_*`).

@@ -138,7 +138,7 @@ struct Node {
     incarnation: u32,
     /// The simulated time at which this client's or server's timers are next handled.
     wake_us: Option<u64>,
-    /// A client's outstanding calls, with their arguments.
+    /// If this simulated machine is a client: the argument of each of its outstanding RPCs, by call id.
     calls: HashMap<CallId, u64>,
 }
 

@@ -62,8 +62,9 @@ pub(super) struct Moves {
     cost: Option<f64>,
 }
 
-/// Returns whether a program is a compiler, assembler or linker. These never migrate from home: their effects
-/// there are not recorded, so they could not be rerun and losing the node would fail the build.
+/// Returns whether a program is a compiler, assembler or linker, which never migrates once started at home.
+/// afield does not record side effects at home, so it could not rerun the program if the node were lost, and
+/// the build would fail.
 fn is_build_step(name: &str) -> bool {
     const STEPS: &str =
         "cc1 cc1plus cc1obj cc1objplus f951 lto1 clang clang++ rustc clippy compile link as ld lld mold";

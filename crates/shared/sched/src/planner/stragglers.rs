@@ -26,23 +26,26 @@ const AGE_MIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SecondCopy {
     pub original: Ticket,
-    /// The reservation of the copy's CPU, which [`Planner::forget`] releases.
+    /// The id under which a CPU is reserved for the program's second copy. Pass it to [`Planner::forget`] to
+    /// release that CPU.
     pub reservation: Ticket,
     /// The machine for the copy.
     pub site: Site,
 }
 
 impl Planner {
-    /// Records the CPU time that a program and its descendants have used on their node, or `None` if the
-    /// program must not run twice.
+    /// Records a program's progress, for deciding whether to start a duplicate on a faster machine. `cpu` is
+    /// the CPU time of the program and its descendants on their node, or `None` if the program must not run
+    /// twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>, now: Duration) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
             followed.repeatable = cpu.map(|cpu| (cpu, now.saturating_sub(followed.placed_at)));
         }
     }
 
-    /// Proposes a second copy of the program that is expected to finish last, on a machine for which
-    /// `is_usable` holds. Call this after [`relocate`](Self::relocate), since a migration repeats no work.
+    /// Proposes to duplicate the program that is expected to finish last, on a machine that satisfies
+    /// `is_usable`. Try [`relocate`](Self::relocate) first: a migrated program keeps its progress, while a
+    /// duplicate starts over.
     pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool, now: Duration) -> Option<SecondCopy> {
         let forecasts = self.tickets.iter();
         let (ticket, followed, (seconds_left, whole)) = forecasts
@@ -77,8 +80,8 @@ impl Planner {
         })
     }
 
-    /// Returns the seconds that a program on a node still needs at its rate so far, and its expected total CPU
-    /// time at home's speed.
+    /// Returns two estimates for a program on a node: the seconds until it finishes at its current pace, and
+    /// the CPU time that a complete run would take at home.
     fn forecast(&self, followed: &TrackedProgram, now: Duration) -> Option<(f64, Duration)> {
         let (Site::Node(node), Some((cpu, age)), 0) = (followed.site, followed.repeatable, followed.moves)
         else {

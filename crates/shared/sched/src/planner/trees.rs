@@ -19,16 +19,20 @@ const DESCENDANTS_MAX: u32 = 8;
 /// placed on one machine together with them.
 const RUNS_MIN: u32 = 2;
 
-/// Maximum number of entries in each table of [`Drivers`].
+/// Maximum number of entries in each table of [`Drivers`], which records the programs to place on one machine
+/// with their children.
 const ENTRIES_MAX: usize = 4096;
 
-/// Programs that compilers execute. If `stay` or `go` lists one, the user wants them placed individually.
+/// Programs that a compiler driver such as `cc` executes. If the user pins one to home or to nodes (`stay` or
+/// `go`), they are placed individually rather than with the driver.
 const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld";
 
-/// Programs that stay at home even without a history, because their whole build would follow them.
+/// Build tools, which stay at home even on their first run. If one ran on a node, all programs of its build
+/// would run on that node too.
 const BUILD_TOOLS: &str = "make gmake bmake ninja samu cmake ctest meson scons cargo go xargs parallel";
 
-/// Programs for which one run says nothing about the next, even with similar arguments.
+/// Shells, interpreters and similar programs whose past runs do not predict what they will execute, even with
+/// similar arguments.
 const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl python ruby find";
 
 /// Records which of a job's programs run only a few children in sequence, as `cc` does, and can thus be
@@ -97,8 +101,8 @@ impl Planner {
         placement
     }
 
-    /// Records the number and the resource usage of the descendants of a program that is ending on a node.
-    /// `can_rerun` tells whether the program would have survived the loss of the node.
+    /// Records how many descendants a program had on its node and what resources they used, when the program
+    /// ends. `can_rerun` is true if afield could have rerun the program had the node been lost.
     pub fn record_descendants(&mut self, ticket: Ticket, count: u32, usage: &RunUsage, can_rerun: bool) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
             followed.family.descendants = count;
@@ -149,7 +153,8 @@ impl Planner {
         }
     }
 
-    /// Removes a program from the running children of its parent, and returns the parent's record.
+    /// Decrements the count of running children in a program's parent, and returns the parent's `Family`.
+    /// `family` is that of the child.
     pub(super) fn leave_parent(&mut self, family: &Family) -> Option<&mut Family> {
         let parent = family.parent?;
         let followed = self.tickets.get_mut(&parent.0)?;
@@ -171,7 +176,8 @@ impl Planner {
             .any(|pinned| pinned == name)
     }
 
-    /// Sets the load of a program at home until its next sample, in thousandths of a CPU.
+    /// Sets the load that a program is assumed to put on home until its CPU use is next measured. `share` is
+    /// in thousandths of a CPU.
     fn set_home_share(&mut self, ticket: Ticket, share: u32) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0)
             && followed.site == Site::Home

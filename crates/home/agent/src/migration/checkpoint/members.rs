@@ -38,8 +38,8 @@ pub(super) enum Location<'a> {
 /// A process that is being checkpointed, and cannot be migrated meanwhile. It resumes when this is dropped.
 pub(super) struct Member<'a> {
     pub location: Location<'a>,
-    /// The index in the checkpoint file of the first valid record of this process's memory. `None` if no
-    /// memory was copied before the process stopped.
+    /// The index of the record in the checkpoint file at which this process's memory begins; its earlier
+    /// records are stale. `None` if no memory was copied before the process stopped.
     pub first_record: Option<u64>,
     _reserved: MigrationGuard<'a>,
 }

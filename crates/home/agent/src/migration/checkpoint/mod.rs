@@ -1,6 +1,7 @@
 //! Takes checkpoints (`save`, `periodic`) and restores them on nodes (`source`).
 //!
-//! The file and everything that happens at home during a restore are in `afield_checkpoint`.
+//! The `afield_checkpoint` crate implements the checkpoint file format and the steps of a restore that run at
+//! home.
 
 mod members;
 pub(crate) mod periodic;

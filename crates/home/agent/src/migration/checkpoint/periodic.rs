@@ -42,8 +42,9 @@ impl Schedules {
 pub(super) struct Scheduled {
     pub log: Arc<EffectLog>,
     thread: OnceLock<ThreadId>,
-    /// Tracks reads of standard input since the last checkpoint, and whether further checkpoints are
-    /// cancelled. Locked during a commit, so that none completes after a cancellation.
+    /// Tracks whether the job has read standard input since its last checkpoint, and whether its periodic
+    /// checkpoints are cancelled. The mutex is held while a checkpoint is committed, so that no checkpoint
+    /// completes after the cancellation.
     last: Mutex<LastCommit>,
 }
 

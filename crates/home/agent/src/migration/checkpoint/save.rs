@@ -43,7 +43,7 @@ pub(super) struct Series<'a> {
     digests: Digests,
 }
 
-/// The file and the totals of the checkpoint that is being written.
+/// The file writer, statistics and progress callback for a checkpoint that is being written.
 struct Output<'a, 'b> {
     writer: Writer,
     report: Saved,
@@ -51,9 +51,9 @@ struct Output<'a, 'b> {
 }
 
 impl Output<'_, '_> {
-    /// Appends the pages of process `pid` that are due to be copied to the checkpoint file, and returns their
-    /// size in bytes. The outer error comes from writing the file or reporting progress, the inner one from
-    /// reading the process's memory.
+    /// Appends the unsaved pages of process `pid` to the checkpoint file, and returns their size in bytes.
+    /// The outer `Result` fails if writing the file or reporting progress fails; the inner one, if reading
+    /// the process's memory fails.
     fn copy(&mut self, pid: u32, member: &mut Member<'_>) -> Result<Result<u64, String>, String> {
         let (before, mut stored) = (self.report.memory_bytes, Ok(()));
         let read = member.read(pid, &mut |chunk| {

@@ -16,7 +16,8 @@ use crate::migration::removed;
 const DRAIN_ATTEMPTS: u32 = 4;
 
 impl Guests<'_> {
-    /// Declares that the node still tracks the pages that guest `pid` has written since its last checkpoint.
+    /// Records that dirty-page tracking for guest `pid` is still active on its node from the previous
+    /// checkpoint. Sends nothing to the node.
     pub(in crate::migration) fn assume_tracked(&mut self, pid: u32) {
         self.tracked = Some(pid);
     }

@@ -1,6 +1,6 @@
-//! Hands over the deputy of a guest that migrates off its node. At most one node's session reads the deputy's
-//! channel at a time. Its messages for the guest are queued, and go to whichever machine has the guest in the
-//! end.
+//! Reattaches a deputy when its guest migrates off a node. The socket to the deputy is read for at most one
+//! node at a time. The deputy's messages to the guest are queued during the migration, and then delivered
+//! wherever the guest resumes.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -16,7 +16,8 @@ use crate::session::Session;
 /// connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Number of buffered messages beyond which signals are dropped. A guest can stay frozen to disk for days.
+/// Number of messages queued from a deputy to its paused guest beyond which further signals are dropped. The
+/// limit is needed because a guest can stay swapped out to disk for days.
 const BUFFERED_MAX: usize = 1 << 16;
 
 /// A deputy's messages to its guest, buffered during a migration.

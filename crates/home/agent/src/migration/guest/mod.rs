@@ -35,8 +35,8 @@ pub(super) struct Guests<'a> {
     stopped: HashMap<u32, Migration<'a>>,
     /// The state that the node sent for each stopped guest, by pid, until `describe` consumes it.
     departed: HashMap<u32, MovedGuest>,
-    /// Guards that keep the deputies of job-control-stopped processes running, because the migration needs
-    /// them.
+    /// One guard for each migrating guest that is stopped by job control. The guard keeps the guest's deputy
+    /// running under ptrace, so that the deputy can take part in the migration.
     awake: Vec<Awake>,
 }
 

@@ -1,7 +1,8 @@
-//! Brings home a process whose monotonic clocks are ahead of home's, as they are after home was suspended.
+//! Keeps a process's monotonic clocks from going backwards when it migrates home. Home's clocks can be
+//! behind, for example after a suspend.
 //!
-//! A privileged process gets a time namespace. Any other stays stopped until home's clocks have caught
-//! up. By then it is completely at home, so the pause does not depend on the node.
+//! A privileged process gets a time namespace. An unprivileged one stays stopped until home's clocks have
+//! caught up. It waits at home, so the node is not needed during the pause.
 
 use std::time::Duration;
 

@@ -36,8 +36,8 @@ const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
 /// `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`, either of which lets a process choose its thread ids.
 const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
 
-/// The deputy of a guest that migrates home, and the session with the node that it leaves. The migration
-/// thread reads the deputy's channel.
+/// A guest's migration to home: its deputy, and the connection to the node that the guest leaves. During the
+/// migration, the thread that performs it reads the deputy's messages.
 pub(super) struct InboundMigration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,

@@ -99,9 +99,9 @@ impl Target for Home<'_, '_> {
         afield_image::local_cpu()
     }
 
-    /// Returns whether to copy memory while the guest still runs, which is done only for a user's request.
-    /// A guest that migrates for a system call is blocked anyway, and one that mostly
-    /// waits for home writes little memory.
+    /// Returns whether to pre-copy the memory of a guest that migrates home, which is done only if the user
+    /// requested the migration. Automatic migrations gain little: a guest that migrates to make a system call
+    /// is blocked anyway, and one that mostly waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
         matches!(self.why, ReturnReason::Asked)
     }

@@ -146,7 +146,7 @@ impl DryRun {
         restore_image(id, image, parts, fill).map(drop)
     }
 
-    /// Kills the child and reaps all its threads.
+    /// Kills the deputy's child in which the restore was tried out, and reaps all of that child's threads.
     fn end(&self) {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
         let threads = threads.into_iter().flatten().flatten();

@@ -1,8 +1,8 @@
-//! Keeps a program from coming home while it walks a directory tree by a node's device numbers.
+//! Prevents a guest from migrating home while it walks a directory tree.
 //!
-//! Nothing translates `st_dev` for a native process. `find`, `du`, `rm` and `tar` keep a `struct stat` of
-//! each directory that they are in, and would take the directory for another one afterwards. A process that
-//! merely has a directory open may come home.
+//! A directory's `st_dev` differs between the node and home, and nothing translates it for a process at home.
+//! `find`, `du`, `rm` and `tar` remember the `struct stat` of each directory that they are in, and would not
+//! recognize the directory after the migration. A guest that merely has a directory open may still migrate.
 
 use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_image::Image;

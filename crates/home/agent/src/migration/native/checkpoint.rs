@@ -84,9 +84,11 @@ impl Native {
         })
     }
 
-    /// Starts a pre-copy round, and returns for how long that paused the process. The next `read` supplies
-    /// all pages in the first round, and the dirty pages in later ones. A later round is skipped, with
-    /// `None`, unless the amount of dirty memory is in `dirty_bytes`.
+    /// Starts a round of copying a running process's memory to a checkpoint, and returns how long the process
+    /// was paused. The next `read` supplies all pages in the first round, and only dirty pages in later ones.
+    ///
+    /// Skips a later round and returns `None` if the size of the dirty pages lies outside the range
+    /// `dirty_bytes`.
     pub fn round(&mut self, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, Refusal> {
         if let Some(tracking) = &self.tracking
             && !dirty_bytes.contains(&tracking.dirty_bytes()?)

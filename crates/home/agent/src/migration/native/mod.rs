@@ -51,8 +51,8 @@ pub(super) struct Natives<'a> {
     target: &'a Arc<Session>,
     /// How to reach the target node, its name, and the environment for ssh.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The latest scan for processes at home that share memory with the migrating ones. It is later consumed
-    /// to build `shared`.
+    /// The result of the latest search for processes at home that share memory with the migrating ones. The
+    /// `shared` field is later built from this result.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
@@ -371,9 +371,11 @@ fn read_error(error: std::io::Error) -> String {
     format!("reading its memory: {error}")
 }
 
-/// Answers a node's operation on a descriptor at home while the migrating process has no deputy yet: a
-/// poll reports ready, and anything else fails with `EIO`. The node's kernel polls when the descriptor is
-/// added to an `epoll` instance and again when the guest waits, so false readiness is harmless.
+/// Answers a node's I/O request on a descriptor held at home, for a process that is leaving home and has no
+/// deputy yet. A poll reports the descriptor as ready; any other request fails with `EIO`.
+///
+/// The node's kernel polls a descriptor when it is added to an `epoll` instance. False readiness is harmless,
+/// because the kernel polls again when the guest waits.
 pub(crate) fn answer_for_home(
     session: &Session,
     id: u64,

@@ -84,8 +84,8 @@ const DEPTH_MAX: usize = 64;
 /// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// An open is recorded for prefetching only if it has no flags other than these. They do not prevent callers
-/// from sharing the file handle.
+/// The `open` flags that do not prevent guests from sharing one FUSE file handle. An open with any other flag
+/// is not recorded for prefetching.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -112,8 +112,9 @@ pub fn load_traces(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Saves each program's recorded file requests for later agents, and returns how many have ever been
-/// recorded. Skips the write if that count still equals `known`.
+/// Saves each program's recorded file requests to `path`, for prefetching after home's daemon restarts.
+/// Returns the number of requests ever recorded. Pass that number as `known` next time, to skip the write if
+/// none were added.
 ///
 /// # Errors
 ///
@@ -183,7 +184,8 @@ impl PrefetchState {
         self.budget.answers_max == 0
     }
 
-    /// Returns true if the directory's listing was ever sent, and marks it as sent.
+    /// Records that a directory's listing is being prefetched to the node. Returns true if that was already
+    /// recorded.
     fn is_listed(&self, directory: u64) -> bool {
         let mut listed = lock(&self.listed);
         if listed.contains_key(&directory) {
@@ -264,9 +266,9 @@ impl FileService {
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.node))?
     }
 
-    /// Records a file request so that later runs of `program` can prefetch its reply, provided that it can be
-    /// replayed for other nodes. `program` is `None` for the kernel's read-ahead, which is attributed to the
-    /// program that opened the file.
+    /// Records a FUSE request so that its reply can be prefetched when `program` runs again. Skips requests
+    /// that cannot be replayed for other nodes. If `program` is `None`, as for kernel read-ahead, the request
+    /// is recorded for the program that opened the file.
     pub fn record_request(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
         if self.prefetch.is_off() {
             return;
@@ -450,9 +452,9 @@ impl FileService {
                 .is_ok_and(|node| node.identity.kind == libc::S_IFLNK)
     }
 
-    /// Prefetches the parent directory's listing after a lookup or `mkdir`. If the entry is a symlink or
-    /// directory, also prefetches its target or listing. Skips recently sent items and passes the rest to
-    /// `send`.
+    /// After a FUSE lookup or `mkdir`, prefetches the parent directory's listing and passes it to `send`. If
+    /// the lookup found a symlink or directory, also prefetches its target or listing. Skips whatever was
+    /// recently sent to the node.
     ///
     /// # Errors
     ///
@@ -513,8 +515,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Prefetches the lookups along the path to a new job's working directory, if the path resolves to it,
-    /// and passes them to `send`.
+    /// Prefetches the lookup of each component of `path`, a new job's working directory, and passes the
+    /// replies to `send`. Does nothing if the path no longer leads to that directory.
     ///
     /// # Errors
     ///
@@ -534,8 +536,8 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Appends invalidations for the changes that raced with building a batch of prefetched replies. They
-    /// must directly follow the batch.
+    /// Appends to `payload` cache invalidations for the files that changed while a batch of prefetched
+    /// replies was being built. The node must receive the invalidations directly after the batch.
     pub fn prefetch_trailer(&self, answers: &PrefetchBatch, payload: &mut Vec<u8>) {
         if let (Some(session), Some(begun)) = (&self.session, answers.begun) {
             session.trailer(begun, None, payload);
@@ -559,7 +561,8 @@ fn evict_expired<K: Eq + Hash>(lately: &mut HashMap<K, Instant>) {
     }
 }
 
-/// Returns true if `what` has not been prefetched recently, and then records the current time for it.
+/// Returns true if the program or inode `what` has not been prefetched within `REPEAT_INTERVAL`. If so,
+/// records in `lately` that it is being prefetched now.
 fn is_due<K: Eq + Hash>(lately: &Mutex<HashMap<K, Instant>>, what: K) -> bool {
     let mut lately = lock(lately);
     evict_expired(&mut lately);

@@ -26,8 +26,8 @@ const ATTRIBUTES_MAX: usize = 192;
 /// a directory tree.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Bytes requested per read when a directory listing is prefetched. The listing is not sent if its size
-/// exceeds `ENTRY_BYTES_MAX` times the allowed number of entries.
+/// Buffer size for each FUSE directory read while prefetching a listing. It also determines
+/// `ENTRY_BYTES_MAX`: a listing is not prefetched if it exceeds that many bytes times the limit on entries.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
@@ -67,8 +67,11 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Returns true if the program's prefetch budget is exhausted. There is no time limit: progress would
-    /// depend on machine load, and each omitted reply costs the same work later plus a round trip.
+    /// Returns true if the replies prefetched for a program have reached the limit on their number or total
+    /// size.
+    ///
+    /// Time is deliberately not limited: the amount prefetched would depend on machine load, and each omitted
+    /// reply costs the same work later plus a round trip.
     pub(super) fn is_exhausted(&self) -> bool {
         let PrefetchBudget {
             answers_max,
@@ -92,7 +95,8 @@ impl<'a> Round<'a> {
         self.answers.nodes.extend(nodes.iter().filter(|node| **node != 0));
     }
 
-    /// Executes a request with the service's credentials. Returns the reply body or an errno.
+    /// Executes a FUSE request that the node is expected to make, using the file server's own credentials.
+    /// Returns the reply body or an errno.
     pub(super) fn execute(&mut self, opcode: Opcode, node: u64, parts: [&[u8]; 3]) -> Result<Vec<u8>, i32> {
         let (uid, gid) = self.files.credentials.own();
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -399,7 +403,7 @@ impl<'a> Round<'a> {
     }
 
     /// Reads all entries of an open directory and returns them with their count, or `None` if they exceed
-    /// `bytes_max`. Uncacheable entries are reduced to their names.
+    /// `bytes_max`. Omits the attributes of entries that the node may not cache.
     fn entries(
         &mut self,
         opcode: Opcode,

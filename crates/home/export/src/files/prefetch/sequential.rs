@@ -33,7 +33,8 @@ use crate::files::decode::Request;
 use crate::files::inodes::stat_descriptor;
 use crate::files::{FileService, READING};
 
-/// Initial prefetch window, in files. It grows up to `FILES_MAX`.
+/// Initial number of files prefetched when a guest opens a directory's files in order. The number doubles
+/// with each further such open, up to `FILES_MAX`.
 const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 256;
 
@@ -44,8 +45,8 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// The number of files prefetched per batch grows while a guest reads files in directory order. From this
-/// batch size on, merely opening a directory prefetches its first files.
+/// Once this many files are prefetched per batch, merely opening a directory prefetches its first files.
+/// Batches grow to this size if a guest keeps reading files in directory order.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -77,15 +78,17 @@ pub(super) struct SequentialState {
     /// Current prefetch window, in files.
     window: usize,
     order: Order,
-    /// The pid of the guest that last opened a directory, and whether it has since opened a file and removed none.
-    /// Programs such as `find` and `rm` walk a tree without reading its files.
+    /// The pid of the guest that last opened a directory, and whether that guest seems to read the files:
+    /// opening a file sets the flag, and unlinking one clears it. This avoids prefetching file data for
+    /// programs such as `find` and `rm`.
     walker: (u32, bool),
-    /// For each directory, the last file requested or prefetched, and the time.
+    /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and when that
+    /// happened.
     directories: HashMap<u64, (u64, Instant)>,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
-    /// Inode IDs of the directories in which the node has asked to open a second file. Ensures that a
-    /// directory's second open is detected only once.
+    /// Inode IDs of the directories in which the node has opened files at least twice. The second open in a
+    /// small directory prefetches all its files, and this set keeps later opens from doing so again.
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, PrefetchedFile>,
@@ -94,8 +97,8 @@ pub(super) struct SequentialState {
     skipped: HashSet<u64>,
 }
 
-/// A file that was sent to the node speculatively. If a guest opens it, it is added to the files that are
-/// prefetched when the program next starts.
+/// A file that was sent to the node before any guest asked for it. If a guest then opens the file, later runs
+/// of `program` prefetch it at startup.
 #[derive(Debug)]
 struct PrefetchedFile {
     /// The program whose open triggered the prefetch.
@@ -120,8 +123,9 @@ impl SequentialState {
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records a request to open a file, and returns the number of files to prefetch. If the file closely
-    /// follows the [last](Self::last) one in its directory, `follows` is the sort order in which it does.
+    /// Records that the node is opening `file`, and returns how many of the following files to prefetch.
+    /// `follows` is the order (as listed, or by name) in which `file` comes shortly after the
+    /// [last](Self::last) file opened in `directory`, if any.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -187,7 +191,7 @@ impl SequentialState {
         self.skipped.insert(node);
     }
 
-    /// Records that the files of `directory` up to `last` have been sent.
+    /// Records `last` as the file in `directory` that the node most recently opened or received by prefetch.
     fn sent(&mut self, directory: u64, last: u64, now: Instant) {
         self.directories.insert(directory, (last, now));
         self.latest = Some((directory, last));
@@ -273,8 +277,9 @@ impl FileService {
         }
     }
 
-    /// Prefetches up to `count` files that follow `after`, continuing into sibling directories. If `after` is
-    /// 0, starts at the first file and also sends the listing if needed.
+    /// Prefetches up to `count` files that follow inode `after` in `directory`, continuing into the next
+    /// directories. If `after` is 0, starts at the first file, and also prefetches the directory's listing
+    /// unless it was sent recently.
     fn send_following<E>(
         &self,
         program: Option<&Program>,
@@ -360,8 +365,8 @@ impl FileService {
             && files(before).last().is_some_and(|(node, _)| *node == last)
     }
 
-    /// Returns the sibling after `directory`, in which to continue prefetching. Returns `None` unless files
-    /// in the sibling before `directory` were recently read too.
+    /// Returns the next sibling of `directory`, whose files are to be prefetched next. Returns `None` unless
+    /// guests seem to read the siblings in order, having recently read files in the previous one.
     fn next_directory(&self, directory: u64) -> Option<u64> {
         let parent = self.inodes.get(directory).ok()?.parent()?;
         let all = self.ordered_children(parent, libc::S_IFDIR);
@@ -438,8 +443,9 @@ fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> O
 }
 
 impl Round<'_> {
-    /// Opens a file speculatively and has the node fetch any contents not included in the reply. On success,
-    /// returns the file's path and chunk count.
+    /// Prefetches the reply to opening a file, and tells the node to fetch the data beyond the first chunk.
+    /// Returns the file's path and its size in chunks, or `None` if it is empty, too large or cannot be
+    /// opened.
     fn prefetch_file(&mut self, node: u64) -> Option<(Program, u32)> {
         let size = self.files.descriptor(node).and_then(|way| stat_descriptor(&*way));
         let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {

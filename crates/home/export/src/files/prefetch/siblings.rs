@@ -40,7 +40,8 @@ const USEFUL_SCAN_MIN: usize = 8;
 const ACCESS_ACL: &CStr = c"system.posix_acl_access";
 const DEFAULT_ACL: &CStr = c"system.posix_acl_default";
 
-/// The xattr that the kernel queries on every exec or write, which predicts nothing about sibling files.
+/// Name of the xattr that stores file capabilities. The kernel queries it on every exec or write, so such a
+/// query does not trigger prefetching for the directory's other files.
 const CAPABILITIES: &CStr = c"security.capability";
 
 /// A query that programs repeat for each file in a directory.
@@ -75,8 +76,9 @@ pub(super) struct Series {
 }
 
 impl Series {
-    /// Records a metadata query on inode `node`. Returns true if the same query should now be prefetched for
-    /// the other files in its directory. If `alone` is set, one query is enough.
+    /// Records a metadata query on inode `node`, and returns true if the same query should now be prefetched
+    /// for the directory's other files. Prefetching starts at the second query, or at the first if `alone` is
+    /// set.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self
             .since
@@ -96,9 +98,11 @@ impl Series {
         is_due
     }
 
-    /// Records that a scan of the directory found `count` new files to prefetch. If that is too few, doubles
-    /// the number of queries before the next scan; otherwise resets it. Scans repeat because nodes discover
-    /// files gradually, in bulk or one at a time.
+    /// Records that a directory scan found `count` more files whose metadata to prefetch. If that is too few,
+    /// the next scan waits for twice as many queries from the node; otherwise it does not wait.
+    ///
+    /// A directory is scanned repeatedly because a scan covers only the files that the node has discovered so
+    /// far.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

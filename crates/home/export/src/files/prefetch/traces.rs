@@ -40,8 +40,8 @@ pub enum Operation {
     Extended(Box<[u8]>),
     /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Prefetch the directory's listing. The program did not ask for it, but home sent it speculatively after
-    /// a lookup when the program ran before.
+    /// Prefetch the directory's listing, because a lookup in the program's earlier run made home send that
+    /// listing unrequested.
     Names,
 }
 

@@ -15,7 +15,8 @@ use super::round::Round;
 use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, RECENT_MAX, REPEAT_INTERVAL, is_due, lock};
 use crate::files::{FileService, READING};
 
-/// Initial prefetch window, in directories. It grows up to `DIRECTORIES_MAX`.
+/// Initial number of directory listings prefetched ahead of a guest that walks a directory tree. The number
+/// grows up to `DIRECTORIES_MAX`.
 const DIRECTORIES_MIN: usize = 4;
 const DIRECTORIES_MAX: usize = 256;
 

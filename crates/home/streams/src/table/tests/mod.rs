@@ -544,7 +544,8 @@ fn urgent_data_disables_updates() {
     assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
-/// Simulates a process that changes files and then writes to a guest while the agent is collecting changes.
+/// Socket data that arrives while file cache invalidations are being collected must wait for the next batch
+/// to the node, since its sender may just have changed a file.
 #[test]
 fn update_precedes_change_notification() {
     let (guest, peer) = pair();

@@ -1,5 +1,5 @@
-//! Reads the contents of objects that are being moved to home. Nothing is consumed, so an object stays intact
-//! if the move fails.
+//! Reads the contents of guests' pipes, eventfds and memfds in order to recreate them at home. No data is
+//! consumed, so the originals stay intact if that fails.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 
@@ -61,7 +61,8 @@ fn is_semaphore(file: &OwnedFd, count: u64) -> Result<bool, Errno> {
 
 /// A memfd and the metadata needed to recreate it.
 pub(super) struct Memory {
-    /// A readable descriptor. Use positional reads, since the guest may share its offset.
+    /// A readable descriptor for the memfd. Read it with `pread`, because its file offset may be shared with
+    /// the guest.
     pub(super) file: OwnedFd,
     pub(super) name: Vec<u8>,
     pub(super) size: u64,

@@ -19,8 +19,8 @@ use crate::installer::{NewDescriptor, Target};
 pub(super) type Notifications = HashMap<u32, (Arc<Listener>, u64)>;
 
 impl DescriptorRef {
-    /// Returns the parameters for replacing this descriptor through seccomp, if its guest is blocked on a
-    /// seccomp notification.
+    /// Returns the arguments with which seccomp can replace this descriptor in its guest. Returns `None` if
+    /// `ways` has no pending seccomp notification for that guest.
     pub(super) fn target(&self, ways: &Notifications) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
@@ -205,9 +205,11 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Points guests' epoll registrations and memory mappings at the objects recreated at home, by injecting
-    /// system calls. That includes the guest that is sending the objects, so its send is restarted afterwards
-    /// and finds nothing left to move.
+    /// Injects system calls into guests to redo their epoll registrations and memory mappings for the pipes,
+    /// sockets and files just moved to home.
+    ///
+    /// The guest that is passing the descriptors may need such calls too, so its send is interrupted. When
+    /// restarted, the send finds nothing left to move.
     fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();

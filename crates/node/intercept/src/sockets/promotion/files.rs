@@ -23,9 +23,9 @@ pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) inode: u64,
 }
 
-/// Returns home's handle for the open file behind a guest's descriptor, if that open file holds a file lock.
-/// Reopening the file would not carry the lock over, so its holders must all get this one. Blocks on the
-/// sandbox's init.
+/// Returns home's file handle for descriptor `number` of guest `pid`, if that open file holds a lock. All
+/// processes that share the open file must use this handle, because a reopened file would not hold the lock.
+/// Blocks until the sandbox's init has responded.
 pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
     let files = &supervisor.mount.files.home.locked_files;
     if files.is_empty() {
@@ -118,9 +118,9 @@ impl Promotion {
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Has the tracer intercept `lseek` in every guest that has the file open, since its offset now lives at
-    /// home. The request names each guest by its leader thread, except that the guest that made `call` is
-    /// named by the calling thread.
+    /// Asks the tracer to intercept `lseek` in every guest that shares the open file `end`, because home now
+    /// keeps its offset. The tracer is given each guest's main thread or, for the guest that made `call`, the
+    /// calling thread.
     pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

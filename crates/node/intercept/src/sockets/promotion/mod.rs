@@ -253,7 +253,8 @@ impl Promoted {
 /// there.
 type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusal>) + Send>;
 
-/// Sends an operation to the caller's deputy and passes the reply to `then`.
+/// Asks the deputy of the guest that made `call` to perform the file operation `op`. Passes the deputy's
+/// reply, or the error, to `then`.
 fn ask(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -391,8 +392,8 @@ impl Promotion {
         })
     }
 
-    /// Also pauses the guests in `new`, then searches again for descriptors of the pipes, sockets or files
-    /// being moved to home.
+    /// Pauses the guests in `new`, in addition to those already paused. Then searches again for guests that
+    /// hold the pipes, sockets or files being moved to home.
     fn await_quiescence(self, supervisor: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
         supervisor.quiesce(new, (Some(sender), later), move |supervisor, there| match there {
@@ -473,7 +474,7 @@ impl Promotion {
         ask(supervisor, call, what, (&request, 0), Box::new(then));
     }
 
-    /// Creates a memfd with the same contents at home.
+    /// Creates at home a copy of the guest's memfd at index `thing` of `self.objects`.
     fn make_memory(self, supervisor: &Arc<SupervisorState>, call: Call, thing: usize) {
         let has = |pid: u32| {
             let mut holdings = self.holdings.iter();
@@ -609,8 +610,9 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Asks home to keep a duplicate of each open file just recreated there that other guests also use, so
-    /// that their deputies can get it. Starts at entry `index` of `self.ends`.
+    /// Makes the pipes, sockets and files just recreated at home available to the deputies of the other
+    /// guests that use them, by asking home to keep duplicate descriptors. Starts at entry `index` of
+    /// `self.ends`.
     fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(supervisor, call);

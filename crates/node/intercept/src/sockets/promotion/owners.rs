@@ -17,7 +17,8 @@ const F_SETSIG: u64 = 10;
 /// and the arguments.
 pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 
-/// Callback that runs once `O_ASYNC` has been set up at home.
+/// Callback that continues moving a guest's pipes, sockets or files to home, once `O_ASYNC` has been set on
+/// their replacements there.
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
 impl Promotion {

@@ -27,7 +27,7 @@ pub(in crate::sockets) enum Refusal {
     Asynchronous,
     /// A descriptor number exceeds its process's `RLIMIT_NOFILE`.
     BeyondLimit,
-    /// The object's contents do not fit in one link message.
+    /// The contents of the pipe, socket pair or other object do not fit in one message to home.
     TooLarge,
     /// The pipe contains both stream data and `O_DIRECT` packets.
     Mixed,
@@ -64,8 +64,11 @@ impl Refusal {
         })
     }
 
-    /// Returns whether a retry may succeed soon, for example after queued data is read or a process calls
-    /// `execve`. Another thread may also have closed the inspected descriptor and reused its number.
+    /// Returns whether another attempt to move the pipe, socket or file to home may succeed soon, for example
+    /// after queued data is read or a process calls `execve`.
+    ///
+    /// Even an unsupported file type counts as temporary, because another thread may have closed the
+    /// inspected descriptor and reused its number.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,

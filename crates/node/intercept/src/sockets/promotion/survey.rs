@@ -114,10 +114,11 @@ pub(super) struct References {
     pub(super) pids: BTreeSet<u32>,
 }
 
-/// Finds all guests' descriptors, epoll registrations and mappings that refer to `things`. A reference that
-/// cannot be replaced is an error only in a paused guest (one in `still`); in other guests it may be
-/// transient. A guest that ran during the scan may have renumbered or passed on a descriptor, so it must be
-/// paused before it can be ruled out.
+/// Finds guests' descriptors, epoll registrations and mappings for the pipes, sockets or files in `things`.
+///
+/// `still` lists the paused guests. A reference that cannot be replaced is an error only in those; in a
+/// running guest it may be transient. A guest that ran during the scan must be paused and scanned again,
+/// because it may have renumbered or passed on a descriptor.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,

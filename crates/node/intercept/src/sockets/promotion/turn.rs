@@ -94,9 +94,10 @@ impl Promotions {
 }
 
 impl SupervisorState {
-    /// Pauses the guests in `pids`, except for thread `sender`, which is already blocked in its send call.
-    /// Then calls `then` with whether `sender` still exists. With `later`, waits one polling interval before
-    /// first checking that all threads have stopped.
+    /// Pauses all threads of the guests in `pids` except `sender`, which is already blocked in a send. Once
+    /// they have stopped, calls `then`, passing true if `sender` still exists.
+    ///
+    /// If `later` is true, the first check for stopped threads is delayed by one polling interval.
     pub(super) fn quiesce(
         self: &Arc<Self>,
         pids: Vec<u32>,

@@ -145,8 +145,9 @@ impl UnsharedObjects<'_> {
         Ok([making.as_bytes(), &rest].concat())
     }
 
-    /// Finds a guest other than `pid` that shares one of `things`, given as descriptor number and link
-    /// target. Returns that number and the guest's pid.
+    /// Finds another guest that shares a pipe, socket or similar object with guest `pid`. `things` lists the
+    /// descriptors of `pid` to check, each with its `/proc/PID/fd` link target. Returns the shared
+    /// descriptor's number and the other guest's pid.
     pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> Option<(u32, u32)> {
         for (other, thread) in self.supervisor.mount.guests.leaders() {
             if other == pid || things.is_empty() {

@@ -24,8 +24,8 @@ const OWNERS_MAX: usize = 1 << 10;
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
-/// The `SETATTR` fields (`valid` bits) that the node may acknowledge without waiting for home. Owner changes
-/// have further conditions.
+/// The attributes (`valid` bits of FUSE `SETATTR`) that a guest can change without waiting for home. A new
+/// owner or group also requires a root caller, and that home has accepted the same IDs before.
 const CERTAIN: u32 = OWNER
     | set_flag::MODE
     | set_flag::ACCESS_TIME
@@ -45,7 +45,8 @@ const SPECIAL_BITS: u32 = 0o7000;
 /// acknowledged without waiting for home.
 pub(super) type AcceptedOwners = std::collections::HashSet<(u32, u32)>;
 
-/// Predicts a file's attributes after `set`. Returns `None` unless the change is certain to succeed.
+/// Predicts a file's attributes after the FUSE `SETATTR` request `set`. Returns `None` unless the request is
+/// certain to succeed at home.
 pub(super) fn attributes_after(
     caller: &RequestHeader,
     before: &Attributes,
@@ -128,8 +129,8 @@ impl Coherence {
         lock(&self.state).predict_attributes(request)
     }
 
-    /// Updates the caches after an asynchronous `SETATTR` request has been sent. Home's earlier replies do
-    /// not reflect the change.
+    /// Updates the node's caches for a `SETATTR` that was sent to home without waiting. Drops cached replies
+    /// about the file, which predate the change, and caches the predicted `attributes` if they still apply.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

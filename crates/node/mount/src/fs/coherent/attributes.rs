@@ -91,14 +91,15 @@ impl AttributeCache {
         holds.then_some(known.attributes)
     }
 
-    /// Returns attributes that suffice for the kernel to validate its page cache: the last ones received,
-    /// with the current size.
+    /// Returns a file's cached attributes even if only the size is up to date. That is enough for the kernel
+    /// to validate its page cache.
     pub fn for_page_cache(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
         (now.saturating_duration_since(known.since) < LIFETIME).then_some(known.attributes)
     }
 
-    /// Records a read sent to home, dropping cached attributes whose access time it may change.
+    /// Drops the cached attributes of inode `node` if reading it may change its access time. Called when a
+    /// guest's read is sent to home.
     pub fn read(&mut self, node: u64) {
         if let Some(CachedAttributes {
             validity: Validity::UntilRead,
@@ -118,8 +119,8 @@ impl AttributeCache {
         }
     }
 
-    /// Caches attributes that may differ from home's because a guest has set attributes or read the file.
-    /// Only the size is trusted, as after [`written`](Self::written).
+    /// Caches an inode's attributes with only the size marked as valid, as after [`written`](Self::written).
+    /// Used when a guest's `SETATTR` or read may have changed the other fields at home.
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Validity::Size, now);
     }

@@ -27,7 +27,7 @@ const WAIT: Duration = Duration::from_micros(500);
 /// without new requests from this node.
 const WAITING_MAX: usize = 1 << 16;
 
-/// Controls frame delivery: queues frames from home while an invalidation is in progress.
+/// The queue in which frames from home wait while the node's kernel is invalidating its file caches.
 #[derive(Debug, Default)]
 pub struct Gate {
     closed: bool,
@@ -83,8 +83,8 @@ impl Gate {
 struct Progress {
     /// The last batch of invalidations has been applied.
     done: bool,
-    /// The thread that submitted the invalidations has stopped waiting, so frame delivery must be resumed
-    /// when they complete.
+    /// True if the thread that submitted the kernel cache invalidations no longer waits for them. The thread
+    /// that applies them must then restart the delivery of home's frames.
     detached: bool,
 }
 

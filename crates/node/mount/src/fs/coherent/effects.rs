@@ -1,4 +1,5 @@
-//! Classifies requests by their effect on the caches, and records what their replies let the kernel cache.
+//! Determines how home's reply to each FUSE request affects the node's caches, and tracks which directory
+//! entries and attributes the kernel may cache as a result.
 
 use afield_abi::fuse::{
     ATTRIBUTES_ATIME_STABLE, Attributes, CreateRequest, DirectoryEntryPlus, EntryReply, LinkRequest,
@@ -20,7 +21,7 @@ pub(super) enum ReplyEffect {
     Nothing,
     /// The reply carries an inode that was looked up or created. The field is the inode's file name, if any.
     Entry(Option<Box<[u8]>>),
-    /// The given name has been removed.
+    /// The reply is to an `unlink` or `rmdir` of this file name.
     Removed(Box<[u8]>),
     Moved {
         old: Box<[u8]>,
@@ -42,10 +43,11 @@ pub(super) enum ReplyEffect {
     /// The reply confirms that home has closed a file that was kept open for reuse. The node's kernel did not
     /// make this request, so the reply is discarded.
     Closed,
-    /// The reply says whether home has closed the idle file with this handle, to reopen it on its next use.
+    /// The node has asked home to close the idle file with this handle and reopen it on its next use. The
+    /// reply says whether home agreed.
     Suspended(u64),
-    /// The reply carries home's handle for a file opened solely for the given node-side handle, as needed for
-    /// locks.
+    /// The node has asked home for a file handle that no other open file shares, as locking requires. The
+    /// number is the node-allocated handle that will map to the one in the reply.
     ExclusiveOpen(u64, OpenKey),
 }
 
@@ -130,8 +132,8 @@ pub(super) fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     }
 }
 
-/// Records a directory entry that is passed to the kernel. `passing` means that the reply overtakes an
-/// unfinished invalidation, so the entry is made uncacheable.
+/// Records that the kernel is about to receive, and may cache, the directory entry `entry`. If `passing` is
+/// true, an earlier cache invalidation is still in progress, so the entry is made uncacheable.
 pub(super) fn note_entry(
     kept: &mut KernelCache,
     directory: u64,
@@ -161,8 +163,8 @@ pub(super) fn note_entry(
     }
 }
 
-/// Records the entries and attributes in a `READDIRPLUS` reply. `changes` is the change counter at the time
-/// of the request.
+/// Updates the node's caches with the directory entries and attributes in home's reply to `READDIRPLUS`.
+/// `changes` is the logical time at which the request was sent, used to detect stale attributes.
 pub(super) fn note_listing(
     state: &mut State,
     (directory, connection): (u64, usize),

@@ -100,8 +100,9 @@ pub struct Coherence {
     next: AtomicU64,
     /// The home user's uid and gid.
     owner: Owner,
-    /// True once a guest may have fewer privileges than home's file server despite having the same uid, as
-    /// when root drops capabilities. Matching IDs then no longer suffice to share cached replies.
+    /// True once a guest may have the same uid as home's file server but fewer privileges, as when root drops
+    /// capabilities. Callers with the same uid and gid may then get different FUSE replies, so they cannot
+    /// simply share cached ones.
     rights_differ: AtomicBool,
     /// Holds back frames from home until the kernel has applied the cache invalidations that preceded them.
     pub barrier: barrier::Barrier,
@@ -258,8 +259,8 @@ impl Coherence {
         })
     }
 
-    /// Caches home's handle for a file whose contents are cacheable. Returns the session-local handle for the
-    /// guest.
+    /// Caches `home`, home's handle for an open file with cacheable contents, so that later opens can reuse
+    /// it. Returns a node-allocated handle to give the kernel, or `None` if nothing was cached.
     pub fn hold(&self, way: OpenKey, home: u64) -> Option<u64> {
         lock(&self.state).opens.hold(way, home)
     }
@@ -669,9 +670,12 @@ impl Coherence {
         lookups
     }
 
-    /// Returns whether a request's reply may be delivered while a cache invalidation is still in progress.
-    /// This is usually allowed, because the request may hold kernel locks that the invalidation needs. A
-    /// blocking file lock request holds none and must not be disturbed.
+    /// Returns whether home's reply to FUSE request `unique` may be delivered while a kernel cache
+    /// invalidation is in progress.
+    ///
+    /// Most replies may, because the requesting thread can hold kernel locks that the invalidation needs. The
+    /// exception is a blocking file lock request (`SETLKW`), which holds no kernel locks and must not be
+    /// disturbed.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
@@ -701,8 +705,8 @@ impl Coherence {
         }
     }
 
-    /// Drops a file's cached contents on a synchronous write, whose order relative to other writes is
-    /// unknown.
+    /// Drops the node's copy of a newly written file when a guest writes to it synchronously. The copy cannot
+    /// be updated, because the order of that write relative to others is unknown.
     pub fn written_at_home(&self, node: u64) {
         lock(&self.state).new_files.forget(node);
     }

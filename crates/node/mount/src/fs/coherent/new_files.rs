@@ -63,7 +63,8 @@ impl NewFileCache {
         self.limit();
     }
 
-    /// Applies a guest's write to the cached contents. Home must execute the write before any later request.
+    /// Applies a guest's write to the node's copy of a newly written file. Use only for writes that home
+    /// executes before any later FUSE request.
     pub fn write(&mut self, node: u64, offset: u64, data: &[u8]) {
         let Some(draft) = self.of.get_mut(&node) else {
             return;

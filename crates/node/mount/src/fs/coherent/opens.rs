@@ -190,8 +190,9 @@ impl OpenFileCache {
         Some(ExclusiveHandle::Ready(home))
     }
 
-    /// Gives the node's file handle `number` a handle at home that no other open file shares. Returns any
-    /// handle that home can now close: the one used before, or the new one if `number` no longer needs it.
+    /// Maps the node-allocated file handle `number` to `home`, a handle at home that no other open file
+    /// shares. Returns a handle for home to close, if any: the previously mapped one, or `home` itself if it
+    /// is no longer needed.
     pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -231,8 +232,9 @@ impl OpenFileCache {
         }
     }
 
-    /// Releases a node-allocated file handle. If it had its own handle at home, returns that as `Err`, and
-    /// the release must be forwarded. Otherwise returns any cached handle that home can now close.
+    /// Releases the node-allocated file handle `number`. If the corresponding handle at home is not shared,
+    /// returns it as `Err`, and the caller must forward the FUSE `RELEASE`. Otherwise returns the shared
+    /// handle if home can now close it.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -311,8 +313,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts the cached file handle `home`, after home has declined to close the idle file and reopen it on
-    /// its next use. Returns the handle if no guest uses it, so that it can be closed now.
+    /// Evicts the idle file handle `home` from the cache, because home has refused to close the file
+    /// temporarily. If no guest uses the handle, returns it so that it can be closed for good.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -183,8 +183,8 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Returns the inodes under which this entry is indexed. For a lookup this is the inode found, not the
-    /// directory, which may have any number of names.
+    /// Returns the inodes under which this prefetched reply is indexed in the cache. A lookup reply is
+    /// indexed under the inode found, and not under its directory, which may have any number of such replies.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
         if !matches!(self.question, PrefetchKey::Name(..)) {
@@ -333,8 +333,8 @@ impl PrefetchCache {
         }
     }
 
-    /// Takes the prefetched reply to a query. The caller takes over any inode reference or file handle that
-    /// the reply holds at home.
+    /// Removes and returns the reply that home sent in advance for the FUSE request `question`. The caller
+    /// becomes responsible for releasing any inode reference or file handle in that reply.
     pub fn take(&mut self, question: &PrefetchKey) -> Option<Answer> {
         let number = match (self.numbers.get(question), question) {
             (Some(number), _) => *number,

@@ -102,8 +102,8 @@ impl Coherence {
         Ok(notices)
     }
 
-    /// Updates the caches after a write-behind request has been sent. Home's earlier replies do not reflect
-    /// the write.
+    /// Updates the node's cached attributes and contents of a file when a guest's write is sent to home
+    /// without waiting. What was cached from home's earlier replies does not include that write.
     pub fn sent_behind(&self, request: &Request<'_>) {
         let mut state = lock(&self.state);
         let node = request.header.node;
@@ -352,8 +352,8 @@ impl Coherence {
         }
     }
 
-    /// Resumes or fails the requests that were waiting for home to open a separate file handle for one open
-    /// file of a guest.
+    /// Handles home's reply to an `OPEN` that the node sent to get an unshared handle for the open file
+    /// `handle`. Retries the FUSE requests that were waiting for it, or fails them if the open failed.
     fn resume_waiting(
         &self,
         shared: &Arc<Shared>,
@@ -419,9 +419,10 @@ fn is_own_device(name: &[u8], entry: &EntryReply) -> bool {
     mode & libc::S_IFMT == libc::S_IFCHR && major == 1 && OWN_DEVICES.iter().any(|own| own.as_bytes() == name)
 }
 
-/// Makes an entry cacheable for at least a second during sandbox setup, which looks up the same names
-/// repeatedly, including uncacheable ones. This is safe because mount points do not change, and no guest
-/// starts before all mounts exist.
+/// Lets the kernel cache a lookup reply for at least a second, even if home marked it uncacheable.
+///
+/// Used only during sandbox setup, which looks up the same names repeatedly. This is safe because mount
+/// points do not change, and no guest starts before all mounts exist.
 fn cache_briefly(entry: &mut EntryReply) {
     const SECONDS: u64 = 1;
     if entry.node != 0 {

@@ -71,8 +71,9 @@ impl Coherence {
         *lock(&self.revalidation.current) = None;
     }
 
-    /// Answers the lookup that a helper process makes to refresh the kernel's attributes of a file. The reply
-    /// is uncacheable, so the kernel asks again for anything but the file size.
+    /// Answers the FUSE lookup that a helper process makes to give the kernel a file's current attributes.
+    /// The reply is marked uncacheable, so the kernel keeps the new file size but asks again for other
+    /// attributes.
     ///
     /// # Errors
     /// `ENOENT` if the kernel has forgotten the inode.

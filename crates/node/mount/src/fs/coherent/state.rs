@@ -31,7 +31,7 @@ const CHANGED_MAX: usize = 1 << 14;
 /// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
 pub(super) const CAPABILITIES: &[u8] = b"security.capability";
 
-/// A request that has been sent to home and awaits its reply.
+/// A FUSE request that has been sent to home and awaits home's reply.
 #[derive(Debug)]
 pub(super) struct InFlightRequest {
     /// The calling thread's ID in the sandbox's pid namespace.
@@ -46,8 +46,8 @@ pub(super) struct InFlightRequest {
     pub(super) changes: u64,
 }
 
-/// For each inode, the value of the logical clock [`State::changes`] when a guest last modified it or, in a
-/// separate instance, last read it. Used to detect stale attributes in home's replies.
+/// The logical time ([`State::changes`]) of guests' last access to each inode, used to detect stale
+/// attributes in home's replies. One instance tracks modifications and another tracks reads.
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,

@@ -16,8 +16,8 @@ pub struct Modifications {
     names: Vec<(u64, Box<[u8]>)>,
     /// Inodes whose attributes change.
     nodes: Vec<u64>,
-    /// The inodes that the FUSE request modifies by inode ID (as a write does) rather than by file name. The
-    /// guest may continue before home has applied the change.
+    /// The inodes that the FUSE request modifies directly, as `WRITE` and `SETATTR` do. Such a request may
+    /// return to the guest before home has executed it.
     own: Vec<u64>,
     /// The inode and end offset of a write at a known position.
     written: Option<(u64, u64)>,
@@ -97,8 +97,11 @@ impl Modifications {
         }
     }
 
-    /// Adds a directory entry and its cached inode to what the request modifies. `changes` means that the
-    /// inode itself is modified; if the inode is then unknown, all inodes count as modified.
+    /// Marks the entry `name` in `directory` as modified by the FUSE request, along with its inode if that is
+    /// cached.
+    ///
+    /// `changes` is true if the request also changes that inode, as `unlink` does. In that case, an uncached
+    /// entry causes all inodes to be marked.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {
@@ -124,7 +127,8 @@ impl Modifications {
         &self.names
     }
 
-    /// Returns the inodes that are modified in other ways than by a change to their directory entries.
+    /// Returns the inodes that the FUSE request modifies, except for parent directories that only gain or
+    /// lose an entry.
     pub fn targets(&self) -> impl Iterator<Item = u64> {
         self.nodes.iter().chain(&self.own).copied()
     }

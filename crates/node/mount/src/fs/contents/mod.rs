@@ -87,8 +87,8 @@ struct Table {
     /// The files that can be read from the cache, by inode.
     files: HashMap<u64, Arc<FileManifest>>,
     writers: Writers,
-    /// Number of chunk hashes added since the table was last cleared, including those of entries that have
-    /// since been dropped.
+    /// Number of file chunk hashes added to `files` since it was last cleared. Removing a single file does
+    /// not decrease this count.
     hashes: usize,
 }
 
@@ -293,8 +293,8 @@ impl ContentCache {
         }
     }
 
-    /// Decides how to serve a read that would otherwise be forwarded unchanged. Also returns the read-ahead
-    /// to request from home.
+    /// Decides whether a FUSE `READ` is answered from the node's cache of file contents or sent to home. Also
+    /// returns the file chunks that the caller must request from home as read-ahead.
     pub fn read(&self, request: &mut Request<'_>) -> (Step, Vec<Fetch>) {
         let Ok(read) = request.record::<ReadRequest>() else {
             return (Step::Pass, Vec::new());
@@ -357,8 +357,9 @@ impl ContentCache {
         split_fetches(known, ranges)
     }
 
-    /// Marks chunks of a file as being prefetched, and returns the fetches to make. Reads of these chunks
-    /// wait until they have been fetched (see [`absent`](Self::absent)).
+    /// Selects the chunks of file `node` in `pieces` that need prefetching, and marks them as in flight, so
+    /// that guests' reads wait for them. The caller must load the returned chunks from disk
+    /// ([`absent`](Self::absent)) or from home.
     pub fn reserve_pieces(&self, node: u64, pieces: Range<u64>) -> Vec<Fetch> {
         let known = match lock(&self.table).files.get(&node) {
             Some(known) => Arc::clone(known),

@@ -27,7 +27,8 @@ use crate::session::Shared;
 /// of sending it.
 const PREDICTIONS_MAX: usize = 64;
 
-/// Size above which a changed file is worth the round trip of a new `OPEN`, whose reply has its hashes.
+/// File size above which a changed file is opened again at home, because getting its new chunk hashes in the
+/// `OPEN` reply is worth a round trip.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// The content cache's copies of data that guests are writing.
@@ -137,8 +138,8 @@ impl ContentCache {
         }
     }
 
-    /// Discards this cache's copy of what guests have written to a file. Used when the node stores the file
-    /// elsewhere, or the kernel has forgotten its inode.
+    /// Discards the content cache's copy of the data that guests have written to inode `node`. Called if the
+    /// node already stores that data outside this cache, or the kernel has forgotten the inode.
     pub fn discard_written(&self, node: u64) {
         lock(&self.written.assembler).forget(node);
     }

@@ -22,8 +22,8 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a mapped file's cached pages are exempt from invalidation when home merely sends pages of another
-/// file. A program may need several mapped files at once.
+/// How long after a memory-mapped file is first read its cached pages survive messages from home that only
+/// concern another file's pages. This lets a program use several mapped files at once.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for home to acknowledge other processes' writeback of mapped pages. Writeback
@@ -42,9 +42,11 @@ pub struct MappedObjects {
     any: AtomicBool,
     /// The inodes with shared writable mappings.
     stored: Mutex<HashSet<u64>>,
-    /// The processes that have closed a file but still have it mapped, by handle.
+    /// For each open file at home, by handle, the pids of the guests that have closed it but still have it
+    /// mapped.
     kept: Mutex<HashMap<u64, Vec<u32>>>,
-    /// Unacknowledged writeback bytes, by the pid whose deputy writes them.
+    /// For each guest's pid, the number of bytes of dirty mapped pages that were sent to its deputy and have
+    /// not been acknowledged yet.
     unacknowledged: Mutex<HashMap<u32, usize>>,
     /// Signalled when home acknowledges writeback.
     arrived: Condvar,
@@ -109,14 +111,16 @@ impl MappedObjects {
         self.arrived.notify_all();
     }
 
-    /// Stops waiting for the writeback of a process that is being killed.
+    /// Stops waiting for the deputy of guest `pid` to acknowledge the dirty mapped pages sent to it, because
+    /// the guest is being killed.
     pub fn ended(&self, pid: u32) {
         lock(&self.unacknowledged).remove(&pid);
         self.arrived.notify_all();
     }
 
-    /// Waits until home has acknowledged the writeback of all processes other than `pid`. Each deputy
-    /// executes its operations in order, but different deputies may overtake each other.
+    /// Waits until the deputies of all guests except `pid` have acknowledged the dirty mapped pages sent to
+    /// them, or `WRITEBACK_TIMEOUT` expires. The deputy of `pid` is exempt because each deputy executes its
+    /// requests in order; only different deputies can overtake each other.
     pub fn await_others(&self, pid: Option<u32>) {
         let mut behind = lock(&self.unacknowledged);
         let until = Instant::now() + WRITEBACK_TIMEOUT;
@@ -136,11 +140,11 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the inodes of the memory-mapped files whose cached pages must be dropped before the next
-    /// message from home is delivered, and records them as uncached.
+    /// Returns the inodes of the memory-mapped files to drop from the page cache before home's next message
+    /// is delivered, and records them as uncached.
     ///
-    /// If that message only concerns the pages of one file, `pages` is its inode. That file and recently read
-    /// ones are then exempt.
+    /// If that message only answers a page read or writeback, `pages` is the inode of the file concerned.
+    /// That file and recently read files then stay cached.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();

@@ -78,8 +78,9 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the ID of the FUSE request to answer when home completes operation `unique`. Returns `None`
-    /// for writeback of mapped pages that the kernel is not waiting for.
+    /// Returns the ID of the FUSE request to answer when the deputy completes this file operation, which was
+    /// sent with ID `unique`. Returns `None` if it is a writeback of mapped pages and the kernel is not
+    /// waiting for it.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -101,7 +102,8 @@ impl PendingOperation {
     }
 }
 
-/// The kind of a pending operation, with the data needed to handle its reply.
+/// The kind of file or socket operation that a deputy is executing for a FUSE request, with the data needed
+/// to handle the deputy's reply.
 #[derive(Debug)]
 enum OperationKind {
     Attributes {
@@ -116,7 +118,8 @@ enum OperationKind {
         node: u64,
         concern: CacheEffect,
     },
-    /// Reopens a file as handle `new`, with a separate offset. `truncates` means `O_TRUNC`.
+    /// The deputy opens an already open file again as handle `new`, to get a separate file offset.
+    /// `truncates` is true if it opens the file with `O_TRUNC`.
     Reopen {
         new: u64,
         truncates: bool,
@@ -124,7 +127,7 @@ enum OperationKind {
     Read {
         shared_offset: bool,
         size: usize,
-        /// Set if the read fills the pages of a mapping.
+        /// Set if the kernel issued this read to fill the page cache of a memory-mapped file.
         filling: Option<PageFill>,
     },
     Write {
@@ -133,8 +136,8 @@ enum OperationKind {
         /// short count.
         is_continuation: bool,
     },
-    /// Writeback of mapped pages. `waited` holds the ID and size of the kernel request that waits for it, if
-    /// any.
+    /// The deputy writes back `length` bytes of dirty mapped pages. If the node's kernel is waiting for the
+    /// result, `waited` holds the ID and size of its FUSE `WRITE`.
     Store {
         length: usize,
         waited: Option<(u64, u32)>,

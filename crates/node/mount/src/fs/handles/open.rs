@@ -18,8 +18,8 @@ use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
 
-/// Serves a FUSE request that no guest made: it has no calling process, or the sandbox's init is still
-/// setting that process up.
+/// Serves a FUSE request on a file or socket open at home when the caller is not a guest. The request then
+/// comes from the kernel itself, or from a process that the sandbox's init is still setting up.
 pub(super) fn without_caller(
     shared: &Arc<Shared>,
     opcode: Opcode,

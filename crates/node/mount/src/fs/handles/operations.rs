@@ -44,7 +44,8 @@ pub(super) struct Operation<'a> {
     pub(super) size: usize,
     pub(super) flags: u32,
     pub(super) data: &'a [u8],
-    /// The shared memory buffer used instead of `data`, if any.
+    /// A buffer in memory shared with home. If present, it carries the bytes to read or write, in place of
+    /// `data`.
     pub(super) lease: Option<SharedBuffer>,
 }
 
@@ -105,7 +106,8 @@ impl Operation<'_> {
     }
 }
 
-/// Sends an operation to the deputy of `pid` for an intercepted system call with frame ID `id`.
+/// Asks the deputy of guest `pid` to perform `op` on the file or socket `handle`, for the intercepted system
+/// call `id`. `what` holds the operation's offset, argument and size.
 pub fn send_operation(
     shared: &Shared,
     id: u64,
@@ -117,7 +119,8 @@ pub fn send_operation(
     send_operation_with(shared, id, pid, (op, handle), what, (&[], 0))
 }
 
-/// Sends an operation to a deputy, with inline data and the flags of the guest's open file.
+/// Asks the deputy of guest `pid` to perform `op` on the file or socket `handle`. Also sends `data` as the
+/// payload, and the `flags` of the guest's open file.
 pub fn send_operation_with(
     shared: &Shared,
     id: u64,
@@ -136,7 +139,8 @@ pub fn send_operation_with(
     )
 }
 
-/// Sends an operation to a deputy, optionally with its data in shared memory.
+/// Asks the deputy of guest `pid` to perform `op` on the file or socket `handle`. If `lease` is given, that
+/// shared memory buffer carries the bytes to read or write.
 pub fn send_operation_shared(
     shared: &Shared,
     id: u64,

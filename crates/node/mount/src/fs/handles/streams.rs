@@ -37,9 +37,11 @@ const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive socket writes that wait for home only to be sure that it has processed all
-/// earlier messages. A node on home's machine can then write to the socket directly; if this many are not
-/// enough, other traffic is keeping home busy.
+/// Maximum number of consecutive socket writes that a node on home's machine makes synchronous in order to
+/// switch to direct writes.
+///
+/// It may write directly to the socket only once home has processed all earlier messages, which the reply to
+/// a synchronous write confirms. If this many attempts fail, other traffic is keeping home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
@@ -170,8 +172,8 @@ impl Streams {
         }
     }
 
-    /// Sends home request `id` on a socket or pipe by calling `send`. First invalidates its read-ahead data
-    /// and cached poll events, because the reply may reflect newer state.
+    /// Calls `send` to forward a guest's call `id` on the socket or pipe `handle` to home. First discards the
+    /// node's read-ahead data and cached poll events for `handle`, because home's reply may be more recent.
     pub fn ask<T>(
         &self,
         shared: &Shared,
@@ -194,8 +196,8 @@ impl Streams {
         send()
     }
 
-    /// Records the poll events of a socket or pipe from a deputy's reply or notification. They are ignored
-    /// while the events that home sent with the read-ahead data are still valid.
+    /// Caches `ready`, the poll events that a deputy has reported for a socket or pipe. Does nothing if the
+    /// node still has valid poll events that came with the read-ahead data.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -220,8 +222,8 @@ impl Streams {
         (state.is_valid && !state.status.is_empty()).then(|| state.status.clone())
     }
 
-    /// Reads up to `size` bytes without a round trip and passes them to `give`. If `give` fails, the data is
-    /// not consumed.
+    /// Reads up to `size` bytes from a socket or pipe at home, using only data that is already available on
+    /// the node. Passes the bytes to `give`, and consumes them only if `give` succeeds.
     pub fn read(
         &self,
         shared: &Shared,

@@ -66,8 +66,8 @@ pub(super) struct ObjectState {
     /// Home keeps a duplicate descriptor for this file or socket, so that when one guest passes it to
     /// another, the recipient's deputy can obtain it.
     pub(super) shared: bool,
-    /// The pid of the guest that created this open file by reopening another one at home, to get its own file
-    /// offset. Zero if it was not created that way.
+    /// If this file was reopened at home to give a guest a separate file offset, the pid of that guest;
+    /// otherwise zero.
     pub(super) opener: u32,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
@@ -136,8 +136,8 @@ pub struct Handles {
     /// sandbox's user namespace.
     owner: Owner,
     known: Mutex<HashMap<u64, ObjectState>>,
-    /// The IDs of the open files at home that a new or migrating guest inherits. Their table entries are kept
-    /// although the guest may not have opened them yet.
+    /// The handles of the files and sockets at home that a starting or arriving guest inherits. They must
+    /// stay in `known` even while the guest has no descriptors for them yet.
     inherited: Mutex<Vec<u64>>,
     /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
@@ -333,8 +333,9 @@ impl Handles {
             .remove(&handle);
     }
 
-    /// Keeps the table entries of `handles`, the open files at home that a new guest inherits, while the
-    /// guest opens them. Entries kept for the previous new guest are dropped unless they are open.
+    /// Records the handles of the files and sockets at home that a new guest inherits, so that the node keeps
+    /// their state until the guest has opened them. Drops the state of handles from the previous call that
+    /// are no longer in use.
     pub fn set_inherited(&self, handles: Vec<u64>) {
         let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
         previous

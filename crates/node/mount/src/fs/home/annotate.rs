@@ -19,7 +19,8 @@ pub(super) fn set_caller(request: &mut Request<'_>, caller: Option<(i32, u32)>) 
     request.bytes[at..at + 4].copy_from_slice(&pid.to_ne_bytes());
 }
 
-/// Stores the location of a write's data in the request, if the data is in shared memory.
+/// If the data of a FUSE `WRITE` is in memory shared with home, rewrites the request to carry the data's
+/// offset in that memory.
 pub(super) fn share_write(request: &mut Request<'_>) {
     let Some((place, _)) = request.data.as_ref().map(SharedBuffer::extent) else {
         return;
@@ -109,7 +110,8 @@ pub(in crate::fs) fn mark_description_lock(tid: i32, request: &mut [u8]) {
     }
 }
 
-/// Returns whether a request is an unlock, and if so marks it as asynchronous.
+/// Returns whether a FUSE request releases a file lock. If so, also sets `LOCK_ASYNC` in the request, to tell
+/// home that the guest is not waiting for the result.
 pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
     if !matches!(request.opcode, Opcode::SetLock | Opcode::SetLockWait) {
         return false;
@@ -125,8 +127,9 @@ pub(super) fn drops_lock(request: &mut Request<'_>) -> bool {
     drops
 }
 
-/// Flags an access request made by `chdir` or `fchdir`, so that the deputy changes its working directory too.
-/// This check is the call's last step before the change. Returns whether the request was flagged.
+/// Flags a FUSE `ACCESS` request that comes from `chdir` or `fchdir`, so that the deputy changes its working
+/// directory too. `ACCESS` is used because it is the kernel's last step before changing the directory.
+/// Returns whether the request was flagged.
 pub(super) fn mark_directory(tid: i32, request: &mut [u8]) -> bool {
     let changes = |call: CurrentCall| matches!(call.number as i64, libc::SYS_chdir | libc::SYS_fchdir);
     let body = request.get_mut(size_of::<RequestHeader>()..);

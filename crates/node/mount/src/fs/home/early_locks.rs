@@ -83,8 +83,8 @@ pub struct PendingCreate {
     header: RequestHeader,
 }
 
-/// A newly created open file on which the guest has made no request yet. Its first request shows whether it
-/// wants an `flock`.
+/// A file that a guest has created but not used yet. The first FUSE request on the file shows whether the
+/// program locks its new files with `flock`.
 #[derive(Debug)]
 struct Unused {
     making: PendingCreate,
@@ -147,9 +147,11 @@ impl Table {
         self.predictions.insert(way, locks);
     }
 
-    /// Records whether a guest's first request on a file that it created is an `flock`, and returns the
-    /// effect on any lock that home took in advance. `locks` is `Some(true)` for an exclusive `flock`,
-    /// `Some(false)` for any other `flock`, and otherwise `None`.
+    /// Handles a guest's first FUSE request on a file that it has just created. Remembers whether the request
+    /// is an `flock`, for future predictions, and returns what to do with any lock that home took in advance.
+    ///
+    /// `locks` is `Some(true)` for an exclusive `flock`, `Some(false)` for any other `flock`, and otherwise
+    /// `None`.
     fn used(&mut self, handle: u64, locks: Option<bool>) -> Use {
         let Some(unused) = self.unused.remove(&handle) else {
             return Use::Other;

@@ -1,9 +1,9 @@
 //! Tracks open files that hold `flock` or open file description locks.
 //!
-//! Each such file has its own handle at home, and transferring the lock requires exactly that handle. The
-//! kernel does not expose the FUSE handle behind a descriptor, but includes it in every request. So init,
-//! which may hold files in the sandbox, tests for a lock at an offset far beyond any that programs use, and
-//! the session intercepts this probe.
+//! Such a lock belongs to one file handle at home, so transferring a locked descriptor requires finding its
+//! handle. The kernel reveals a descriptor's FUSE handle only in FUSE requests. The sandbox's init, which may
+//! hold the sandbox's files, therefore triggers a request: it tests for a lock at an offset that no program
+//! uses. The FUSE server recognises the offset and records the handle.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;

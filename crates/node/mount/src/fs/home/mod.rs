@@ -53,7 +53,8 @@ pub struct Home {
     /// The inodes of devices and FIFOs that serve as mount points in the sandbox. They must keep their real
     /// file type, whereas others are shown to the kernel as regular files so that the deputy can open them.
     mounted: Mutex<HashSet<u64>>,
-    /// Owner translation, if the sandbox does not map all of home's user and group IDs.
+    /// Translates the uids and gids of file owners between home and the sandbox. `None` if the sandbox's user
+    /// namespace maps all of home's IDs.
     owners: Option<Owners>,
     /// The home user is root.
     privileged: bool,
@@ -113,7 +114,8 @@ impl Home {
             .store(flags & init_flag::DIRECT_IO_ALLOW_MMAP != 0, Ordering::Relaxed);
     }
 
-    /// Decides whether a `FLUSH` must wait for home. Returns `Waits` for all other requests.
+    /// Decides whether a guest's `close` must wait for home to answer the FUSE `FLUSH` in `request`. Returns
+    /// `Waits` if `request` is not a `FLUSH`.
     fn closing(&self, shared: &Shared, request: &Request<'_>) -> CloseMode {
         if request.opcode != Opcode::Flush {
             return CloseMode::Waits;
@@ -171,8 +173,9 @@ impl Home {
         }
     }
 
-    /// Sets the caching flags in an open reply and registers the handle. Files for which home sends no
-    /// invalidations use direct I/O, because revalidating the cache would cost as much as reading.
+    /// Records the file handle in home's reply to a FUSE open or create, and sets the reply's flags that
+    /// control the kernel's caching. If home will not report changes to the file, selects direct I/O, because
+    /// revalidating cached pages would cost as much as reading them.
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
@@ -239,7 +242,8 @@ impl Home {
         self.owners.as_ref()
     }
 
-    /// Returns the context needed to process the reply to a request, if any.
+    /// Returns what the node must remember about a FUSE request in order to process home's reply, or `None`
+    /// if the reply needs no special handling.
     fn reply_context(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingRequest> {
         let inner = request.header.pid;
         match request.opcode {
@@ -610,8 +614,9 @@ impl Home {
         )))
     }
 
-    /// Handles a write to a file that may be mapped. For the writeback of partly modified pages, sends only
-    /// the modified ranges, asynchronously, and returns the reply. Otherwise returns `None`.
+    /// Handles a FUSE `WRITE` to a file that guests may have memory-mapped. If the kernel is writing back
+    /// partly modified pages, sends home only the modified bytes, without waiting, and returns the reply for
+    /// the kernel. Otherwise returns `None`, and the caller must forward the write.
     fn write_stored(&self, shared: &Arc<Shared>, request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
         let record: WriteRequest = request.record()?;
         let bytes = request.to_vec();
@@ -713,8 +718,11 @@ impl Home {
     }
 }
 
-/// Returns whether the calling process sees the result of a close, which it does not during exit or `execve`.
-/// Either way, the process's writes reach home before any later message from it or its parent.
+/// Returns whether the thread that is closing a file will see the result, which is not so for implicit closes
+/// during exit or `execve`.
+///
+/// Such closes need not wait to preserve ordering: a process's writes always reach home before any later
+/// message from it or its parent.
 fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))

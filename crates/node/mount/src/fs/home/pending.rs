@@ -16,7 +16,7 @@ use crate::fs::{RESERVED_BITS, contents, data_reply, dev, error_reply, lock, pro
 use crate::leases::SharedBuffer;
 use crate::session::{Correction, Shared, TracerCommand};
 
-/// A forwarded request whose reply needs post-processing.
+/// A FUSE request that was forwarded to home, with the data that the node needs to process home's reply.
 #[derive(Debug)]
 pub enum PendingRequest {
     /// A FUSE `LOOKUP`, whose reply must be adjusted if it finds a device, a FIFO or a guest's `/proc` entry.
@@ -50,7 +50,8 @@ pub enum PendingRequest {
         /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,
     },
-    /// A flush or `fsync`, whose reply also reports earlier write-behind errors.
+    /// A FUSE `FLUSH` or `FSYNC`. Home's reply also reports errors from earlier writes that the guest did not
+    /// wait for.
     Settle(SyncPoint),
     /// A FUSE `FLUSH` whose `close` has already returned. Its reply confirms that home has executed the
     /// earlier writes.
@@ -62,7 +63,8 @@ pub enum PendingRequest {
     Fill(PageFill),
     /// A read that afield issues itself, to fetch file data into the node's cache before a guest asks for it.
     Readahead(contents::Fetch),
-    /// A read of a guest's `/proc` file, whose reply must be merged with the node's version.
+    /// A read of a guest's `/proc` file, such as `status`. Home's reply describes the deputy, so it must be
+    /// merged with the values that the node's kernel reports for the guest.
     Merge(proc::MergedRead),
     /// A lock request, which may block at home for a long time.
     Wait {
@@ -132,7 +134,8 @@ fn is_mappable(flags: u32) -> bool {
     flags & libc::O_ACCMODE as u32 == libc::O_RDWR as u32
 }
 
-/// Wraps a FUSE reply in a command for the tracer.
+/// A function that takes an encoded FUSE reply and builds the command that makes the tracer thread deliver
+/// it.
 type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 
 /// Adjusts home's FUSE reply for the kernel, and updates the node's caches from it. If the tracer must

@@ -47,14 +47,15 @@ const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 struct Retained {
     data: File,
-    /// Whether the file is assembly text, whose modification time at home may be updated late.
+    /// True if this temporary file is a compiler's assembly output (`.s`). Writes to such a file are reported
+    /// to home in batches, so its modification time there may lag.
     is_assembly: bool,
     /// True once copying this temporary file to home has begun, after which writes go to both copies. The
     /// mutex is held while data is sent, so that older data never follows newer; the thread that delivers
     /// replies does not take it.
     is_mirrored: Mutex<bool>,
-    /// The lookup count that the kernel has released with `FUSE_FORGET`. It is withheld from home, so that
-    /// the inode keeps its ID.
+    /// The number of lookups of this temporary file that the kernel has dropped with `FUSE_FORGET`. Home is
+    /// not told while the node stores the file's data, so that the inode ID stays valid.
     lookups: AtomicU64,
 }
 
@@ -148,8 +149,8 @@ impl RetainedFiles {
         })
     }
 
-    /// Sends a FUSE request to home. For a write to a private temporary file that is stored on the node,
-    /// stores the data locally.
+    /// Sends a FUSE request to home. If the request writes to a temporary file whose data is kept on the
+    /// node, stores the data there and normally sends the request without it.
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {

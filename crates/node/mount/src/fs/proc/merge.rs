@@ -1,7 +1,7 @@
 //! Builds a guest's `stat`, `status` and `limits` files by merging the deputy's version at home with the
 //! guest's on the node.
 
-/// A `/proc/PID` file that is merged from home's and the node's versions.
+/// A `/proc/PID` file that shows some fields of the deputy at home and some of the guest on the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Merged {
     /// `/proc/PID/stat`.
@@ -35,8 +35,7 @@ const NODE_KEYS: [&str; 13] = [
 const NODE_PREFIXES: [&str; 6] = ["Vm", "Rss", "Speculation", "Cpus_", "Mems_", "x86_"];
 
 impl Merged {
-    /// Parses the name of a `/proc/PID` file whose versions from home and the node are merged. Returns `None`
-    /// for other names.
+    /// Recognizes the `/proc/PID` file names `stat`, `status` and `limits`. Returns `None` for other names.
     pub fn named(name: &[u8]) -> Option<Self> {
         match name {
             b"stat" => Some(Self::Stat),
@@ -46,8 +45,8 @@ impl Merged {
         }
     }
 
-    /// Reads the node's version of the file for the guest with thread group leader `leader`. Returns `None`
-    /// if the guest has just exited.
+    /// Reads this `/proc/PID` file from the node's kernel, for the guest whose thread group leader is
+    /// `leader`. Returns `None` if the guest has just exited.
     pub fn of_node(self, leader: i32) -> Option<String> {
         let name = match self {
             Self::Stat => "stat",
@@ -57,8 +56,8 @@ impl Merged {
         std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()
     }
 
-    /// Merges home's and the node's versions of the file. A process that reads its `own` file is shown as
-    /// running, although it is blocked on this request.
+    /// Merges the deputy's `/proc/PID` file (`home`) with the guest's (`node`). A guest that reads its `own`
+    /// file is shown as running, although it is blocked in that read.
     pub fn merge(self, own: bool, home: &[u8], node: &str) -> Option<Vec<u8>> {
         let home = str::from_utf8(home).ok()?;
         match self {

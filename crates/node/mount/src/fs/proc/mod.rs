@@ -66,7 +66,8 @@ const NODE_ENTRIES: [&str; 32] = [
     "wchan",
 ];
 
-/// Number of leading entries in `NODE_ENTRIES` whose `readlink` result comes from the node's kernel.
+/// Number of `/proc/PID` links (`exe` and `root`) for which `readlink` returns the target reported by the
+/// node's kernel. They come first in `NODE_ENTRIES`.
 const LINKS: usize = 2;
 
 /// Number of leading entries in `NODE_ENTRIES` that are natively symbolic links.
@@ -76,12 +77,12 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The number that identifies the first of [`NODE_ENTRIES`] in the upper half of a `/proc` symlink's inode
-/// ID. The other entries follow consecutively; 1 and 2 stand for `self` and `thread-self`.
+/// Added to an index into [`NODE_ENTRIES`] to form the upper half of the inode ID of a `/proc/PID` symlink.
+/// The values 1 and 2 are taken by `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
-/// Maximum size of a `/proc` file whose versions from home and the node are merged. Also the size of the read
-/// that fetches home's version.
+/// Maximum number of bytes fetched from a deputy's `/proc/PID/stat`, `status` or `limits` file, in a single
+/// read, for merging with the guest's file.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
 /// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
@@ -123,11 +124,13 @@ enum Target {
     Known(ProcInode),
 }
 
-/// A pending read of a `/proc` file that is merged from home's and the node's versions.
+/// A pending read of a guest's `/proc/PID/stat`, `status` or `limits`. It waits for the deputy's file from
+/// home, which supplies some of the fields.
 #[derive(Debug)]
 pub struct MergedRead {
     file: Merged,
-    /// The node's version of the file, or `None` if the guest has exited.
+    /// The text of the guest's `/proc/PID` file as read from the node's kernel, or `None` if the guest has
+    /// exited.
     node_text: Option<String>,
     /// The `/proc/PID` file being read describes the reading process itself.
     own: bool,
@@ -146,10 +149,11 @@ impl MergedRead {
     }
 }
 
-/// How to serve a read of a `/proc` file that combines home's and the node's versions.
+/// How to serve a read of a guest's `/proc/PID/stat`, `status` or `limits`: by asking home, or from cached
+/// text.
 #[derive(Debug)]
 pub enum Read {
-    /// Home's version of the file must be fetched and merged.
+    /// The deputy's `/proc/PID` file must be fetched from home and merged with the guest's.
     Merge(MergedRead),
     /// The read is answered locally with these bytes, from the file's text as cached by an earlier read.
     Rest(Vec<u8>),
@@ -160,7 +164,7 @@ pub enum Read {
 enum Link {
     Own,
     OwnThread,
-    /// The unlisted `/proc/TID` entry of a thread.
+    /// A thread's `/proc/TID` entry, which can be looked up but does not appear in listings of `/proc`.
     Thread(u32),
     /// An entry of `/proc/PID`: the index into [`NODE_ENTRIES`] and the pid.
     Name(usize, u32),
@@ -265,9 +269,11 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Handles a read of a guest's `stat`, `status` or `limits` file. Either serves it from the cached text,
-    /// or rewrites the request to fetch home's whole version. `half` is the node's version, to be merged with
-    /// home's. Returns `None` for other files.
+    /// Handles a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns `None` for other
+    /// files.
+    ///
+    /// The read is either served from cached text, or rewritten to fetch the deputy's whole file from home.
+    /// That file is later merged with `half`, the guest's file from the node's kernel.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -332,8 +338,8 @@ impl Proc {
     }
 }
 
-/// Merges home's `text` of a `/proc` file with the node's version, caches the result, and returns the
-/// requested range.
+/// Merges `text`, the deputy's `/proc/PID` file, with the guest's file of the same name. Caches the result
+/// and returns the bytes that `reading` asks for.
 pub fn merged(shared: &Shared, reading: &MergedRead, text: &[u8]) -> Vec<u8> {
     let half = reading.node_text.as_deref();
     let merged = half.and_then(|half| reading.file.merge(reading.own, text, half));
@@ -414,8 +420,9 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Returns the address of the path argument if the thread is in a call that does not follow a final symbolic
-/// link, such as `lstat`. `readlink` is excluded if `is_link`, because this driver then answers it.
+/// If thread `tid` is in a system call that does not follow a final symlink, such as `lstat`, returns the
+/// address of the path argument. Ignores `readlink` if the `/proc` entry is natively a symlink (`is_link`),
+/// because the FUSE server answers that call itself.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;

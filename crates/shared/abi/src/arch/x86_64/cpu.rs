@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 /// A word of `CPUID`: leaf, subleaf and register (0 to 3 for `eax` to `edx`).
 pub type CpuidWord = (u32, u32, usize);
 
-/// Each feature's name in `/proc/cpuinfo`, `CPUID` word and bit. Moved processes store indexes into this
-/// table, so new entries go at the end.
+/// The known CPU features, each with its name in `/proc/cpuinfo` and its `CPUID` register and bit. Add new
+/// entries at the end, because the state of migrated processes refers to features by index.
 const FEATURES: &[(&str, CpuidWord, u32)] = &[
     ("pni", (1, 0, 2), 0),
     ("pclmulqdq", (1, 0, 2), 1),
@@ -91,7 +91,8 @@ const FEATURES: &[(&str, CpuidWord, u32)] = &[
     ("apx", (7, 1, 3), 21),
 ];
 
-/// Features whose absence does not trap: `tzcnt` and `lzcnt` decode as `bsf` and `bsr`.
+/// CPU features whose instructions give wrong results, instead of `SIGILL`, on a CPU that lacks them: `tzcnt`
+/// and `lzcnt` execute as `bsf` and `bsr`.
 const SILENT: &[&str] = &["bmi1", "abm"];
 
 /// Features that glibc's string functions and dynamic linker use, so that a process moved to a CPU without
@@ -199,7 +200,8 @@ pub struct Cpu {
     pub features: Features,
     /// The XSAVE components that the kernel has enabled (`XCR0`).
     pub components: u64,
-    /// Size of the register state in a signal frame, without AMX tiles. It identifies the frame's layout.
+    /// Size in bytes of the XSAVE area in a signal frame, without AMX tiles. CPUs with the same size are
+    /// taken to have the same frame layout.
     pub signal_state_bytes: u32,
     /// Family and model, from which compilers derive `-mtune=native`.
     pub signature: u32,

@@ -8,7 +8,8 @@ use super::cpu::Features;
 /// migration knows that they are unused.
 const HIDDEN: &str = "AFIELD_HIDDEN_CPU_FEATURES";
 
-/// A feature's name in `/proc/cpuinfo`, glibc and Go; empty if that runtime has no switch for it.
+/// The names of each CPU feature in `/proc/cpuinfo`, `GLIBC_TUNABLES` and `GODEBUG`. A name is empty if glibc
+/// or Go cannot disable the feature.
 const NAMES: &[[&str; 3]] = &[
     ["ssse3", "SSSE3", "ssse3"],
     ["sse4_1", "SSE4_1", "sse41"],
@@ -102,7 +103,8 @@ pub fn hide(features: Features, environment: &mut Vec<Vec<u8>>) {
     set(HIDDEN, &|_| features.names().collect::<Vec<_>>().join(","));
 }
 
-/// The features that a process's libraries do not use, according to its `/proc/PID/environ`.
+/// Returns the CPU features that a process's libraries were configured not to use, given the contents of its
+/// `/proc/PID/environ`.
 pub fn hidden(environ: &[u8]) -> Features {
     let text = String::from_utf8_lossy(environ);
     let value = |name| {

@@ -89,7 +89,8 @@ impl Registers {
         (call >= 0).then_some(call)
     }
 
-    /// Returns whether the call is `restart_syscall`, which hides the original call's number.
+    /// Returns whether the thread's system call is `restart_syscall`. If so, the registers no longer show
+    /// which call was interrupted.
     pub fn is_restart_syscall(&self) -> bool {
         self.system_call() == Some(RESTART)
     }
@@ -135,8 +136,8 @@ impl Registers {
         }
     }
 
-    /// Returns registers with which the thread makes a system call at the `syscall` instruction at
-    /// `instruction`.
+    /// Returns a copy of these registers, set up to make system call `number`. `instruction` is the address
+    /// of a `syscall` instruction.
     #[must_use]
     pub fn calling(&self, instruction: u64, number: i64, arguments: [u64; 6]) -> Self {
         let [rdi, rsi, rdx, r10, r8, r9] = arguments;
@@ -205,9 +206,11 @@ pub fn jump(from: u64, to: u64) -> [u8; 5] {
 /// Size of a [`trampoline`].
 pub const TRAMPOLINE_BYTES: usize = 22;
 
-/// Encodes a trampoline to be placed at `address`. It jumps to `target`, or makes system call `number` if
-/// there is no target. Only a stored jump address differs between the two cases, because a migrated thread
-/// may resume in the middle of the instructions.
+/// Builds machine code, to be placed at `address`, that jumps to `target` or, if that is `None`, makes system
+/// call `number`.
+///
+/// Both forms have the same instructions and differ only in a stored address, because a migrated thread may
+/// stop in one form and resume in the other.
 pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
     // jmp *8(%rip); mov $number, %eax; syscall; ret
     let jump = [0xff, 0x25, 8, 0, 0, 0];

@@ -32,8 +32,9 @@ const ENTRIES: [u8; 59] = [
     0x0f, 0x05, // syscall
 ];
 
-/// Returns the offset in [`rescue_code`] of the `syscall` instruction to use for injecting call `number`. If
-/// the tracer dies, the instructions after it end the thread or close the descriptor that the call created.
+/// Returns the offset at which a thread must enter [`rescue_code`] to make the injected system call `number`.
+/// `clone` and `userfaultfd` have their own entry points, which dispose of the new thread or descriptor if
+/// the tracer dies.
 pub fn rescue_entry(number: i64) -> u64 {
     match number {
         libc::SYS_clone => 9,

@@ -22,7 +22,7 @@ const MAGIC_VALUE: u32 = 0x4650_5853;
 /// The frame of a signal handler that is running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SignalFrame {
-    /// Size of the saved register state.
+    /// Size in bytes of the XSAVE area in the signal frame.
     pub(crate) state_bytes: u32,
     /// Address at which the thread resumes after the handler.
     pub(crate) interrupted_at: u64,

@@ -26,7 +26,7 @@ pub struct ExtendedState {
     parts: Vec<(u8, Vec<u8>)>,
 }
 
-/// Returns the byte range of a component in this CPU's XSAVE area.
+/// Returns the byte range that state component number `part` occupies in this CPU's XSAVE area.
 fn component_range(part: u8) -> std::ops::Range<usize> {
     const LEAF: u32 = 0xd;
     if super::local_cpu().components & 1 << (part % 64) == 0 {

@@ -88,7 +88,7 @@ pub struct End {
     pub core: Option<Core>,
     /// The index of the active connection.
     on: Option<usize>,
-    /// The local clock's rate, in microseconds per simulated second, and its offset.
+    /// The speed of this simulated machine's clock, in microseconds per simulated second.
     rate: u64,
     offset: u64,
     pub dead: bool,

@@ -310,8 +310,8 @@ fn making(kind: Kind, ends: [Option<&Entry>; 2], value: u64) -> Vec<u8> {
     making.as_bytes().to_vec()
 }
 
-/// Describes the pipes that only this process has open, so that the node can recreate them. Returns the first
-/// descriptor of each end. In case of doubt a pipe stays at home.
+/// Finds the pipes that only the migrating process has open, and describes one descriptor per pipe end so
+/// that the node can recreate them. Pipes that might be shared are omitted, and stay at home.
 fn private_pipes(tid: i32, entries: &[Entry], holders: &Holders) -> Vec<Descriptor> {
     let mut pipes: Vec<&Entry> = entries
         .iter()

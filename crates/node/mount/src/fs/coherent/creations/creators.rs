@@ -1,17 +1,18 @@
-//! Decides from a process's behaviour which of its creations may be deferred. Does no I/O.
+//! Decides from a process's behaviour whether it may create files, directories and symbolic links without
+//! waiting for home. Does no I/O.
 //!
-//! `mkdir`, `symlink` and `O_EXCL` also serve as locks between processes, and then only home can pick the winner.
-//! They are deferred only for *unpackers*: a few well-known programs, and any process that sets the modification
-//! time of most files that it creates.
+//! Programs also use `mkdir`, `symlink` and `O_EXCL` as locks, and only home can decide which process gets
+//! such a lock. These calls therefore skip the wait only in *unpackers*: a few well-known programs, and any
+//! process that sets the modification time of most files that it creates.
 
 use std::collections::HashMap;
 use std::time::Instant;
 
 use super::tree::NEW_DURATION;
 
-/// Number of file creations for which each process waits for home before write-behind begins. They reveal
-/// other processes that compete for the same names, and spare programs that create few files the risk of late
-/// errors.
+/// Number of files that a process must create synchronously before it may create more without waiting for
+/// home. The synchronous creations reveal other processes that compete for the same names. The threshold also
+/// spares programs that create few files the risk of late errors.
 const SYNCHRONOUS_CREATIONS: u32 = 8;
 /// The `Creator::score` from which a process is treated as an archive extractor, whose `mkdir`, `symlink` and
 /// `O_EXCL` opens need not wait for home.
@@ -27,7 +28,8 @@ pub type CreatorId = (u32, u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Deferrable {
     Nothing,
-    /// Write-only opens that succeed whether or not the file exists.
+    /// The process need not wait for home when it creates a file with a write-only `open` that would succeed
+    /// even if the file existed.
     Overwrites,
     /// Like `Overwrites`, plus what an archive extractor needs: `mkdir`, `symlink`, write-only `O_EXCL`
     /// opens, attribute changes and `copy_file_range`.

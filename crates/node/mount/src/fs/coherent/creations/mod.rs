@@ -40,10 +40,10 @@ const NAME_BYTES_MAX: usize = 143;
 struct Unconfirmed {
     /// The ID of the existing inode that the request changes.
     changed: u64,
-    /// The ID of the inode that it creates, if any.
+    /// The ID of the inode that this FUSE request creates, if any.
     created: Option<u64>,
-    /// The value of the cache's change counter when the request was sent. Used to detect whether the reply is
-    /// stale.
+    /// The logical time (`State::changes`) at which this FUSE request was sent. If a guest modifies a file
+    /// after that time, its attributes in home's reply are stale.
     changes: u64,
 }
 
@@ -53,13 +53,14 @@ pub(super) struct Creations {
     tree: NewTree,
     creators: Creators,
     pub(super) proc_path: proc_path::ProcPath,
-    /// Deferred requests in flight, by request ID.
+    /// The FUSE requests that the node has reported as successful but home has not answered yet, by request
+    /// ID.
     unconfirmed: HashMap<u64, Unconfirmed>,
 }
 
 impl Creations {
-    /// Updates the record of newly created inodes for a request whose reply the node does not predict.
-    /// `touched` lists the names and inodes that the request modifies.
+    /// Updates the table of newly created files and directories when a FUSE request is forwarded to home
+    /// without a predicted reply. `touched` lists the names and inodes that the request modifies.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
             self.tree = NewTree::default();
@@ -79,9 +80,11 @@ impl Creations {
         }
     }
 
-    /// Handles home's reply to a creation that the guest waited for. The reply may permit the node, for a
-    /// time, to acknowledge further creations in a directory itself. `fresh` holds those attributes in the
-    /// reply that no other request has raced with.
+    /// Handles home's reply to a synchronous `CREATE`, `MKDIR` or `SYMLINK`. The reply may grant a lease on a
+    /// directory, during which guests can create entries there without waiting for home.
+    ///
+    /// `fresh` holds the file attributes from the reply, except those that a concurrent request may have made
+    /// stale.
     pub(super) fn replied(&mut self, sent: &InFlightRequest, fresh: &[&PostOpAttributes]) {
         if !matches!(
             sent.opcode,
@@ -114,7 +117,8 @@ impl Creations {
     }
 }
 
-/// Returns whether a directory's owner can still create entries, with the usual attributes, after this change.
+/// Returns whether the `SETATTR` request `set` leaves file creation in a directory predictable. That is so if
+/// it keeps the mode, or gives the owner `rwx` and sets no set-ID or sticky bit.
 fn keeps_access(set: &SetAttributesRequest) -> bool {
     set.valid & set_flag::MODE == 0 || set.mode & 0o7700 == 0o700
 }
@@ -127,10 +131,12 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Accepts prefetched replies about an inode again, unless it was modified after the cache's change
-    /// counter had the value `changes`. Home must have answered a request sent at that point, which proves
-    /// that it has executed all earlier write-behind requests. That answer must not have overtaken an
-    /// invalidation, because older prefetched replies may be queued behind it.
+    /// Stops rejecting home's prefetched replies about inode `node`, unless a guest has modified the inode
+    /// after logical time `changes`.
+    ///
+    /// Call only once home has answered a FUSE request sent at that time, which proves that home has executed
+    /// all earlier write-behind requests. The answer must not have overtaken a cache invalidation, because
+    /// stale prefetched replies may be queued behind the invalidation.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -140,11 +146,11 @@ impl State {
         }
     }
 
-    /// Handles home's reply to request `unique` if the node had already acknowledged that request: replaces
-    /// the predicted attributes with the real ones.
+    /// Replaces predicted file attributes with the real ones when home replies to FUSE request `unique`. Does
+    /// nothing unless the node had already answered that request with a prediction. Failures and other
+    /// unexpected results need no handling here, because home reports them as cache invalidations.
     ///
-    /// Home reports failures and other unexpected results by cache invalidations. `passing` is true if this
-    /// reply has overtaken an invalidation.
+    /// `passing` is true if an earlier cache invalidation is still in progress.
     pub(super) fn confirm_deferred(
         &mut self,
         files: &Files,

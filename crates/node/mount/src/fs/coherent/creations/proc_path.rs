@@ -1,7 +1,8 @@
-//! Remembers the lookups that lead to a guest's own `/proc/PID`, which the kernel may not cache. Does no I/O.
+//! Caches home's replies to FUSE lookups of `/proc` and of a guest's own `/proc/PID`, which the kernel is not
+//! allowed to cache. Does no I/O.
 //!
-//! The C library implements `lchmod` as `chmod` of `/proc/self/fd/N`, and `tar` calls it for every directory. Such
-//! a call only passes through these entries, so earlier replies are good enough.
+//! This speeds up `tar`, which calls `lchmod` for every directory; the C library implements that as `chmod`
+//! of `/proc/self/fd/N`. The call only traverses the two entries, so old replies are good enough.
 
 use afield_abi::fuse::{EntryReply, ROOT_INODE};
 
@@ -13,7 +14,8 @@ pub(in crate::fs::coherent) struct ProcPath {
 }
 
 impl ProcPath {
-    /// Records home's reply to a lookup by `pid`.
+    /// Caches home's reply to a FUSE lookup by process `pid`, if the lookup was for `/proc` or that process's
+    /// own `/proc/PID`.
     pub(in crate::fs::coherent) fn learn(
         &mut self,
         pid: u32,

@@ -28,7 +28,8 @@ use crate::fs::connections::connection_of;
 use crate::fs::{Request, lock, prefetch};
 use crate::session::Shared;
 
-/// Maximum number of deferred requests in flight. Further requests wait for home.
+/// Maximum number of file creations, attribute changes and copies that the node has reported as successful
+/// but home has not confirmed yet. At this limit, guests wait for home's reply.
 const UNCONFIRMED_MAX: usize = 1024;
 
 /// The parameters of a `CREATE`, `MKDIR` or `SYMLINK` request.
@@ -95,8 +96,8 @@ struct Deferral<'a> {
     /// The header with which the request goes to home.
     header: RequestHeader,
     now: Instant,
-    /// References to inodes and open files at home that invalidated cache entries held. They are released
-    /// after the caches are unlocked.
+    /// The inode references and file handles to release at home once the caches are unlocked. They come from
+    /// the cache entries that this FUSE request has invalidated.
     resources: Vec<HomeResource>,
     handles: Vec<HandleToClose>,
 }
@@ -230,7 +231,8 @@ impl Deferral<'_> {
         })
     }
 
-    /// Invalidates what the request modifies, and records the request as in flight.
+    /// Records a FUSE request as answered by the node but not yet confirmed by home. Also invalidates the
+    /// cache entries for the names and inodes that the request modifies.
     fn commit(&mut self, request: &Request<'_>, changed: u64, created: Option<u64>) {
         let state = &mut *self.state;
         let touched = Modifications::by(request, &reply_effect(request), &state.kernel_cache);

@@ -9,8 +9,8 @@ use afield_link::invalidation::Change;
 /// How long the node may acknowledge creations in a directory itself after home has reported ample free space
 /// there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long the node still uses its record of a newly created inode after home's permission for write-behind
-/// creations has expired.
+/// How long the record of a newly created inode stays usable after its `lease_until`, the time at which file
+/// creations must wait for home again.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum number of inodes and names recorded. The record is cleared on overflow.
 const RECORDS_MAX: usize = 1 << 17;
@@ -39,7 +39,8 @@ pub(super) struct NewTree {
 }
 
 impl NewTree {
-    /// Returns the record of an inode, unless guests stopped creating entries in or beside it a while ago.
+    /// Returns the record of an inode that a guest has created, unless its `lease_until` passed more than
+    /// `NEW_DURATION` ago.
     pub(super) fn recent(&mut self, node: u64, now: Instant) -> Option<&mut NewInode> {
         self.inodes
             .get_mut(&node)
@@ -52,7 +53,8 @@ impl NewTree {
         *self.inodes.get(&directory)?.names.get(name)?
     }
 
-    /// Records a new inode. A directory must be empty.
+    /// Records that a guest has created inode `node` in directory `parent`. If the new inode is a directory,
+    /// it must still be empty.
     pub(super) fn insert(&mut self, node: u64, parent: u64, attributes: Attributes, lease_until: Instant) {
         self.remove(node);
         self.limit();

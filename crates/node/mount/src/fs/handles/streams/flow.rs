@@ -56,8 +56,9 @@ pub(super) struct State {
     /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
     /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of consecutive writes that waited for home only to be sure that it had processed all earlier
-    /// messages. A node on home's machine needs this before it can write to the socket directly.
+    /// Number of consecutive writes to this socket that were made synchronous to confirm that home has
+    /// processed all earlier messages. A node on home's machine needs that confirmation before it may write
+    /// directly to the socket.
     pub(super) sync_writes: u32,
     /// Total buffer space at home, in bytes, charged so far for asynchronous writes to this socket, pipe or
     /// file. A write that would raise it above `limit` must wait for home.
@@ -155,9 +156,9 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait because the node has fewer and home is already
-    /// sending more. Never true above `LOW_WATER_BYTES`, the amount that home sends without waiting for a
-    /// guest to read.
+    /// Returns whether a guest's read of `size` bytes should wait for socket or pipe data that home is
+    /// already sending. Always false if `size` exceeds `LOW_WATER_BYTES`, because home may not send that much
+    /// until a guest reads.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
