@@ -148,13 +148,13 @@ fn measure(nodes: usize, options: &Bench) -> Result<Vec<Figure>, Failure> {
     }
 }
 
-/// Measures the agent at the end of each phase.
+/// Records the resource usage of home's daemon at the end of each benchmark phase.
 struct Recorder<'a> {
     testbed: &'a Testbed,
     options: &'a Bench,
-    /// When the current phase began.
+    /// The time at which the current benchmark phase began.
     start: Instant,
-    /// The agent's CPU time when the current phase began.
+    /// The CPU seconds that home's daemon had used by the start of the current benchmark phase.
     cpu_seconds: f64,
     figures: Vec<Figure>,
 }

@@ -9,7 +9,7 @@ use crate::{Error, Hub, LineWriter, Reply, seconds, unexpected};
 pub enum Delivery {
     /// The sender waits for no acknowledgement, so the message may be lost.
     Unacknowledged,
-    /// The message has been stored in the mailbox.
+    /// The sender waits until the message has been stored in the mailbox.
     #[default]
     Kept,
     /// The sender waits until the message has reached a receiver.
@@ -32,7 +32,7 @@ pub struct SendOptions {
 pub struct Mailbox {
     hub: Hub,
     name: String,
-    /// Number of the last received message, if it is still unacknowledged.
+    /// The id of the last message received from this queue, or `None` once that message is acknowledged.
     held: Option<u64>,
 }
 

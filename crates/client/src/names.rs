@@ -75,7 +75,8 @@ impl Hub {
         }
     }
 
-    /// Returns the matching services in round-robin order, waiting up to `wait` for one to appear.
+    /// Returns the registered services that match `wanted`, in an order that rotates between lookups. If none
+    /// matches, waits up to `wait` for one to register.
     pub fn find(&mut self, wanted: &Wanted, wait: Option<Duration>) -> Result<Vec<Service>, Error> {
         self.find_and(wanted, wait, false)
     }

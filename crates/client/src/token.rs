@@ -29,7 +29,8 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 
-/// One program's hold on a distributed lock that home caches between uses. It is released on drop.
+/// A guard for a distributed lock acquired through home's daemon, which caches the lock between uses.
+/// Dropping the guard releases this program's hold on the lock.
 #[derive(Debug)]
 pub struct TokenLock {
     local: Lock,
@@ -85,7 +86,8 @@ impl TokenLock {
     }
 }
 
-/// Returns the name of the mailbox for requests to the thread that caches the lock `name` at home.
+/// Returns the name of the mailbox through which local programs reach the thread that holds the distributed
+/// lock `name` for this home.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }
@@ -159,8 +161,8 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// The mailbox message number of a program's unanswered request for a fencing token. `watch` likewise
-    /// identifies the last lock holder's request to be notified if the lock is lost.
+    /// The message id of a local program's unanswered request for a fencing token. The `watch` field holds
+    /// the id of the last lock holder's request to be notified if the lock is lost.
     turn: Option<u64>,
     watch: Option<u64>,
     /// Whether home has begun to return the cached lock to the lock servers. The programs at home that were
@@ -195,8 +197,8 @@ impl Keeper<'_> {
             .send(&LineWriter::new("lock").word(self.local).finish(), &[])
     }
 
-    /// Handles a message from home's daemon. Returns `false` if the cached lock is idle and its thread should
-    /// exit.
+    /// Handles a message from home's daemon to the thread that caches a distributed lock. Returns `false` if
+    /// the lock is unused and the thread should exit.
     fn hear(&mut self, reply: &Reply) -> Result<bool, Error> {
         match reply.line().verb() {
             "message" => {
@@ -227,7 +229,8 @@ impl Keeper<'_> {
         Ok(true)
     }
 
-    /// Returns the next fencing token, first acquiring the majority lock if necessary.
+    /// Returns the next fencing token for the distributed lock. First acquires the lock from a majority of
+    /// the lock servers if home does not hold it or has run out of tokens.
     fn next_number(&mut self, connect: &mut dyn FnMut() -> Vec<Result<Hub, Error>>) -> Result<u64, Error> {
         if self.held.is_none() || self.numbers.is_empty() {
             self.held = None;

@@ -35,8 +35,8 @@ struct Holder {
 }
 
 impl Holder {
-    /// Creates the namespaces that `surroundings` requests, and keeps them alive by running an idle `cat` in
-    /// them.
+    /// Starts an idle `cat` process in the new namespaces specified by `surroundings`, to keep those
+    /// namespaces alive.
     fn new(surroundings: &ChildSetup) -> Self {
         let mut command = Command::new("cat");
         command

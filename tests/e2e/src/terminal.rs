@@ -359,12 +359,14 @@ pub struct Pair {
 }
 
 impl Pair {
-    /// Starts both terminals. Returns `None` if a required tool is missing.
+    /// Starts the same command on two terminals, one natively and one under afield. Returns `None` if a
+    /// required tool is missing.
     pub fn open(mode: Mode, test: &str, session: &Session, needs: &[&str]) -> Option<Self> {
         Self::open_with(mode, test, session, needs, |_| ())
     }
 
-    /// Like `open`, but calls `prepare` once the node is running.
+    /// Starts the same command on two terminals, one natively and one under afield. Calls `prepare` first,
+    /// once the node is running. Returns `None` if a required tool is missing.
     pub fn open_with(
         mode: Mode,
         test: &str,
@@ -586,7 +588,7 @@ impl Pair {
         native
     }
 
-    /// Returns both working directories, the native one first.
+    /// Returns the working directories of the native run and the afield run, in that order.
     pub fn folders(&self) -> &[PathBuf; 2] {
         &self.folders
     }

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Everything below a directory, by relative path.
+/// A snapshot of all files below a directory, keyed by relative path.
 #[derive(Clone, Debug, Default)]
 pub struct Tree(pub(crate) BTreeMap<PathBuf, Entry>);
 

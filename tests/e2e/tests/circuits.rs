@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need, rounds};
 
-/// The Python mailbox client.
+/// Source of the Python test program that sends and receives `afield mail` messages.
 const PROGRAM: &str = include_str!("../programs/circuits.py");
 
-/// The mailbox client in Go, whose runtime polls all sockets.
+/// Source of a Go test program that uses `afield mail`. Go is tested because its runtime polls all sockets.
 const GO_PROGRAM: &str = include_str!("../programs/circuits.go");
 
-/// Script that tests an `afield mail` mailbox in three situations: a server dies during a call, a receiver
-/// leaves messages for the next receiver, and a second sender is at home. `$ON1` and `$ON2` run commands on
-/// nodes.
+/// Script that tests `afield mail` in three situations: a server dies before replying, a receiver leaves
+/// unread messages for the next receiver, and a second sender runs at home. `$ON1` and `$ON2` are prefixes
+/// that run a command on a node.
 const EXCHANGES: &str = r#"
     use="python3 circuits.py $($AFIELD mail open box)"
     $ON1 $use serve $COUNT & server=$!
@@ -71,8 +71,8 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
     outcome.output()
 }
 
-/// Command that counts, in afield's log, how often a mailbox switched to direct delivery between guests,
-/// bypassing home.
+/// Shell command that prints how many times `afield mail` has switched to delivering messages directly
+/// between guests, according to afield's log.
 const COUNT_DIRECT: &str = "$AFIELD log | grep -c 'bypass home'";
 
 #[test]
@@ -127,22 +127,23 @@ fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
     Some(arena)
 }
 
-/// Returns how often a mailbox switched to direct delivery between guests, bypassing home, according to
-/// afield's log.
+/// Returns how many times `afield mail` has switched to delivering messages directly between guests,
+/// according to afield's log.
 fn direct_count(arena: &Arena) -> u32 {
     let printed = prints(arena, &[], &format!("{COUNT_DIRECT}; true"));
     printed.trim().parse().expect("a number")
 }
 
-/// Script that exchanges mailbox messages between guests until they bypass home.
+/// Script in which two guests exchange `afield mail` messages until afield delivers them directly instead of
+/// through home.
 const UNTIL_DIRECT: &str = r#"
     count() { $AFIELD log | grep -c 'bypass home'; }
     before=$(count); rm -f enough; use="python3 circuits.py $($AFIELD mail open direct)"
     $ON1 $use echo 0 & $ON2 $use ask 0 & until [ "$(count)" -gt "$before" ]; do sleep 0.05; done
     touch enough; wait"#;
 
-/// Mailbox messages also bypass home when the sockets are used with an event loop, edge-triggered polling or
-/// timeouts.
+/// `afield mail` messages travel directly between guests, bypassing home, even if the guests use an event
+/// loop, edge-triggered polling or socket timeouts.
 #[test]
 fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     let test = "programs_that_do_not_wait_in_a_call_exchange_messages_without_home";
@@ -172,7 +173,8 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Script that tests timed-out, non-blocking, peeking and truncated reads of a mailbox socket.
+/// Script that tests reads from an `afield mail` socket that time out, do not block, peek, or truncate the
+/// message.
 const READS: &str = r#"
     use="python3 circuits.py $($AFIELD mail open reads)"; rm -f waited
     $ON1 $use watch 40 & $ON2 $use delay 40; wait"#;
@@ -221,8 +223,8 @@ fn programs_in_go_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Migrates a mailbox's client and server alternately. Their messages must bypass home again after each move,
-/// as quickly the last time as the first.
+/// Migrates an `afield mail` client and its server in turn. After each migration, their messages must return
+/// to direct delivery, bypassing home, and this must not take longer as migrations accumulate.
 #[test]
 fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     let test = "messages_do_not_pass_home_again_when_their_programs_have_moved";
@@ -251,7 +253,8 @@ fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     arena.expect_clean();
 }
 
-/// Mailbox messages stay in order while their reader migrates to the sender's node and then to a third.
+/// `afield mail` messages arrive in order while their receiver migrates, first to the sender's node and then
+/// to a third node.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_in_order_while_their_reader_moves() {
@@ -273,8 +276,7 @@ fn messages_arrive_in_order_while_their_reader_moves() {
     arena.expect_clean();
 }
 
-/// When the node of a mailbox's reader is lost, the messages that the reader had not read go to other
-/// receivers.
+/// When an `afield mail` receiver is lost with its node, its unread messages go to other receivers.
 #[test]
 #[ignore = "long run"]
 fn no_message_is_lost_with_its_readers_node() {

@@ -177,8 +177,9 @@ g.stdin.close(); print(n, g.wait())
 END
 "#;
 
-/// A guest reads a large file sequentially with a cold page cache, while home modifies it between or during
-/// the reads and checks the results.
+/// Creates two Python scripts. One runs as a guest and reads a large file sequentially with a cold page
+/// cache. The other runs at home, modifies the file between or during those reads, and checks what the guest
+/// read.
 const THROUGH: &str = r#"
 cat > g.py <<'END'
 import hashlib, os, sys
@@ -271,8 +272,8 @@ user_cases! {
     /// invalidated on change.
     listed: Case::home_bash("mkdir d; for i in $(seq 60); do echo $i > d/f$i; ln -s f$i d/l$i; done; mkdir d/sub; ls -l d > /dev/null; mkfifo to from; $AF sh -c 'while read x; do ls -l --time-style=+ d; for i in 1 2 30 60; do getfacl -cn d/f$i; stat -c \"%n %w\" d/f$i d/l$i | wc -w; readlink d/l$i; getfattr -d d/f$i; done; getfacl -cn d/sub; echo end; done' < to > from 2>&1 & exec 4>to 5<from; hear() { echo >&4; while read -r x <&5 && [ \"$x\" != end ]; do echo \"$x\"; done; }; hear | md5sum; \
         for change in 'setfacl -m u:123:r d/f30' 'setfacl -d -m u:123:rwx d/sub' 'setfattr -n user.a -v b d/f60' 'ln -sfn elsewhere d/l2' 'setfacl -b d/f30' 'rm d/f1; echo new > d/f1; setfacl -m g:7:rw d/f1' \"$AF setfacl -m u:5:r d/f2\" 'setfacl -k d/sub; chmod 600 d/f60'; do eval \"$change\"; hear; done; exec 4>&-; wait $!; rm to from").tools(&["getfacl", "getfattr"]).seconds(60);
-    /// Cached results of access checks and of lookups of missing extended attributes stay correct when files
-    /// change. Each is queried twice, so that the cache is used.
+    /// The node's cached results for access checks and for missing extended attributes stay correct when home
+    /// changes the files. The guest makes each query twice, so that the second hits the cache.
     answers: home_changes("say 'asked() { for i in f d/g; do for w in r x e; do test -$w $i && echo $w; test -$w $i && echo $w; done; getfattr --only-values -n user.a $i 2>&1; getfattr --only-values -n user.a $i 2>&1; done; [ -x f ] && ./f; }'; say asked; chmod +x f; say asked; setfattr -n user.a -v home f; say asked; setfattr -x user.a f; say asked; chmod 000 f d/g; say asked; chmod 755 d/g; say asked; say 'chmod 644 f; asked; setfattr -n user.a -v guest f; asked; chmod +x f; asked; setfattr -x user.a f; asked; chmod 600 d/g; asked; mv d/g f; asked'; mv f d/g; echo new > f; say asked; say 'exec 5< f; asked'; rm f; say 'getfattr --only-values -n user.a /dev/fd/5 2>&1; test -x /dev/fd/5 || echo no; asked'; echo again > f; chmod +x f; say asked; setfattr -n user.a -v last d/g; say asked").tools(&["setfattr"]);
     replaced_while_open: home_changes("say 'exec 5<f 6<d/g; cat <&5'; echo other > n; mv n f; say 'cat /dev/fd/5; cat f; stat -L -c %h /dev/fd/5'; rm d/g; say 'cat <&6; cat d/g; stat -L -c %h /dev/fd/6; exec 5<&- 6<&-'");
     deleted_and_linked: home_changes("say 'exec 5<f; read -r x <&5; echo $x'; ln f g; rm f; say 'cat g; stat -c %h g; exec 5<&-'; rm g; say 'cat g'");

@@ -234,7 +234,8 @@ fn other_home(arena: &mut Arena, sum: &str) {
     assert!(second < REST_BYTES, "{second}");
 }
 
-/// The node's on-disk content cache stays within `bytes_max`, and reads remain correct.
+/// The node's on-disk content cache stays within its configured size limit (`bytes_max`), and guests still
+/// read correct data.
 fn bounded(arena: &mut Arena, sum: &str) {
     arena.configure_node("[contents]\nbytes_max = 1000000\n");
     arena.start_node();
@@ -292,7 +293,8 @@ fn full(arena: &mut Arena, sum: &str) {
     holder.kill().and_then(|()| holder.wait()).expect("it lives");
 }
 
-/// Reads return current data after any change, even one that preserves size and timestamps.
+/// The node's content cache never gives a guest stale data, even if a file changes without changing its size
+/// or timestamps.
 fn changed(arena: &mut Arena, sum: &str) {
     arena.start_node();
     read(arena, sum);

@@ -291,7 +291,7 @@ fn mail(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A server and client that use a mailbox through plain sockets.
+/// A Python program that acts as an `afield mail` server or client, using ordinary UNIX socket calls.
 const SERVER: &str = r#"
 import socket, sys
 def connect(name):

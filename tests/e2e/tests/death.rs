@@ -120,8 +120,8 @@ fn node_loss_message(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The node's session process exits when killed, even while its invalidation of a cached file is blocked by
-/// guests reading that file.
+/// Killing the node's session process ends it even if it is blocked invalidating a cached file that guests
+/// are reading.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
     let mut arena = Arena::new(mode);

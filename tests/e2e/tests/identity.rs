@@ -210,8 +210,9 @@ cases! {
     /// descriptor number.
     held_and_polled: held("run 'import select, threading; a = open(\"f\"); s = socket.create_server((\"127.0.0.1\", 0)); a.close(); b = open(\"d/x\", \"w\"); e = select.epoll(); e.register(s, select.EPOLLIN); l = select.epoll(); l.register(s, select.EPOLLIN | select.EPOLLET); print(e.poll(0), l.poll(0)); x = socket.create_server((\"127.0.0.1\", 0)); os.dup2(x.fileno(), 60); os.close(x.detach()); e.register(60, select.EPOLLIN)'; settled; listed; \
         run 'c = socket.create_connection(s.getsockname()); print(len(e.poll(9)), len(l.poll(9))); p, _ = s.accept(); print(e.poll(0)); e.register(p, select.EPOLLIN); os.dup2(p.fileno(), 50); e.register(50, select.EPOLLIN); os.close(p.detach())'; settled; listed; run 'threading.Timer(0.2, lambda: c.send(b\"x\")).start(); print(e.poll(9), os.read(50, 1), e.poll(0)); y = socket.socket(fileno=60); k = socket.create_connection(y.getsockname()); print(e.poll(9)); y.accept()[0].close(); print(k.recv(1))'; settled; listed; cat out; end");
-    /// `lsof` at home lists a guest's open files, even unlinked ones, until the guest closes them. The
-    /// listing may lag, but that does not delay the effects of a close, such as EOF on a FIFO.
+    /// `lsof` at home lists a guest's open files, even unlinked ones, until the guest closes them. A closed
+    /// file may stay listed briefly, but the other effects of closing it, such as EOF on a FIFO, are not
+    /// delayed.
     held_no_longer: held("run 'a = open(\"f\"); g = open(\"g\", \"w\")'; settled; seen f; seen g; rm g; lsof -nP -p $S -a -d 4 -F n | grep ^n; run 'a.close()'; settled; seen f; run 'b = open(\"f\")'; settled; seen f; run 'b.close(); g.close()'; settled; seen f; listed; \
         mkfifo q; { cat q; echo ended; } > ended & W=$!; run 'o = os.open(\"q\", os.O_WRONLY); w = open(\"w\", \"w\"); os.dup2(o, 33)'; settled; listed; run 'os.write(o, b\"word\"); os.close(33); os.close(o)'; wait $W; cat ended; \
         run 'x = os.open(\"x\", os.O_WRONLY | os.O_CREAT, 0o755); os.write(x, b\"#!/bin/sh\\necho executed\\n\")'; settled; seen x; run 'os.close(x)'; ./x; end q w x ended");

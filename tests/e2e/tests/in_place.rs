@@ -16,7 +16,8 @@ go() {
 }
 "#;
 
-/// Builds a case that runs a command, moves it after its first output, and prints its output.
+/// Builds a test case that starts `command`, waits for its first output, and migrates it to each machine in
+/// `places`. The case prints the command's exit status and output.
 fn moved(command: &str, places: &str) -> Case {
     Case::home_bash(&format!(
         "{GO}{command} > out & p=$!; until [ -s out ]; do sleep 0.05; done; go $p {places}; wait $p; echo $?; cat out"

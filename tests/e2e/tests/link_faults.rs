@@ -58,7 +58,8 @@ fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {
     }
 }
 
-/// Reports a failure if the link was never resumed, since the test then proves nothing.
+/// Returns a failure message if the link between home and the node never had to reconnect, because a test of
+/// link faults then proves nothing.
 fn resumed(arena: &Arena) -> Vec<String> {
     let listed = arena.run(&arena.afield(&["ps", "--links", "--json"]));
     let text = String::from_utf8_lossy(&listed.stdout).into_owned();
@@ -111,7 +112,8 @@ fn sqlite(mode: Mode) {
     check("sqlite", case, mode, ALL);
 }
 
-/// Bulk data in both directions arrives exactly once.
+/// Large transfers between home and a guest, in both directions, neither lose nor duplicate data while the
+/// link is repeatedly cut.
 fn transfer(mode: Mode) {
     let case = Case::guest(
         "seq 1 1000000 > numbers; md5sum numbers; sort -rn numbers | md5sum; tr 0-9 a-j < numbers | gzip -n | md5sum; cat numbers - | wc -c; rm numbers",

@@ -217,8 +217,8 @@ file = os.open('data', os.O_RDWR); os.dup(file); fcntl.lockf(file, fcntl.LOCK_EX
 with subprocess.Popen('cat', stdin=subprocess.PIPE, pass_fds=[file]):
     open('gate', 'w').close(); open('gate2').read()";
 
-/// A record lock survives repeated migrations. Each leaves the deputy with different descriptors of the file,
-/// and closing any of them would release the lock.
+/// A record lock survives repeated migrations of its holder. Each migration changes which descriptors of the
+/// locked file the deputy holds, and closing any of those descriptors would release the lock.
 #[test]
 fn lock_over_many_moves() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 holder.py & p=$!; : < gate

@@ -46,8 +46,8 @@ far_cases! {
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
-    /// Migrates a guest that constantly forks children, which share its pipes. The migration must therefore
-    /// wait for a moment at which the guest can move.
+    /// Migrates a guest that constantly forks. Its children share its pipes, so the migration must wait for a
+    /// moment at which the guest is free to move.
     busy: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));
@@ -57,7 +57,7 @@ far_cases! {
     ))
     .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))
     .tools(&["python3"]);
-    /// A pipeline that starts at home. All three of its processes are moved.
+    /// Migrates all three processes of a pipeline that was started at home.
     begun_at_home: Case::home(&format!(
         "{GO}sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; {COUNT_MOVED}; go $p 1 --job; wait $p; echo $?; cat out log"
     ))

@@ -72,7 +72,8 @@ fn check(name: &str, fault: Fault) {
     }
 }
 
-/// Moves a process from the second node to the first, injecting `fault` after `moment`.
+/// Migrates a process from the second node to the first, and injects `fault` during the migration, after a
+/// delay of `moment`.
 fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
     let mut arena = Arena::new(mode);
     arena.start_node();

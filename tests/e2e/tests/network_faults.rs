@@ -116,13 +116,14 @@ cases! {
     /// written.
     closed_in_the_middle_of_writing: against_peer(&format!("{ECHOES}; l.accept(); c.shutdown(2); c.close()"), &format!("{CALLS}c.send(b\"!\"); data = bytes(32 << 20); signal.signal(signal.SIGPIPE, signal.SIG_DFL)\ndef call():\n    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE])\n    try: return os.write(c.fileno(), data)\n    finally: print(signal.sigpending())\ndef waits(): return not select.select([], [c], [], 0)[1]\n{IN_THE_MIDDLE}"));
     reset_in_the_middle_of_receiving: in_the_middle("select.select([c], [], [])\ndef call(): return c.recv_into(bytearray(1000), 0, socket.MSG_WAITALL)\ndef waits(): return not select.select([c], [], [], 0)[0]");
-    /// While the send buffer is full, calls other than writes do not block.
+    /// While the send buffer of a guest's socket is full, system calls on that socket other than writes do
+    /// not block.
     full_connection: against_peer(&format!("{ECHOES}; other, _ = l.accept(); n = 0\nwhile b := c.recv(1 << 20): n += len(b)\nother.send(b\"%d\" % n)"), &format!("{CALLS}{FULL_CONNECTION}"));
     /// A connection to an echo server does not deadlock when both directions are full, even while another
     /// guest thread keeps writing a file at home.
     full_both_ways: against_peer("while b := c.recv(1 << 16): c.sendall(b)", FULL_BOTH_WAYS);
     reset_under_a_shell: Case::home_bash("python3 peer.py & while ! [ -s port ]; do sleep 0.01; done; $AF bash -c 'exec 3<>/dev/tcp/127.0.0.1/$1; (trap - PIPE; yes >&3); echo $?' _ $(cat port) 2>&1 | sed 's/.*: //'; wait; rm port").setup("cat > peer.py <<'END'\nimport os, socket, struct\nl = socket.create_server((\"127.0.0.1\", 0))\nopen(\"p\", \"w\").write(str(l.getsockname()[1])); os.rename(\"p\", \"port\"); c, _ = l.accept(); n = 0\nwhile n < 500000: n += len(c.recv(65536))\nc.shutdown(socket.SHUT_RDWR); c.close()\nEND\n").tools(&["python3"]);
-    /// A slow peer causes backpressure, and no data is lost.
+    /// A guest that sends to a slowly reading TCP peer is slowed down by backpressure and loses no data.
     slow_peer: against_peer("import hashlib; h = hashlib.md5()\nwhile b := c.recv(20000): h.update(b); time.sleep(0.002)\nc.send(h.hexdigest().encode())", "import hashlib; data = os.urandom(1) * 0 + b\"0123456789abcdef\" * 300000; c.sendall(data); c.shutdown(1); print(c.recv(100).decode() == hashlib.md5(data).hexdigest())");
     /// A guest opens and closes more connections than its descriptor limit, which would fail if descriptors
     /// leaked.

@@ -58,7 +58,8 @@ fn refused(mode: Mode) {
     arena.expect_clean();
 }
 
-/// For each tool: its name, command, exit status, expected message, and the system call that afield reports.
+/// Tools that make a system call that guests cannot use. Each entry has the tool's name, its command line,
+/// the expected exit status and error message, and the system call that afield must report.
 const TOOLS: [(&str, &str, i32, &str, &str); 8] = [
     (
         "strace",

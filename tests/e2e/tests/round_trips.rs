@@ -33,8 +33,8 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// Number of runs that decide a command's test: it passes once this many stay within its round-trip limits,
-/// and fails once this many exceed them. Runs disturbed by other tests do not count as failures.
+/// A command passes its test once this many runs stay within its round-trip limits, and fails once this many
+/// exceed them. Runs disturbed by other tests do not count as failures.
 const RUNS: u32 = 3;
 
 /// Commands with their round-trip limits from the third run on: cache misses and revalidations (excluding
@@ -266,8 +266,8 @@ fn served(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Creates nested and flat directories that have not been read yet. Home prefetches nothing that changed in
-/// the last two seconds, so the script waits that long.
+/// Script that creates nested and flat directory trees for a guest to walk. It then waits two seconds,
+/// because home does not prefetch anything that changed more recently.
 const WALKED: &str = "mkdir tree; cd tree; for i in $(seq 12); do for k in $(seq 20); do mkdir -p deep$i/d$k; echo $k > deep$i/d$k/f; done; done; \
     mkdir flat; for i in $(seq 300); do mkdir flat/d$i; echo $i > flat/d$i/f; done; find . -exec touch -d '1 hour ago' {} +; echo > ../last; \
     while [ $(($(date +%s) - $(stat -c %Z ../last))) -le 2 ]; do sleep 0.1; done";
@@ -332,8 +332,8 @@ const LARGE: &str = "head -c 64M /dev/zero > large";
 /// Maximum read round trips for a `cat` of the 64 MiB test file, including those that load `cat` itself.
 const READS_OF_LARGE: u64 = 150;
 
-/// A sequentially read large file is fetched in large chunks. A node on home's own machine instead gets the
-/// descriptor and reads it directly.
+/// When a guest reads a large file sequentially, a remote node fetches the file in large chunks. A node on
+/// home's own machine instead gets a descriptor from home and reads the file directly.
 fn sequential_read(mode: Mode) {
     with_trip_report(mode, LARGE, "cat large > /dev/null", |explained| {
         let reads = explained["all"]["causes"]["miss"]["operations"]["read"]["trips"].as_u64();

@@ -32,7 +32,8 @@ openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key.pem -
 printf 'subjectAltName=DNS:localhost,IP:127.0.0.1' > names; openssl x509 -req -in request.pem -CA ca.pem -CAkey ca.key -CAcreateserial -extfile names -out cert.pem -days 30; } 2> /dev/null
 "#;
 
-/// Removes the files that vary between runs.
+/// Shell command that removes the web server's files, such as logs and keys, because they vary between test
+/// runs.
 const CLEAN: &str = "; rm -rf www logs t? nginx.* socket *.pem *.key *.srl names *.out";
 
 fn web(script: &str) -> Case {

@@ -59,7 +59,8 @@ cases! {
     /// A guest `sh` reads its script from a pipe. `cat` writes it all at once: bash would write it line by
     /// line, and how much `sh` reads would depend on timing.
     script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
-    /// Lines from several writers stay intact with a slow reader.
+    /// Lines that several guests write to the same standard output stay intact, even if that output is read
+    /// slowly.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
     /// Opening an executable for writing at home fails with `ETXTBSY` while a guest runs it. The test waits

@@ -73,7 +73,8 @@ cat given"#
     .with_program(program)
 }
 
-/// Passes pipe ends over a UNIX socket with Python's standard library.
+/// Creates two Python programs, one of which passes pipe descriptors to the other over a UNIX socket, using
+/// the standard library.
 const PYTHON: &str = r#"cat > give.py <<'END'
 import os, socket, threading
 from multiprocessing import reduction
@@ -117,7 +118,8 @@ peer.send(b'y')
 END
 "#;
 
-/// Passes one end of a socket pair with Python while a thread blocks on the other end.
+/// Creates two Python programs. The first passes one end of a socket pair to the second, while one of its own
+/// threads is blocked reading the other end.
 const PYTHON_PAIR: &str = r#"cat > give.py <<'END'
 import socket, threading
 listener = socket.socket(socket.AF_UNIX)
@@ -182,8 +184,8 @@ fn python_handing(programs: &str) -> Case {
 }
 
 cases! {
-    /// A guest passes a pipe to a process at home that has reused the pid of an earlier guest. Only root can
-    /// arrange that.
+    /// A guest passes a pipe to a home process whose pid previously belonged to another guest. Only root can
+    /// force the pid to be reused.
     pipe_promoted_to_process_with_a_guest_pid: Case::home(
         "$AF sh -c 'echo $$ > number'; $AF $BIN/entrusting give reading place > given 2>&1 & $BIN/again $(cat number) $BIN/entrusting take reading place > taken 2> told; \
          echo $?; wait $!; echo $?; cat given taken; [ $(id -u) != 0 ] || cat told; rm number told",
@@ -282,7 +284,8 @@ const FLOWING: &str = include_str!("../programs/flowing.py");
 const LOCAL_STREAMS: &str = include_str!("../programs/local_streams.py");
 const TAKING_TURNS: &str = include_str!("../programs/taking_turns.py");
 
-/// Two threads fill both directions of one connection, which are then read to EOF.
+/// A Python program in which two threads fill both directions of a TCP connection. The main thread reads each
+/// direction to EOF and checks the data.
 const BOTH_WAYS: &str = r#"
 import socket, threading, os, struct
 N = 3000000

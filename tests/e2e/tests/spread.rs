@@ -80,9 +80,11 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Home records that a build tool executes other programs, even if the tool runs on a node; a fork without
-/// `execve` does not count. A tool can end up on a node if it has no recorded runs and home is busy; the test
-/// forces this with `AFIELD_GO`.
+/// Home learns that a build tool executes other programs even if the tool runs on a node. A fork without
+/// `execve` does not count as executing a program.
+///
+/// The test forces the tool onto a node with `AFIELD_GO`. In practice, a tool can land there if it has no
+/// recorded runs and home is busy.
 fn build_tool_on_a_node(mode: Mode) {
     // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
     // release only that one.
@@ -114,8 +116,8 @@ mkfifo gate; on_node builder /bin/true && on_node forker '(:)'"#;
     arena.expect_clean();
 }
 
-/// A build to run with `--spread`, whose files in `out` must match a native build's. The script `clean`
-/// removes its output, and `go` names the programs to send to nodes.
+/// A software build to test with `--spread`. The files that it writes to the directory `out` must match those
+/// of a native build. `clean` is a script that removes them, and `go` names the programs to run on nodes.
 struct Build {
     go: &'static str,
     setup: &'static str,

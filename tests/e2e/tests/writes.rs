@@ -9,7 +9,8 @@ user_cases! {
     /// Applies every kind of modification to one file at random.
     changed_at_random: Case::program("exercise").arguments(&["1", rounds("500", "50000")]).seconds(600);
     changed_at_random_again: Case::program("exercise").arguments(&["2", rounds("500", "50000")]).seconds(600);
-    /// A process that learns of a write, by any channel, sees it.
+    /// Once a process has been notified, by any means, that a guest wrote to a file, it sees the written
+    /// data.
     told: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do head -c $n /dev/zero >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 5000 100000 3000000 7 70000; do echo $n >&4; read x <&5; stat -c %s f; done; exec 4>&-; wait $!; echo $?; md5sum < f");
     /// Small buffered writes reach home even if the guest never makes another system call.
     small_pieces: Case::home_bash("$AF python3 -c 'import os\nfor flags in 0, os.O_APPEND:\n    fd = os.open(\"f\", os.O_WRONLY | os.O_CREAT | flags)\n    for i in range(1000): os.write(fd, b\"%05d\" % i)\nwhile True: pass' & until [ \"$(stat -c %s f 2> /dev/null)\" = 10000 ]; do sleep 0.01; done; kill $!; wait $!; echo $?; md5sum < f").tools(&["python3"]);

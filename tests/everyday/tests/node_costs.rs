@@ -121,8 +121,9 @@ cmp native remote
     );
 }
 
-/// Home's agent daemon write-protects a guest's executable by executing it in a child held under ptrace. If
-/// that ptrace call fails because `strace -f` traces the agent, the program must not run at home.
+/// A guest's program must not also run at home when `strace -f` traces home's agent daemon. The risk arises
+/// because the agent write-protects the program's file by executing it in a child held under ptrace, and
+/// `strace` makes that ptrace call fail.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(
@@ -153,8 +154,8 @@ extra=$(($(cost many.c) - $(cost none.c)))
     );
 }
 
-/// Closing a file releases a compiler's record locks, although compilers skip the FUSE `FLUSH` request that
-/// does this for other programs.
+/// A compiler's record locks are released when it closes the file. For other programs the FUSE `FLUSH`
+/// request releases them, but afield skips that request for compilers.
 #[test]
 fn a_compiler_releases_record_locks_on_close() {
     check(

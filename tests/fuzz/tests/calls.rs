@@ -184,7 +184,7 @@ impl Connection for NullConnection {
     }
 }
 
-/// Stub `Node` and `Home` implementations that only inspect their arguments.
+/// A stub server for the `Node` and `Home` RPC interfaces. Its handlers only inspect their arguments.
 #[derive(Default)]
 struct StubPeer {
     starts: RefCell<Vec<Answer<Result<(), SpawnError>>>>,

@@ -22,7 +22,8 @@ runs_on() { afield ps | grep -w $job | grep -qw $1; }
 finish() { exec 3>&- 4<&-; wait $job; }
 "#;
 
-/// Uses UNIX sockets, passed descriptors, inotify, ACLs, FIFOs and terminals inside the working directory.
+/// Script that exercises UNIX sockets, descriptor passing, inotify, ACLs, FIFOs and terminals without leaving
+/// its working directory.
 pub const LOCAL_IPC: &str = r#"
 cat > ipc.py <<'END'
 import ctypes, os, socket, struct

@@ -1,4 +1,4 @@
-//! Running the programs of a lost node again.
+//! Tests that afield reruns programs after their node is lost.
 
 mod builds;
 
@@ -93,8 +93,8 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     (fault == Fault::Silence).then_some(session)
 }
 
-/// Writes the scripts `program` and `spread`. The latter starts a `--spread` job, probes until `program` gets
-/// placed on a node, then runs its first argument.
+/// Writes two scripts: `program`, the program under test, and `spread`. `spread COMMAND` starts a `--spread`
+/// job that makes trial runs of `program` until one lands on a node, and then runs `COMMAND`.
 fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
@@ -103,7 +103,8 @@ fn install(arena: &Arena, program: &str) {
     arena.prepare("chmod +x program spread; rm -f go paused done");
 }
 
-/// Waits until the program has paused, and returns its pid and that of its node's session.
+/// Waits until the test program has paused on a node. Returns the pids of the program and of the node's
+/// session process that hosts it.
 fn until_paused(arena: &Arena) -> (i32, i32) {
     let pid = until("the program", || read(arena, "paused").trim().parse().ok());
     (

@@ -15,7 +15,8 @@ pub fn bench(choice: &Bench) -> Result<(), Failure> {
     })
 }
 
-/// Loads the settings on demand, because most benchmarks do not need them.
+/// Gives benchmarks access to the user's afield configuration. The configuration is loaded on demand, because
+/// most benchmarks do not need it.
 struct UserSettings;
 
 impl Configuration for UserSettings {

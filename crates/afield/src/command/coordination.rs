@@ -60,7 +60,8 @@ impl<'a> Authority<'a> {
         }
     }
 
-    /// Connects to the coordination server. Returns `None` instead of starting home's agent.
+    /// Connects to the selected server for locks, mailboxes and service names. Returns `None` if that server
+    /// is home's daemon and the daemon is not running.
     pub fn connect_if_running(&self) -> Result<Option<Hub>, Failure> {
         match &self.node {
             Some(node) => connect_at(self.options, node).map(Some),
@@ -134,7 +135,7 @@ pub fn token_lock_request(
     Ok((here, line.finish()))
 }
 
-/// Connects in parallel to the lock and mailbox servers of the named nodes.
+/// Connects in parallel to the server for distributed locks and mailboxes on each node in `names`.
 pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<Hub, Error>>, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
     let nodes = find_all(options, names)?;

@@ -56,8 +56,8 @@ pub fn place(
     choose(command, priority, &settings, &candidates, request)
 }
 
-/// Chooses one of `nodes` for a job that needs devices, like [`place`]. Home's daemon must be running, and
-/// `nodes` must not include nodes launched by a command such as `srun`.
+/// Chooses one of `nodes` for a job that needs devices, such as GPUs. Unlike [`place`], requires that home's
+/// daemon is running and that none of `nodes` is launched by a command such as `srun`.
 pub fn choose(
     command: &[OsString],
     priority: Option<i32>,

@@ -79,7 +79,8 @@ fn ask(prompt: &str) -> Result<Vec<u8>, PasswordError> {
 }
 
 impl Password {
-    /// Reads the first line of `file` or else of the output of the shell command, if either is given.
+    /// Reads the `--encrypt` password from the first line of `file`, or else from the first line that the
+    /// shell command `command` prints. If neither is given, the user is prompted later.
     pub fn new(file: Option<&Path>, command: Option<&OsStr>) -> Result<Self, PasswordError> {
         let text = match (file, command) {
             (Some(path), _) => File::open(path)

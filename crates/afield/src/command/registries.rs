@@ -20,7 +20,8 @@ const RETRY_PERIOD: Duration = Duration::from_secs(2);
 pub struct Registries<'a> {
     /// The command-line options.
     pub options: &'a Options,
-    /// Names of the registry nodes. If empty, home's agent is used.
+    /// Names of the nodes that act as service registries. If the list is empty, home's daemon is the
+    /// registry.
     pub nodes: Vec<String>,
 }
 
@@ -121,8 +122,8 @@ impl Registries<'_> {
     }
 }
 
-/// Returns the first success among `count` replies. If all fail, prefers the error of a node that was
-/// reachable.
+/// Returns the first successful reply among those of `count` service registries. If all fail, returns an
+/// error, preferably from a registry that was reachable.
 fn first<T>(answers: &Receiver<Result<T, Failure>>, count: usize) -> Result<T, Failure> {
     let mut trouble = Failure::from(Error::Closed);
     for answer in answers.iter().take(count) {

@@ -17,7 +17,7 @@ use crate::failure::Failure;
 /// Maximum time to wait for the nodes' load reports.
 const ASK_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum time to wait for a new agent.
+/// Maximum time to wait for home's daemon to come up again before a job is restarted.
 const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// Number of attempts to restart a job that are allowed beyond the `--retry` count. They are needed because

@@ -19,7 +19,8 @@ pub enum NodeAccess {
         words: Vec<String>,
         /// Number of nodes that can be started with this launch command.
         count: u32,
-        /// Seconds without a job after which home releases a node that the command started.
+        /// Seconds for which a node started by this launch command may have no job before home releases the
+        /// node.
         idle_seconds: u32,
     },
 }
@@ -51,7 +52,7 @@ impl NodeAccess {
         }
     }
 
-    /// Returns this entry's keys and values in configuration file syntax.
+    /// Returns the configuration keys that say how to reach this node, each with its value in TOML syntax.
     pub fn lines(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Address(address) => vec![("address", toml::Value::from(address.as_str()).to_string())],

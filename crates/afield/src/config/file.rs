@@ -20,7 +20,7 @@ const COUNT_MAX: u64 = 4096;
 /// An optional value with its position in the file.
 pub(super) type Entry<T> = Option<Spanned<T>>;
 
-/// The top level of the file.
+/// The top-level table of the configuration file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct File {

@@ -2,7 +2,7 @@
 
 use tracing_subscriber::filter::Targets;
 
-/// Each alias, and the log targets that it selects.
+/// Each short name that a log filter accepts, with the `tracing` targets that the name stands for.
 const ALIASES: &[(&str, &[&str])] = &[
     ("afield_door", &["afield_intercept"]),
     (

@@ -184,7 +184,7 @@ pub struct Settings {
     pub idle_seconds_max: Setting<u64>,
     /// Number of threads at home that read and serve each node's requests.
     pub readers: Setting<u64>,
-    /// How long a session waits for a lost connection to be replaced.
+    /// Seconds that home waits for a lost connection to a node to be re-established.
     pub grace_seconds: Setting<u64>,
     /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
@@ -226,7 +226,8 @@ pub enum Target {
 }
 
 impl Target {
-    /// Expands the target into its nodes, each with a name derived from the user-supplied `name`.
+    /// Returns the nodes on which a job with this target may run, each with a name derived from the
+    /// user-supplied `name`. The list is empty for home.
     pub fn places(self, name: &str) -> Vec<(Place, String)> {
         match self {
             Self::Home => Vec::new(),

@@ -28,7 +28,8 @@ pub fn fold_case(table: &mut DeTable<'_>, holds_names: bool) -> Result<(), Inval
     Ok(())
 }
 
-/// Inserts a value, merging tables such as `[Node.a]` and `[node.b]`.
+/// Inserts `value` into a TOML table under `key`. Merges tables whose names differed only in case, such as
+/// `Node` in `[Node.a]` and `node` in `[node.b]`.
 fn insert<'a>(
     table: &mut DeTable<'a>,
     key: Spanned<std::borrow::Cow<'a, str>>,
@@ -70,8 +71,8 @@ pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Entry<u64>, D:
     Ok(Some(Spanned::new(written.span(), bytes)))
 }
 
-/// Explains a syntax error in a line with a character from a web page or word processor, which looks like valid
-/// TOML.
+/// Adds a hint to a TOML syntax error if the line contains a no-break space or a typographic quotation mark.
+/// Such characters get pasted from web pages or word processors, and the line still looks valid.
 pub fn name_pasted_character(text: &str, (span, message): Invalid) -> Invalid {
     let start = text
         .get(..span.start)

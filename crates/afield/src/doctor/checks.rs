@@ -22,8 +22,8 @@ use crate::config::Settings;
 use crate::failure::error_text;
 use crate::sys::{fuse, namespaces, notify, process, trace};
 
-/// Names of features that other checks depend on. A failure caused by such a feature starts with its name and
-/// a colon.
+/// The name of a kernel feature that other `afield doctor` checks depend on. If a check fails because of such
+/// a feature, its error message starts with the feature's name and a colon.
 pub const USER_NAMESPACE: &str = "user namespace";
 const FUSE_DEVICE: &str = "/dev/fuse";
 

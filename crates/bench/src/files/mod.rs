@@ -146,7 +146,7 @@ impl<'a> Files<'a> {
         Ok(fixed.iter().map(OsString::from).collect())
     }
 
-    /// Sets up the files that the workload `name` starts from.
+    /// Prepares the files and directories that the benchmark workload `name` needs before it runs.
     fn prepare(&self, name: Name) -> Result<(), Failure> {
         let prepared = match name {
             Name::Untar => self.tree.empty("unpacked"),

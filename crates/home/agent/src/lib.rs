@@ -87,7 +87,7 @@ pub struct Options {
     /// Arguments that run this executable as an embedded node, such as `["node", "--embedded-fd"]`. The
     /// link's descriptor number is appended.
     pub node_arguments: Vec<OsString>,
-    /// Number of threads per link that handle requests.
+    /// Number of threads that read and serve a node's requests, per connection.
     pub readers: usize,
     /// Path of this home's key, which is generated on first use.
     pub key: PathBuf,
@@ -109,7 +109,8 @@ pub struct Options {
     pub profiles: PathBuf,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
-    /// Memory that stays free when guests come home under memory pressure; zero selects a default.
+    /// Bytes of memory that home keeps free when it takes over guests from a node that is short of memory.
+    /// Zero selects a default.
     pub reserve_bytes: u64,
 }
 
@@ -148,7 +149,8 @@ enum Event {
     /// A node connection with isolation settings, such as `--hide` or `restrict = true`, has been opened. The
     /// main thread must now check it periodically, and close it once it is unused.
     ViewInUse,
-    /// Starts a node on the home machine, connected through this socket, and replies with its pid.
+    /// Asks the main thread to start a node on the home machine itself, connected through the given socket.
+    /// The node's pid is sent back on the channel.
     StartNode(OwnedFd, Sender<io::Result<u32>>),
     /// Starts ssh or another command that logs in to a node, and replies with its pid and connection.
     StartLogin(Box<Login>, Sender<io::Result<(u32, Bootstrap)>>),
@@ -188,7 +190,7 @@ struct Agent {
     pending_sessions: Arc<PendingSessions>,
     /// Queue of process events for the event log.
     journal: Arc<Journal>,
-    /// Programs' current use of locks, mailboxes and names.
+    /// Tracks programs' current use of the locks, mailboxes and service names that home's daemon provides.
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
@@ -686,7 +688,7 @@ impl Agent {
         Ok(session)
     }
 
-    /// Returns the sessions that are live or still have deputies.
+    /// Returns home's connections to nodes, including ended connections that still have deputies.
     fn sessions(&self) -> Vec<Arc<Session>> {
         let slots: Vec<Slot> = lock(&self.slots).values().cloned().collect();
         slots

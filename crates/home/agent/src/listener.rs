@@ -29,7 +29,7 @@ use crate::stats::explain::{self, Job};
 use crate::stats::measure;
 use crate::{Agent, Event, now_ms};
 
-/// Read timeout for a client's next message.
+/// Maximum time that home's daemon waits for the next message from a local client.
 const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Maximum number of clients served concurrently. Others wait to be accepted.
@@ -287,8 +287,8 @@ impl Agent {
         }
     }
 
-    /// If `pid` is to migrate to a node that a launch command starts, waits until that node is up or the
-    /// requesting client disconnects.
+    /// Waits for the target node of process `pid`'s migration to come up, if a command such as `srun`
+    /// launches that node. Gives up if the client that asked for the migration closes `socket`.
     fn await_allocation(
         self: &Arc<Self>,
         pid: u32,

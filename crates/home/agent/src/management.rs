@@ -1,4 +1,4 @@
-//! Reloads the agent's configuration, and lists and closes its connections to nodes.
+//! Reloads the configuration of home's daemon, and lists and closes the daemon's connections to nodes.
 
 use std::fs::File;
 use std::io;
@@ -19,7 +19,8 @@ pub type Loader = Box<dyn Fn() -> Result<Options, String> + Send + Sync>;
 pub(crate) struct Configuration {
     load: Loader,
     current: Mutex<Arc<Options>>,
-    /// The error of the last reload, so that it is logged only once. Locked during a reload.
+    /// The error from the last configuration reload, kept so that the same error is not logged again. The
+    /// mutex is held throughout a reload.
     mistake: Mutex<Option<String>>,
 }
 

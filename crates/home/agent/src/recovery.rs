@@ -26,8 +26,8 @@ use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
 use crate::stats::explain::Job;
 
-/// Time without data from a node after which `--spread` programs fail if they cannot run again. No user
-/// manages them individually, and the build should not hang.
+/// Time without data from a node after which home fails the `--spread` programs there that cannot be
+/// restarted elsewhere. Without this limit a build would hang, since no user watches its individual programs.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Delay between a restartable guest closing an inherited descriptor and home checking that the guest still
@@ -43,14 +43,14 @@ const KILL_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
-    /// The id of the open file that the job inherited as standard error. A guest may still write to it after
-    /// its distributed lock has expired.
+    /// The id of the open file that the job inherited as standard error. Writes to this file are exempt when
+    /// home blocks a guest's file changes because the guest's distributed lock has expired.
     pub stderr: OnceLock<u64>,
     /// The pids of all of the job's processes. Exited processes stay listed, because other processes may have
     /// inherited the files that they opened.
     pids: Mutex<HashSet<u32>>,
-    /// When home noticed that the job's first process had closed inherited descriptors, which its deputy
-    /// still keeps open in case of a restart.
+    /// The time at which home noticed that the job's first guest had closed inherited descriptors. The
+    /// guest's deputy keeps them open for now, in case the job must be restarted.
     closed: Mutex<Option<Instant>>,
     /// The delayed report that the job's first process died of `SIGKILL`, and the time at which to check
     /// whether its node died too.
@@ -77,8 +77,8 @@ impl JobRecovery {
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
-    /// The guests whose deputies were killed recently, each with the time. The node may not have been
-    /// notified yet.
+    /// The pid and time of death of each recently killed deputy. Its guest may still be running, because the
+    /// node may not have been notified yet.
     orphans: Mutex<Vec<(u32, Instant)>>,
     /// The undo-log writer of each guest whose file changes are recorded, by pid. Entries expire with their
     /// job.
@@ -96,8 +96,8 @@ impl Recovery {
         chain
     }
 
-    /// Lets a guest that has started on this node or migrated to it change home's files. If its job can be
-    /// restarted, the changes are logged so that they can be undone.
+    /// Grants a guest permission to change home's files, after the guest has started on this node or migrated
+    /// to it. If the guest's job can be restarted, the changes are logged so that they can be undone.
     pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
         self.fence.admit(deputy.pid, deputy.forked_by);
         let job = &deputy.job_record.recovery;
@@ -147,8 +147,8 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
     jobs.into_values()
 }
 
-/// If the session's node is unreachable, removes the jobs that should continue elsewhere or fail rather than
-/// wait for it. Call periodically.
+/// If the node is unreachable, abandons the jobs that should not wait for it: restartable jobs continue
+/// elsewhere, and other `--spread` programs fail after a timeout. Call periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     fence_orphans(session);
     let Some(silent) = reachability::silence(session) else {
@@ -171,8 +171,9 @@ pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// After the connection to a node has ended for good, abandons the guests of restartable jobs, so that their
-/// deputies restart them elsewhere. No job restarts if the user has stopped home's daemon (`is_stopped`).
+/// Abandons the guests of restartable jobs once the connection to their node has ended for good, so that the
+/// deputies restart those jobs elsewhere. No job restarts if the user has stopped home's daemon
+/// (`is_stopped`).
 pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     for job in jobs(session) {
         match job.recovery.journal() {
@@ -188,7 +189,7 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     }
 }
 
-/// Ends a job's guests on all nodes, because the job starts again as a whole.
+/// Abandons a job's guests on all nodes, so that the whole job can be restarted.
 pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     lost.journal
         .record(Kind::Link, job.pid, format!("starts again: {why}"));
@@ -234,8 +235,8 @@ fn end_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     }
 }
 
-/// Removes a job's deputies from a session and returns them. Nothing that its guests have sent or will send
-/// takes effect afterwards.
+/// Removes a job's deputies from the node connection `session`, and returns them. From then on, no request
+/// from the job's guests on that node takes effect, even one already sent.
 fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     let mut deputies = session.all_deputies();
     deputies.retain(|deputy| Arc::ptr_eq(&deputy.job_record, job));
@@ -256,8 +257,8 @@ fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     deputies
 }
 
-/// Notifies deputies that were removed from `session` that their guests are lost. Has the node kill those
-/// guests if it reconnects.
+/// Notifies `deputies`, already removed from the node connection `session`, that their guests are lost. If
+/// the node reconnects, it is asked to kill those guests.
 fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
     for deputy in deputies {
         // If the message does not fit into the socket, the deputy sees the end of the channel instead.
@@ -394,8 +395,8 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
     is_present()
 }
 
-/// Returns an error message if the node may still run an abandoned guest with this pid. A new job with that
-/// pid must not start there, since their messages would be confused.
+/// Returns an error message if a new job must not start on this node as `pid`, because an abandoned guest
+/// with that pid may still run there. Home would mistake the old guest's messages for the new job's.
 pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
     // The late messages of the lost guest would be taken for those of the new one.
     let is_evicted = !session.is_over() && session.recovery.fence.evicted().contains(&pid);
@@ -428,7 +429,8 @@ pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) ->
         && !session.deputy(pid).is_some_and(is_exempt)
 }
 
-/// Bars a guest whose lock has expired, and its descendants on the same node, from changing home's files.
+/// Blocks changes to home's files by guest `holder` and its descendants on the same node, because the guest's
+/// distributed lock has expired.
 pub(crate) fn lock_lost(session: &Session, holder: u32) {
     let mut pids = HashSet::from([holder]);
     let deputies = session.all_deputies();

@@ -171,8 +171,7 @@ impl MountSnapshot {
         before != self.systems
     }
 
-    /// Returns the mount points of the file systems other than the root file system, followed by the root
-    /// mount.
+    /// Returns the mount points of home's file systems, with that of the root file system last.
     pub fn points(&self) -> Vec<MountPoint> {
         self.systems
             .points

@@ -36,7 +36,7 @@ pub fn new_iv() -> Result<DirectoryIv> {
 /// How a plaintext file name is stored on disk.
 #[derive(Debug, PartialEq, Eq)]
 pub struct StoredName {
-    /// The name of the directory entry.
+    /// The file's name on disk: the encrypted name, or a hash of it if it is too long.
     pub entry: CString,
     /// For a long name, the name and contents of the extra file that holds its ciphertext.
     pub sidecar: Option<(CString, String)>,

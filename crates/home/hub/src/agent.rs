@@ -10,7 +10,8 @@ use afield_rpc::endpoint::Remote;
 
 use crate::Journal;
 
-/// The per-user daemon that hosts the coordination service.
+/// The interface through which the lock and message service accesses home's per-user daemon, in which it
+/// runs.
 pub trait Agent: Send + Sync {
     /// Returns the directory in which the lock and mailbox service creates its Unix sockets.
     fn runtime(&self) -> &Path;

@@ -43,40 +43,44 @@ use super::peer_routes::PeerRoutes;
 /// migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Timeout for each of two steps in handing a mailbox reader's connection to its node: waiting until no
-/// message is in flight, and waiting for the node's confirmation.
+/// Timeout for handing a receiving guest's message-queue connection over to its node. It applies separately
+/// to waiting until no message is in flight and to waiting for the node's confirmation.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of barrier messages queued for one node. Nodes send each other barriers through home, so
 /// that their direct messages cannot overtake earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
-/// A node's message about a mailbox connection that it serves in place of home, or about its direct
+/// A node's report to home about a message-queue connection that the node has taken over, or about its direct
 /// connection to another node.
 #[derive(Debug)]
 pub struct CircuitMessage {
-    /// Number of the sending node's session.
+    /// The ID of home's session with the node that sent this report.
     pub session: u64,
-    /// The ID of the node-to-node connection or mailbox connection that the node reports on. If a mailbox's
-    /// direct route between nodes has number `n`, the writer's connection has ID `2 * n` and the reader's `2
-    /// * n + 1`.
+    /// The ID of the connection that the node reports on: either one to another node, or a guest's connection
+    /// to a mailbox. For direct delivery route `n`, the sending guest's connection has ID `2 * n` and the
+    /// receiving guest's has the next ID.
     pub end: u64,
     pub event: CircuitEvent,
 }
 
 #[derive(Debug)]
 pub enum CircuitEvent {
-    /// The node has taken over the mailbox connection; no more messages reach home on it.
+    /// The node has taken over a guest's connection to a mailbox. Home receives no more messages on that
+    /// connection.
     Lent,
-    /// The node can no longer serve the mailbox connection and asks home to take it back.
+    /// The node asks home to take back a guest's message-queue connection, because the node can no longer
+    /// serve it.
     RecallRequested,
-    /// The guest has read a message of this many bytes.
+    /// A guest has read a message of this many bytes from a mailbox, without the message passing through
+    /// home.
     MessageRead(u32),
-    /// The node has returned the mailbox connection, with its state as an encoded [`EndpointState`].
+    /// The node has handed a guest's message-queue connection back to home. Carries the connection's state as
+    /// an encoded [`EndpointState`].
     Returned(Vec<u8>),
-    /// A node asks home to relay this barrier number to a directly connected peer node. The peer holds back
-    /// the node's later direct messages until the barrier arrives, so that they cannot overtake traffic
-    /// through home.
+    /// The node asks home to forward this barrier number to another node. Until the barrier arrives, the
+    /// other node delays the messages sent to it directly after the barrier, so that they cannot overtake
+    /// traffic that goes through home.
     Mark(u64),
     /// The node-to-node connection was lost.
     PeerLost,
@@ -92,9 +96,9 @@ type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
-    /// Number of barrier messages queued for this node. Barriers keep node-to-node messages from overtaking
-    /// traffic through home. Other queued messages need no count or limit, since each mailbox causes only a
-    /// few.
+    /// Number of ordering barriers queued for this node, counted to enforce a limit. Barriers keep
+    /// node-to-node messages from overtaking traffic through home. Home's other messages to the node need no
+    /// limit, since there are only a few per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -127,17 +131,20 @@ fn send(session: &Weak<dyn Session>, order: NodeCall) {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Home has asked the node of the mailbox's writer to take over the writer's connection.
+    /// Home has asked the sending guest's node to take over that guest's connection to the mailbox. The node
+    /// has not confirmed yet.
     Beginning,
-    /// Since this time, the mailbox's writer has been served by its own node instead of by home. The reader's
-    /// connection is handed to its node next, once no message is in flight.
+    /// At this time, the sending guest's node took over that guest's connection to the mailbox. Home hands
+    /// over the receiving guest's connection next, once no message is in flight.
     Front(Instant),
-    /// Home has asked the node of the mailbox's reader to take over the reader's connection.
+    /// At this time, home asked the receiving guest's node to take over that guest's connection to the
+    /// mailbox. The node has not confirmed yet.
     Back(Instant),
-    /// Both nodes have taken over their mailbox connections.
+    /// The nodes have taken over both the sending and the receiving guest's connection to the mailbox, so
+    /// messages bypass home.
     Both,
-    /// Direct delivery is ending: home has asked the nodes to hand back the mailbox connections of the writer
-    /// and the reader.
+    /// Direct delivery between the nodes is ending. At this time, home asked them to hand back both guests'
+    /// connections to the mailbox.
     Ending(Instant),
 }
 
@@ -154,9 +161,11 @@ struct Circuit {
     mailbox: Arc<str>,
     is_call: bool,
     stage: Stage,
-    /// Number of the node-to-node connection; 0 if both guests are on the same node.
+    /// The ID of the direct connection between the sending guest's node and the receiving guest's node; 0 if
+    /// both guests run on the same node.
     route: u64,
-    /// The two mailbox connections that are handed to nodes: the writer's, then the reader's.
+    /// The two guests' connections to the mailbox, the sender's first. Home hands each connection over to
+    /// that guest's node.
     ends: [LentEndpoint; 2],
 }
 
@@ -166,13 +175,15 @@ pub(super) struct Circuits {
     routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
-    /// Clients that are blocked until nodes hand a mailbox's connections back to home.
+    /// IDs of the clients whose request or disconnect must wait until nodes have handed a mailbox back to
+    /// home.
     waiting: HashSet<u64>,
     send_queues: RefCell<Vec<SendQueue>>,
 }
 
 impl Circuits {
-    /// Calls `add` with a session's outgoing queue, creating the queue if necessary.
+    /// Calls `add` with the queue of messages waiting to be sent to the node of `session`. Creates the queue
+    /// if necessary.
     fn with_send_queue(&self, session: &Weak<dyn Session>, add: impl FnOnce(&SendQueue)) {
         let mut all = self.send_queues.borrow_mut();
         all.retain(|orders| orders.session.strong_count() > 0);
@@ -192,9 +203,9 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Relays barrier number `mark` from one node to its peer, which holds back that node's later direct
-    /// messages until the barrier arrives. If too many barriers are queued, drops the barrier, and the held
-    /// messages are lost.
+    /// Forwards the ordering barrier `mark` from another node to the node of `session`, which delays the
+    /// other node's later direct messages until the barrier arrives. If too many barriers are queued, this
+    /// one is dropped and the delayed messages are lost.
     fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -209,13 +220,14 @@ impl Circuits {
         });
     }
 
-    /// Returns whether a mailbox's messages bypass home, or such a bypass is being set up or torn down.
+    /// Returns true if nodes deliver the messages of the queue named `mailbox` directly, bypassing home, or
+    /// if such delivery is being set up or ended.
     fn has(&self, mailbox: &str) -> bool {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Asks the nodes to stop the direct mailbox deliveries that match `is_it`, so that the messages pass
-    /// through home again. Returns `false` if none matches.
+    /// Asks the nodes to stop direct delivery for each mailbox that `is_it` selects, so that the messages
+    /// pass through home again. Returns `false` if `is_it` selects none.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -236,8 +248,8 @@ impl Circuits {
         is_any
     }
 
-    /// Returns whether a client's request must wait because its mailbox currently bypasses home. If so, asks
-    /// the nodes to hand the mailbox back.
+    /// Returns true if the client's request `line` must wait because it concerns a mailbox that nodes
+    /// currently serve in place of home. If so, asks those nodes to hand the queue back.
     pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -263,13 +275,14 @@ impl Circuits {
         waits
     }
 
-    /// If a node serves a client's mailbox connection in place of home, asks for it back and returns `true`.
+    /// If a node has taken over the connection between `client` and a mailbox, asks the node to hand the
+    /// connection back to home and returns `true`.
     pub fn recall_of(&mut self, client: u64) -> bool {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Asks a node to hand back the mailbox connection of a client that has hung up. Returns `true` if
-    /// closing the client must wait for that.
+    /// Returns `true` if home cannot yet close the message-queue connection of a client that has hung up,
+    /// because a node has taken the connection over. If so, asks the node to hand it back.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -280,9 +293,9 @@ impl Circuits {
 }
 
 impl Service {
-    /// Lets a mailbox's messages bypass home if its only clients are one writer and one reader, both on
-    /// nodes, and they have exchanged enough messages. `back` is the client number of the reader, which has
-    /// just read a message.
+    /// Starts direct node-to-node delivery for a mailbox, if its only clients are one sending and one
+    /// receiving guest and they have exchanged enough messages. `back` is the client ID of the receiver,
+    /// which has just read a message.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;
@@ -353,8 +366,8 @@ impl Service {
         Some(())
     }
 
-    /// Hands the mailbox connection of the writer (`index` 0) or the reader (1) to the node on which that
-    /// guest runs.
+    /// Asks a guest's node to take over the guest's connection to a mailbox. `index` is 0 for the sending
+    /// guest and 1 for the receiving guest.
     fn lend_endpoint(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {
@@ -372,7 +385,8 @@ impl Service {
         });
     }
 
-    /// Handles a node's message about a mailbox that bypasses home, or about a node-to-node connection.
+    /// Handles a node's report about a message-queue connection that the node has taken over from home, or
+    /// about its direct connection to another node.
     pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.routes;
         let text = match message.event {
@@ -392,7 +406,7 @@ impl Service {
         }
     }
 
-    /// Handles a node's message about a mailbox connection that it serves in place of home.
+    /// Handles a node's report about a message-queue connection that the node has taken over from home.
     fn handle_endpoint_message(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &LentEndpoint| {
@@ -432,8 +446,9 @@ impl Service {
         }
     }
 
-    /// Advances the state machine of each mailbox that bypasses home: hands the reader's connection to its
-    /// node, or ends the bypass once the nodes have returned the connections.
+    /// Continues setting up or ending direct node-to-node delivery for each mailbox. Setup hands the
+    /// receiving guest's connection to its node; direct delivery ends once the nodes have handed both guests'
+    /// connections back to home.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];

@@ -27,13 +27,15 @@ pub(super) enum Role {
     /// The client is connected to the main socket, where each packet is a request such as `lock` or `send`
     /// rather than a bare mailbox message.
     Protocol,
-    /// Each packet is a message to a mailbox.
+    /// Each packet that the client writes is added to a mailbox as one message.
     Sender,
-    /// Each packet is a request to a mailbox, for which the client receives a reply.
+    /// Each packet that the client writes is sent to a mailbox, and the client gets the receiver's reply to
+    /// it.
     Caller,
-    /// The client receives messages. Reading a message acknowledges it.
+    /// The client receives messages from a mailbox. A message counts as acknowledged once the client has read
+    /// it from the socket.
     Receiver,
-    /// The client receives messages and replies to each.
+    /// The client receives messages from a mailbox, and writes a reply to each.
     Server,
 }
 
@@ -46,13 +48,15 @@ pub(super) struct Disconnected;
 pub(super) enum ReplyOutcome {
     /// The reply was sent or queued.
     Sent,
-    /// The reply was sent or queued, and the client's next requests should now be read.
+    /// Home has sent or queued its reply to the client, and should now resume reading from the client's
+    /// socket.
     ResumeReading,
-    /// The connection must be closed: the reply does not fit the client's role, or the client is not reading.
+    /// Home must close the client's connection, because the client is not reading or because home's reply
+    /// cannot be expressed on the client's kind of socket.
     Close,
 }
 
-/// The state of one client connection.
+/// The state of one program's connection to home's lock and message service.
 #[derive(Debug)]
 pub(super) struct Client {
     socket: OwnedFd,
@@ -66,27 +70,29 @@ pub(super) struct Client {
     /// Number of messages after which home lets the nodes deliver this client's mailbox messages directly,
     /// bypassing home.
     pub messages_min: u64,
-    /// The session with the node that last served this mailbox connection in place of home.
+    /// Home's session with the node that most recently took over this client's connection to a mailbox.
     pub lent_to: Option<Weak<dyn Session>>,
-    /// Whether to skip sending the next mailbox message, because the client has already received it directly
-    /// from its node.
+    /// True if home must not send this client the next message from its mailbox, because the client's node
+    /// has already delivered that message.
     pub skip_next: bool,
-    /// A request deferred until the nodes that serve its mailbox have handed the mailbox back to home.
+    /// A request from this client that must wait until nodes have handed the mailbox concerned back to home.
     postponed: Option<(String, Vec<u8>)>,
-    /// Undelivered messages that the client wrote while its node served this connection in place of home.
+    /// Messages that the client wrote while its node was serving this connection, and that the node handed
+    /// back undelivered. Home must deliver them.
     packets: VecDeque<Vec<u8>>,
     /// The session of the node where the client runs, if it is a guest.
     pub session: Option<Weak<dyn Session>>,
-    /// The client's node is unreachable.
+    /// True if this client of the lock and message service is a guest whose node is currently unreachable.
     pub is_unreachable: bool,
     assembler: Assembler,
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// Whether the client's last mailbox message still awaits a reply. Its next message is not read until
-    /// then.
+    /// True until the last message that this client sent to a mailbox has been accepted or, for a call,
+    /// answered. Meanwhile, home reads no further messages from the client.
     is_sending: bool,
-    /// Number of the message delivered to the client and not yet acknowledged.
+    /// The ID of the message that home has delivered to this client from a mailbox, until the client
+    /// acknowledges it.
     unacknowledged: Option<u64>,
     /// The client disconnected without reading the message delivered to it.
     left_unread: bool,
@@ -124,8 +130,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this mailbox client has migrated: it now runs on the node of `session`, but another
-    /// node last served its connection.
+    /// Returns true if a node other than that of `session` was the last to take over this client's
+    /// message-queue connection. The client, which runs on the node of `session`, has then migrated.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -191,8 +197,8 @@ impl Client {
         Ok(None)
     }
 
-    /// Converts a packet that a client wrote to a mailbox socket into a `send` request, or a `call` request
-    /// if the client expects a reply.
+    /// Converts a packet that a client wrote to a mailbox's socket into a `send` request, or into a `call`
+    /// request if the client expects a reply.
     fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
         self.is_sending = true;
         self.messages += 1;
@@ -200,18 +206,20 @@ impl Client {
         (verb.to_owned(), packet)
     }
 
-    /// Defers a request, so that [`next`](Self::next) returns it again.
+    /// Puts back a request that was read from this client but cannot be handled yet, so that
+    /// [`next`](Self::next) returns it again.
     pub fn postpone(&mut self, message: (String, Vec<u8>)) {
         self.postponed = Some(message);
     }
 
-    /// Returns whether home has handled everything that the client has written.
+    /// Returns true if home has handled every request and message that this client has written to its socket.
     pub fn is_quiet(&self) -> bool {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Resumes serving a mailbox connection at home after a node has served it. Queues the client's
-    /// undelivered messages (`written`), and sends it the replies that it has not read (`answers`).
+    /// Resumes serving this client's message-queue connection at home, after its node has handed the
+    /// connection back. Queues the client's undelivered messages (`written`), and sends the client its unread
+    /// replies (`answers`).
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
         self.packets.extend(written);
         for answer in answers {

@@ -15,22 +15,24 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Maximum number of one node's messages queued for home's mailbox thread, so that one node cannot crowd out
-/// others. This limit applies to read receipts, which are only logged. The higher `MESSAGES_MAX` applies to
-/// messages that control direct delivery between nodes.
+/// Once this many of a node's reports are queued for home's lock and message service, the node's read
+/// receipts, which are only logged, are dropped. This keeps one node from crowding out others. Reports that
+/// control direct delivery between nodes have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
-/// An entry in the coordination thread's input queue.
+/// A log event or a node's report, queued for the thread at home that serves locks and mailboxes.
 #[derive(Debug)]
 pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
     Event(Kind, u32, String),
-    /// A node's message about a mailbox that bypasses home, or about a node-to-node connection.
+    /// A node's report about a message-queue connection that the node has taken over from home, or about its
+    /// direct connection to another node.
     Circuit(CircuitMessage),
 }
 
-/// The log events and node messages that wait to be handled, with the counts used to limit them.
+/// The log events and nodes' reports that home's lock and message service has yet to handle. They are counted
+/// to limit the queue's length.
 #[derive(Debug, Default)]
 struct Queue {
     entries: Vec<JournalEntry>,

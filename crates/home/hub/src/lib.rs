@@ -54,10 +54,10 @@ const SOCKET: &str = "hub.sock";
 /// the previous daemon was killed.
 const MARKER_FILE: &str = "hub.open";
 
-/// Maximum number of concurrent clients.
+/// Maximum number of concurrent connections to home's lock and message service.
 const CLIENTS_MAX: usize = 16_384;
 
-/// Maximum packet size for any kind of client.
+/// Maximum size in bytes of a packet that a client may send to any socket of home's lock and message service.
 const SOCKET_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of consecutive requests handled from one client before serving others.
@@ -69,8 +69,8 @@ const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// Epoll tokens of the main listening socket and of this thread's input queue. All other tokens identify
-/// connections or mailbox sockets.
+/// The epoll token of the main listening socket of home's lock and message service. `JOURNAL` is the token of
+/// the service's input queue; all others identify client connections or the sockets of mailboxes.
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
@@ -100,8 +100,8 @@ pub struct Service {
     /// The guests that may not change home's files because a lock that they held has expired. Maps each pid
     /// to the node session that enforces this.
     fenced: HashMap<u32, Weak<dyn Session>>,
-    /// Clients to serve again without waiting for an epoll event, because the reading of their requests was
-    /// paused and some may be left.
+    /// IDs of the clients to read from without waiting for an epoll event. Home stopped reading from their
+    /// sockets earlier, so unread requests may remain.
     ready_clients: Vec<u64>,
     circuits: Circuits,
     /// Clients that have just read a mailbox message.
@@ -149,8 +149,8 @@ fn listen(path: &Path) -> io::Result<OwnedFd> {
 }
 
 impl Service {
-    /// Creates the service and starts listening. `state` is the directory for data that must survive a
-    /// reboot.
+    /// Creates home's lock and message service and starts listening on its main socket. `state` is the
+    /// directory for data that must survive a reboot.
     pub fn new(
         agent: &Arc<dyn Agent>,
         state: &Path,
@@ -264,7 +264,8 @@ impl Service {
         }
     }
 
-    /// Returns the time until the next timer or deferred work is due.
+    /// Returns how long the lock and message service may sleep in `epoll_wait` before it has work to do, or
+    /// `None` for no limit.
     fn timeout(&self) -> Option<Duration> {
         if !self.ready_clients.is_empty() {
             return Some(Duration::ZERO);
@@ -380,8 +381,9 @@ impl Service {
         }
     }
 
-    /// Does the I/O for a client's request, such as reserving fencing tokens on disk or creating a mailbox's
-    /// sockets. Returns the reply, or `None` if the request must go on to the lock and mailbox state machine.
+    /// Does any I/O that a client's request `line` needs, such as reserving fencing tokens on disk or
+    /// creating a mailbox's sockets. Returns the reply to the client, or `None` if the state machine for
+    /// locks and mailboxes must still handle the request.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,

@@ -21,7 +21,7 @@ const LOST_TIME: Duration = Duration::from_secs(5);
 enum State {
     Connecting,
     Open,
-    /// There is no connection, and home does not try again before this time.
+    /// The two nodes are not connected. Holds the earliest time at which home may try to connect them again.
     Closed(Instant),
 }
 

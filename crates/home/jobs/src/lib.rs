@@ -41,7 +41,7 @@ pub trait Cluster: Send + Sync {
     fn guests(&self) -> Vec<Guest>;
     /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.
     fn pause(&self, id: u64, pids: &[u32]);
-    /// Ends the pause with this `id` on all nodes.
+    /// Resumes the guests, on all nodes, that were paused by calling `pause` with this `id`.
     fn unpause(&self, id: u64);
     /// Moves a guest's memory to home's disk, unless it is there already, and returns its size.
     fn swap_out(&self, pid: u32) -> Result<u64, String>;

@@ -47,7 +47,7 @@ pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
     Ok(())
 }
 
-/// The value of a line's `access` field.
+/// The kind of file access that a line of the audit log records in its `access` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum Use {
@@ -56,7 +56,7 @@ enum Use {
     Remove,
     /// A read or change failed for lack of permission.
     Denied,
-    /// A lookup found the file.
+    /// The job looked up the path, and the file exists.
     Found,
     /// A lookup did not find the file.
     Missing,

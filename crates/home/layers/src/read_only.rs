@@ -57,8 +57,8 @@ impl ReadOnly {
         }
     }
 
-    /// Checks that an entry may be renamed or replaced. This affects all paths below it, so none of them may
-    /// be protected.
+    /// Fails unless the job may rename or replace the directory entry `entry`. That would affect every path
+    /// below the entry, so none of those paths may be read-only or hidden.
     fn check_tree(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
         self.guard
             .check_rename(&next.entry_path(entry)?)

@@ -49,7 +49,8 @@ impl<T: Located> Drop for Location<T> {
     }
 }
 
-/// A layer's file type that remembers its parent directory and name.
+/// An encrypted or copy-on-write file that remembers its parent directory and name, so that its guest-visible
+/// path can be built.
 pub(crate) trait Located: Object + Sized {
     fn location(&self) -> &Location<Self>;
 
@@ -67,7 +68,8 @@ pub(crate) trait Located: Object + Sized {
         })
     }
 
-    /// Returns the file's path, given the path of the top of its tree.
+    /// Returns this file's guest-visible path. `top` is the root of the encrypted or copy-on-write directory
+    /// tree that contains the file.
     fn path_below(&self, top: &Path) -> PathBuf {
         let steps: Vec<_> =
             std::iter::successors(self.location().get(), |(parent, _)| parent.location().get()).collect();

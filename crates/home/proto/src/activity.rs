@@ -16,7 +16,7 @@ pub const HOME: &str = "home";
 /// A step in the life of a guest, which the agent reports to the supervisor of the guest's job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestEvent {
-    /// A program that the supervisor dispatched has started on its node.
+    /// The guest has started on the node that its job's supervisor chose for it.
     Started,
     /// The guest was forked by the guest with this pid.
     Forked(u32),
@@ -40,7 +40,7 @@ pub enum GuestEvent {
 /// The total traffic of one link to a node, from home's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The number of the session that owns the link.
+    /// The ID of the session between home and a node whose traffic is counted here.
     pub session: u64,
     pub sent_bytes: u64,
     pub received_bytes: u64,
@@ -50,7 +50,7 @@ pub struct Traffic {
 /// pid of the process concerned and the text to log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogEntry {
-    /// A machine was chosen for a program.
+    /// The job's supervisor has chosen the machine on which a program will run.
     Place(u32, String),
     /// A process at home has exited.
     End(u32, String),

@@ -11,7 +11,8 @@ use crate::place::Place;
 use crate::reports::{NodeState, Process};
 use crate::runtime::RuntimeDir;
 
-/// A request about an agent's configuration or connections. The reply lists the nodes that are in use.
+/// A request to home's daemon to reload its configuration, or to list or close its connections to nodes. The
+/// daemon replies with the nodes that jobs are using.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Management {
     /// Only list the nodes that are in use.

@@ -275,14 +275,15 @@ pub struct Outgoing {
     pieces: VecDeque<QueuedFrame>,
     /// Number of unsent bytes in `pieces`.
     pending_bytes: usize,
-    /// Whether sending is suspended until `send_first` is called.
+    /// True while outgoing frames are only queued and not written to the socket. `send_first` clears the
+    /// flag.
     held: bool,
 }
 
 #[derive(Debug)]
 struct QueuedFrame {
     bytes: Vec<u8>,
-    /// Number of bytes already sent.
+    /// Number of this frame's bytes that have already been written to the socket.
     start: usize,
     descriptor: Option<OwnedFd>,
 }

@@ -392,7 +392,8 @@ pub(crate) struct AgentConnection {
     path: PathBuf,
     pub(crate) socket: UnixStream,
     incoming: Incoming,
-    /// The agent's version, if it is incompatible with this program's.
+    /// The afield version of home's daemon if it is incompatible with this client's version, otherwise
+    /// `None`.
     version: Option<String>,
 }
 

@@ -232,7 +232,8 @@ pub enum Answer {
     HomeJobs(Vec<u32>),
 }
 
-/// A message from the agent to the supervisor of a `--spread` job.
+/// A message from home's daemon to the supervisor of a `--spread` job, the process that distributes the job's
+/// programs over nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToSupervisor {
     /// An update of a node's state.
@@ -244,9 +245,11 @@ pub enum ToSupervisor {
     },
     /// The CPU time used so far by each process that the supervisor dispatched to a node.
     CpuTimes(Vec<RemoteProgress>),
-    /// The final resource usage of a dispatched program that is about to exit on its node.
+    /// The final resource usage of a program that the job's supervisor placed on a node. Sent just before the
+    /// program exits.
     Used(RemoteUsage),
-    /// The dispatched process with this pid has migrated back home and continues there.
+    /// The process with this pid, which the job's supervisor had placed on a node, has migrated home and
+    /// continues there.
     Returned(u32),
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
@@ -261,7 +264,8 @@ pub enum ToSupervisor {
         /// The exiting process's resource usage, including that of the children it has reaped.
         usage: Usage,
     },
-    /// An event of the job's guest with this pid.
+    /// An event in the life of one of the job's guests, such as a fork, migration or exit. The first field is
+    /// the guest's pid.
     Guest(u32, GuestEvent),
     /// The traffic counters of a link that the job uses.
     Traffic(Traffic),
@@ -340,7 +344,8 @@ pub enum ToDeputy {
     },
     /// The job was rejected for the given reason. No further messages follow.
     Refused(String),
-    /// Like [`Refused`](Self::Refused), because ssh needs to prompt the user, which the agent cannot do.
+    /// The job was [`Refused`](Self::Refused) because ssh must prompt the user in order to reach the node,
+    /// and home's daemon cannot show prompts. No further messages follow.
     NeedsPrompt(String),
     /// The client is itself a guest on the requested node and should execute the program directly. No further
     /// messages follow.
@@ -379,7 +384,8 @@ pub enum ToDeputy {
         /// The pid of the pre-forked deputy.
         pid: u32,
     },
-    /// Terminate an unused pre-forked deputy without the guest noticing.
+    /// Tells the deputy to terminate a spare deputy that it forked in advance for a future child of the
+    /// guest. The guest must not notice the exit.
     EndSpare {
         /// The pid of the pre-forked deputy.
         pid: u32,
@@ -432,7 +438,8 @@ pub enum ToDeputy {
         /// The pid of the agent, which is allowed to trace the stopped deputy in order to migrate its guest.
         agent: u32,
     },
-    /// The resource usage of a child that is about to exit, including its reaped descendants.
+    /// Tells the deputy the resource usage of a child that is about to exit. The figures include the
+    /// descendants that the child has reaped.
     ChildUsage {
         /// The child's pid.
         pid: u32,
@@ -449,8 +456,8 @@ pub enum ToDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Open for the guest the file behind the attached `O_PATH` descriptor. The deputy replies with the same
-    /// `id`, in the same format as for a forwarded read or write.
+    /// Tells the deputy to open a file for its guest. The attached `O_PATH` descriptor identifies the file.
+    /// The deputy's reply has this frame's `id` and the format of a read or write result.
     Open {
         /// The handle to assign to the file.
         handle: u64,
@@ -483,7 +490,7 @@ pub enum ToDeputy {
     /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
     /// [`FromDeputy::Unlocked`] (same `id`).
     Unlock {
-        /// The file's inode id in the file service.
+        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
         node: u64,
     },
     /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
@@ -539,7 +546,7 @@ pub enum ToDeputy {
 /// A request to acquire, test or release a POSIX record lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockRequest {
-    /// The file's inode id in the file service.
+    /// The FUSE inode ID of the file to which the record lock applies.
     pub node: u64,
     /// The access mode (`O_ACCMODE` bits) of the descriptor to lock through. The guest may have the same file
     /// open in several modes.
@@ -612,14 +619,14 @@ pub enum FromDeputy {
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
     /// The deputy has finished forwarding a batch of signals and readiness events to home's daemon. The
-    /// daemon expects this message whenever the deputy increments their shared `eventfd`.
+    /// deputy announces each batch by incrementing an `eventfd`, and the daemon then expects this message.
     EventsFlushed,
-    /// The guest has started polling files at home. Carries the deputy's epoll descriptor, which is readable
-    /// while events are pending.
+    /// The deputy has created an epoll instance, because its guest has started polling files at home. The
+    /// epoll descriptor is attached; it is readable while readiness events are pending.
     EpollCreated,
     /// The deputy has continued after a stop.
     Continued,
-    /// A watched file has become ready.
+    /// A file that the deputy polls for its guest has become ready for I/O.
     Ready {
         /// The file's handle.
         handle: u64,
@@ -657,7 +664,7 @@ pub enum FromDeputy {
     /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
     /// [`ToDeputy::PathFd`]. Only one request may be outstanding.
     RequestPathFd {
-        /// The file's inode id in the file service.
+        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
         node: u64,
     },
     /// The guest has reaped a child, whose resource usage is now charged to the guest.
@@ -665,9 +672,9 @@ pub enum FromDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Reply to [`ToDeputy::PrepareRestore`]: the deputy's credentials if it is ready for its guest to
-    /// migrate home, or an error message. On success, the attached socket connects to a child that the deputy
-    /// forked for a trial restore of the guest.
+    /// Reply to [`ToDeputy::PrepareRestore`], which prepares a guest's migration home. Carries the deputy's
+    /// credentials or an error message. On success, a socket is attached; its peer is a child of the deputy
+    /// in which restoring the guest is tried out first.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,

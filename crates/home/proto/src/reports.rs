@@ -194,23 +194,23 @@ impl Platform {
 /// each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {
-    /// Time in the caller's stub, until the arguments are marshalled.
+    /// Nanoseconds that the measured RPC spent in home's client stub, until its arguments were marshalled.
     pub stub: u64,
     /// Nanoseconds spent assigning the measured RPC its call number and building its header.
     pub envelope: u64,
-    /// Time to encrypt the request.
+    /// Nanoseconds that home spent encrypting the measured RPC's request.
     pub encrypt: u64,
-    /// Time to pass the request to the kernel.
+    /// Nanoseconds spent passing the measured RPC's request to home's kernel for sending.
     pub send: u64,
-    /// Time spent on the node.
+    /// The time that the measured RPC spent in each stage on the node.
     pub served: ServerTimings,
-    /// Time to decrypt the reply.
+    /// Nanoseconds that home spent decrypting the measured RPC's reply.
     pub decrypt: u64,
-    /// Time to match the reply to its caller.
+    /// Nanoseconds that home spent matching the measured RPC's reply to the waiting caller.
     pub dispatch: u64,
-    /// Time to wake the caller and unmarshal the result.
+    /// Nanoseconds spent waking the thread that made the measured RPC and unmarshalling the result.
     pub wake: u64,
-    /// Total time, including network transit in both directions.
+    /// Total duration of the measured RPC in nanoseconds, including network transit in both directions.
     pub whole: u64,
 }
 
@@ -242,7 +242,7 @@ pub enum Progress {
     Stopping,
     /// The destination machine is creating its copy of the migrating process.
     Making,
-    /// This many bytes of memory have reached the target.
+    /// This many bytes of the migrating process's memory have reached the destination machine.
     Copying(u64),
     /// The process cannot migrate yet, for the given reason, and keeps running.
     Waiting(String),

@@ -40,7 +40,8 @@ pub enum Operation {
     File(u32),
     /// A system call, by number; `u32::MAX` for any that is not in the system call table.
     Call(u32),
-    /// An operation on a descriptor held at home, by `HandleOp` number.
+    /// A guest's operation, such as a read or write, on a descriptor that its deputy holds. The value is the
+    /// `HandleOp` number.
     Object(u32),
     /// The creation of a child process.
     Fork,
@@ -237,7 +238,8 @@ impl Tally {
         count.bytes += bytes as u64;
     }
 
-    /// Adds a reply's size to a round trip that was already counted.
+    /// Adds the size of home's reply to the byte count for `cause` and `operation`. The guest's round trip
+    /// itself must already have been counted.
     pub fn add_answer(&mut self, cause: Cause, operation: Operation, bytes: usize) {
         if let Some(count) = self.0.get_mut(&(cause, operation)) {
             count.bytes += bytes as u64;

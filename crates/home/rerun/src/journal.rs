@@ -69,7 +69,7 @@ pub(crate) enum Word {
     AutomaticLeft,
     Retries,
     RetriesLeft,
-    /// Length of the valid part of the undo log.
+    /// Total length in bytes of the complete entries in the undo log of the program's file changes.
     LogLength,
     /// Number of tokens that the program has taken from make's job server, minus those it has returned, in
     /// two's complement.
@@ -84,8 +84,8 @@ pub(crate) enum Word {
     Diverged,
     /// Nonzero if the program has moved the offset of an inherited read-only file.
     ReadFile,
-    /// The index of the first counter for the program's input and output. Each recorded file has one group of
-    /// counters per direction.
+    /// The first of the counters that track the program's I/O on inherited files. Each recorded file has one
+    /// group of counters per direction.
     Streams,
 }
 

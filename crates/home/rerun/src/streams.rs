@@ -1,8 +1,9 @@
-//! Records the data that passes through a program's inherited descriptors, and replays it in a rerun.
+//! Records the data that a program reads and writes on inherited descriptors, so that the program can be
+//! restarted after its node is lost.
 //!
-//! A rerun reads the recorded input first. Its output is compared with the record and dropped until it gets
-//! further than the lost run. A stream is identified by inode and direction, so duplicates and `/dev/stdout`
-//! count as the same one.
+//! The restarted program reads the recorded input first. Its output is compared with the recorded output and
+//! dropped, until it has written more than before. Recordings are identified by inode and direction, so
+//! duplicate descriptors and `/dev/stdout` share one.
 
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::{Journal, Severity};
 /// program. Input and output count separately.
 pub(crate) const STREAMS_MAX: usize = 6;
 
-/// Maximum number of bytes recorded for one stream. Further bytes are only counted.
+/// Maximum bytes of a program's input or output that are recorded per inherited file, for use if the program
+/// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
 /// Number of initial reads or writes on an inherited file that home's daemon makes in a `vfork` child. The
@@ -39,11 +41,13 @@ pub fn file_id(file: BorrowedFd<'_>) -> Option<FileId> {
 /// The purpose for which a program uses an inherited descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// The stream is a pipe from which the program reads.
+    /// The inherited file is a pipe from which the program reads.
     Input = 1,
-    /// The program writes data to the stream, and must write the same bytes if it runs again.
+    /// The program writes output data to the inherited file. If restarted, the program must write the same
+    /// bytes again.
     Data,
-    /// The program writes diagnostics to the stream. If a rerun prints different ones, they are shown too.
+    /// The program writes diagnostics to the inherited file. If the program prints different diagnostics
+    /// after a restart, those are shown too.
     Messages,
 }
 
@@ -51,16 +55,16 @@ pub enum Role {
 /// inherited file.
 #[derive(Clone, Copy)]
 enum Field {
-    /// Whether the inherited file carries input, output data or diagnostics, as a `Role`; 0 if this slot is
-    /// unused.
+    /// Whether the inherited file carries input, output data or diagnostics, as a `Role`. The value is 0 if
+    /// no file has been assigned to this group of counters.
     Role,
     Device,
     Inode,
     /// Number of bytes that the program has read from or written to this inherited file since it was last
     /// started.
     Position,
-    /// Number of bytes that earlier runs of the program transferred on this stream before their node was
-    /// lost.
+    /// Number of bytes that the program had read from or written to this inherited file before it lost its
+    /// node and was restarted.
     Replay,
     /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
     /// the daemon dies while it is nonzero, the recorded data may be incomplete.
@@ -161,8 +165,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Maps a range of the stream to an offset and length in the journal's shared memory. Bytes beyond the
-    /// recording limit are cut off.
+    /// Locates a byte range of the program's recorded input or output in shared memory, and returns its
+    /// offset and length there. The range is cut off at `STREAM_BYTES`, the most that is recorded per file.
     fn stored(self, position: u64, length: usize) -> (usize, usize) {
         let position = (position as usize).min(STREAM_BYTES);
         let offset = STREAMS_START + self.index * STREAM_BYTES + position;

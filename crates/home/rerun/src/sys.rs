@@ -9,10 +9,11 @@ use afield_home_sys::signals;
 use rustix::fs::SealFlags;
 use rustix::mm::{Advice, MapFlags, ProtFlags};
 
-/// Number of atomic counters at the start of a mapping.
+/// Number of atomic counters at the start of the shared memory that records a program's side effects.
 const WORDS: usize = 128;
 
-/// Size of the atomic counters, which precede a mapping's data.
+/// Total size in bytes of the atomic counters at the start of the shared memory that records a program's side
+/// effects.
 pub const WORDS_BYTES: usize = WORDS * size_of::<u64>();
 
 /// Memory that several processes share: atomic counters, followed by data that is only ever copied.

@@ -180,7 +180,8 @@ impl Item {
         Ok(Some(current))
     }
 
-    /// Resolves `path` with this directory as the root, and fails if it does not exist.
+    /// Opens the file at `path`, treating this directory as the root. Fails with `ENOENT` if there is no such
+    /// file.
     pub fn get(&self, path: &Path) -> Result<Self> {
         self.find(path)?.ok_or(Errno::NOENT)
     }

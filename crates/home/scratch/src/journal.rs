@@ -211,8 +211,8 @@ pub(crate) fn split(path: &Path) -> (&Path, &OsStr) {
 }
 
 impl Journal {
-    /// Parses a journal, ignoring a last line that a crash has cut short. The error is the number of the
-    /// first invalid line.
+    /// Parses the copy-on-write store's log of copied and removed files, ignoring a last line that a crash
+    /// has cut short. On failure, returns the number of the first invalid line.
     pub(crate) fn parse(text: &[u8]) -> Result<Self, usize> {
         let mut journal = Self::default();
         for (index, line) in text.split_inclusive(|&byte| byte == b'\n').enumerate() {
@@ -242,7 +242,8 @@ impl Journal {
         }
     }
 
-    /// Returns the record for a path at home, if the layer has copied, replaced or removed the file there.
+    /// Returns the copy-on-write store's log record for `path`, if a `--scratch` job has copied, replaced or
+    /// removed home's file there.
     pub fn entry(&self, path: &Path) -> Option<&Entry> {
         let (parent, name) = split(path);
         self.entries.get(parent)?.get(name)
@@ -278,7 +279,8 @@ impl Journal {
         self.copies.get(self.inodes.get(&inode)?)
     }
 
-    /// Returns whether nothing but `afield changes --keep` has changed a file at home since `then`.
+    /// Compares the earlier and current attributes of a file at home. Returns true if the file is unchanged,
+    /// apart from any changes made by `afield changes --keep`.
     pub(crate) fn is_unchanged(&self, then: &Snapshot, now: &Snapshot) -> bool {
         let state = |file: &Snapshot| (file.permissions(), file.size, file.mtime);
         then.id.matches(&now.id)

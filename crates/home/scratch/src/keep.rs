@@ -1,9 +1,10 @@
-//! Applies the changes in a store to home.
+//! Applies the file changes of `--scratch` jobs from their copy-on-write store to home's real files (`afield
+//! changes --keep`).
 //!
-//! Conflicts and permissions are checked before anything is written. A file is prepared under a temporary
-//! name and renamed into place. It is updated in place only if its data is unchanged, or if replacing it would
-//! break hard links or change its owner. The store is left intact until home has been synced, so an
-//! interrupted run can be repeated.
+//! Conflicts and permissions are checked before anything is written. Each file is normally written under a
+//! temporary name and renamed into place. A file is updated in place only if its data is unchanged, or if
+//! replacing it would break hard links or change its owner. The store is left intact until home's files have
+//! been synced, so an interrupted command can be repeated.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ffi::OsStr;

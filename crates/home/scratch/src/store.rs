@@ -35,7 +35,8 @@ pub struct Store {
     /// The copy-on-write store's `format` file, locked to exclude other writers. `None` if the store was
     /// opened only to list its changes.
     _lock: Option<File>,
-    /// The subdirectory that holds all changes, so that one rename discards them.
+    /// The copy-on-write store's `layer` subdirectory. It holds all file changes of `--scratch` jobs, so that
+    /// a single rename can discard them.
     pub(crate) layer: Item,
     pub(crate) copies: Item,
     /// Home's root directory.
@@ -116,7 +117,8 @@ fn open_or_create(path: &Path) -> Result<File, Error> {
 }
 
 impl Store {
-    /// Creates an empty store in `path`, unless there is one.
+    /// Creates an empty copy-on-write store for `--scratch` jobs in the directory `path`, unless one exists
+    /// there.
     pub fn create(path: &Path) -> Result<(), Error> {
         if !exists(path)? {
             create_directory(path)?;
@@ -153,7 +155,8 @@ impl Store {
         is_used.then(|| Self::load(path, lock)).transpose()
     }
 
-    /// Drops all changes from the store in `path`, even if its journal is damaged.
+    /// Discards all file changes of `--scratch` jobs from the copy-on-write store at `path`. Works even if
+    /// the store's log is damaged.
     pub fn discard_all(path: &Path) -> Result<(), Error> {
         if exists(path)? {
             let _lock = lock(path)?;
@@ -203,7 +206,8 @@ impl Store {
         })
     }
 
-    /// Locks the journal for reading. Drop the guard before calling another method of the store.
+    /// Read-locks the copy-on-write store's log of copied and removed files. Release the lock before calling
+    /// another method of the store.
     pub fn journal(&self) -> RwLockReadGuard<'_, Journal> {
         self.journal.read().unwrap_or_else(PoisonError::into_inner)
     }

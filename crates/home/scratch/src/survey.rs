@@ -80,7 +80,7 @@ pub(crate) struct Source {
 }
 
 impl Change {
-    /// Returns whether the change is at or below one of `paths`. An empty list selects everything.
+    /// Returns true if the changed file is at or below one of `paths`, or if `paths` is empty.
     pub fn is_within(&self, paths: &[PathBuf]) -> bool {
         paths.is_empty() || paths.iter().any(|path| self.path.starts_with(path))
     }
@@ -96,11 +96,12 @@ impl Change {
 /// files.
 #[derive(Debug, Default)]
 pub(crate) struct Survey {
-    /// The differences, sorted by path.
+    /// The files that `--scratch` jobs have added, changed or removed compared with home, sorted by path.
     pub changes: Vec<Change>,
     /// All paths in the copy-on-write store with their inode numbers, parents first.
     pub stored: Vec<(PathBuf, u64)>,
-    /// Maps an inode number in the store to a path at which home already has an identical file.
+    /// The files in the copy-on-write store that are identical to home's file at the same path. Maps each
+    /// one's inode number to that path.
     pub equal: HashMap<u64, PathBuf>,
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
@@ -311,8 +312,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Determines the metadata with which `upper`, a file in the copy-on-write store, would be installed at
-    /// home. The flag is true if it is a copy whose attributes no job has changed.
+    /// Determines the metadata that `upper`, a file in the copy-on-write store, would get if installed at
+    /// home. Also returns true if `upper` was copied from home and no job has changed its attributes since.
     fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
         let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
         let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());

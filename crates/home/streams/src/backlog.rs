@@ -10,7 +10,7 @@ use rustix::net::{Shutdown, sockopt};
 
 use crate::flow::{BUFFERED_BYTES_MAX, Flow};
 
-/// Maximum number of deferred requests per connection.
+/// Maximum number of guests' I/O requests on one open file that may wait for earlier writes to complete.
 const KEPT_MAX: usize = 4096;
 
 /// Timeout in milliseconds for delivering a closed connection's buffered writes to a peer that is not
@@ -30,33 +30,36 @@ pub struct DeferredFrame {
 /// deputy, defer it or fail it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Disposition {
-    /// Forward the request to the deputy.
+    /// Forward the guest's I/O request to its deputy without delay.
     Forward,
     /// Forward the guest's request to the deputy. Also ask the deputy for the descriptor that the request
     /// uses, so that home's daemon can start read-ahead and write-behind on it.
     Begin,
-    /// The request has been queued until the stream's earlier writes and requests are complete.
+    /// The guest's I/O request has been queued until earlier writes and requests on the same open file have
+    /// completed.
     Kept,
-    /// The limit on deferred requests is exceeded.
+    /// The guest's I/O request cannot be queued, because the requests that wait for earlier writes have
+    /// reached their limit in number or size.
     TooMuch,
-    /// Fail the request with this errno.
+    /// Fail the guest's I/O request with this errno, without forwarding it to the deputy.
     Failed(i32),
     /// The guest called `shutdown`, which takes effect once home has written the socket's buffered data.
     /// Holds the write requests that were still queued, which the caller must fail.
     Ended(Vec<DeferredFrame>),
 }
 
-/// A guest's request on a stream, with the properties that decide whether it must wait for earlier writes.
+/// A guest's I/O request on a socket, pipe, terminal or file, with the properties that decide whether the
+/// request must wait for earlier writes.
 pub struct Request<'a> {
     pub kind: Kind,
     pub id: u64,
     pub payload: &'a [u8],
     pub order: Order,
-    /// The request is a read or a poll.
+    /// True if the guest is asking to read or poll the descriptor.
     pub reads: bool,
-    /// The request is a non-blocking transfer.
+    /// True if the guest is asking for a non-blocking read or write.
     pub is_nonblocking: bool,
-    /// The directions that a `shutdown` request closes.
+    /// If the guest called `shutdown`, the directions of the socket to shut down.
     pub ends: Shutdown,
 }
 
@@ -68,8 +71,8 @@ impl Flow {
         busy && self.freed != Some(id)
     }
 
-    /// Decides whether to defer or fail a request on a stream with pending writes. Returns `None` if it need
-    /// not wait for them.
+    /// Decides whether to defer or fail a guest's I/O request while home has not finished earlier writes to
+    /// the same open file. Returns `None` if the request can run without waiting for those writes.
     pub fn hold_up(&mut self, request: &Request<'_>) -> Option<Disposition> {
         let is_full = !self.is_drained();
         Some(match request.order {
@@ -86,8 +89,8 @@ impl Flow {
         })
     }
 
-    /// Queues a request until the stream's earlier writes and requests have completed. Rejects it if the
-    /// queue is full.
+    /// Queues a guest's I/O request until earlier writes and requests on this open file have completed.
+    /// Rejects the request if the queue is full.
     pub fn keep(&mut self, (kind, id, payload): (Kind, u64, &[u8])) -> Disposition {
         self.waiting_bytes += payload.len();
         if self.waiting_bytes > BUFFERED_BYTES_MAX || self.waiting.len() >= KEPT_MAX {
@@ -99,7 +102,8 @@ impl Flow {
         Disposition::Kept
     }
 
-    /// Dequeues the oldest request that was waiting for earlier writes to the stream.
+    /// Dequeues the oldest of the guests' I/O requests that were waiting for earlier writes to this open
+    /// file.
     pub fn free(&mut self) -> Option<DeferredFrame> {
         let next = self.waiting.pop_front();
         self.freed = next.as_ref().map(|next| next.id);
@@ -107,7 +111,8 @@ impl Flow {
         next
     }
 
-    /// Removes and returns the deferred requests that match `is_such`.
+    /// Removes and returns the guests' I/O requests that `is_such` selects from those waiting for earlier
+    /// writes to this open file.
     pub fn dismiss(&mut self, is_such: impl Fn(&DeferredFrame) -> bool) -> Vec<DeferredFrame> {
         let waiting = std::mem::take(&mut self.waiting);
         let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
@@ -128,8 +133,8 @@ impl Flow {
         false
     }
 
-    /// Schedules a write shutdown for when the buffered data is written. Returns the write requests that were
-    /// still queued, which must fail.
+    /// Arranges for the socket to be shut down for writing once home has written the guests' buffered data.
+    /// Returns the guests' write requests that were still queued, which the caller must fail.
     fn end(&mut self, how: Shutdown) -> Vec<DeferredFrame> {
         if how == Shutdown::Both {
             // The connection may already be broken.

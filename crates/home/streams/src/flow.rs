@@ -1,8 +1,8 @@
-//! Read-ahead and write-behind for one stream: the state last reported to the node, and the node's activity
-//! since.
+//! Read-ahead and write-behind for one socket, pipe, terminal or file. Tracks the state that home last
+//! reported to the node, and the node's reads and writes since.
 //!
-//! Received data stays in home's kernel until the guest has read it; the node only has a copy. The kernel
-//! therefore answers all other operations on the connection as usual.
+//! Received data stays in home's kernel until the guest has read it; the node gets only a copy. All other
+//! system calls on the descriptor therefore behave as usual.
 
 use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
@@ -52,7 +52,7 @@ struct ReportedState {
     /// Whether some of the guest's written data had not yet reached home's kernel when this state was sent to
     /// the node.
     behind: bool,
-    /// Total bytes received since the connection was established.
+    /// Total bytes that the socket or pipe had received when home sent this state to the node.
     arrived: u64,
     /// Number of bytes that a node on home's machine may read through its own descriptor of the socket,
     /// starting at the position in `DirectRead::Since`.
@@ -70,8 +70,8 @@ enum DirectRead {
     /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
     /// socket's state.
     Soon,
-    /// The node reads the socket through its own descriptor. Holds the socket's read position, in bytes, at
-    /// home's last full state update to the node. The node's read limit is relative to this position.
+    /// The node reads the socket through its own descriptor. The value is how many bytes had been read when
+    /// home last sent the node the socket's full state. Home's limit on the node's reads counts from there.
     Since(u64),
 }
 
@@ -89,12 +89,12 @@ pub struct UpdateBuffer<'a> {
     pub fd_channel: Option<&'a FdChannel>,
 }
 
-/// Callbacks that report the state of the guests that have a stream open.
+/// Callbacks that query the state of the guests that have a given socket, pipe, terminal or file open.
 pub struct Guests<'a> {
-    /// Returns whether a guest that holds the stream has a pending signal or other event, which must reach
-    /// the node before newly received data.
+    /// Returns whether any guest with this socket or pipe open has a pending signal or other event. Such
+    /// events must reach the node before newly received data does.
     pub has_pending_events: &'a dyn Fn() -> bool,
-    /// Returns whether any of the guests has a file size limit at home.
+    /// Returns whether any guest that has this file open has a file size limit (`RLIMIT_FSIZE`) at home.
     pub is_limited: &'a dyn Fn() -> bool,
 }
 
@@ -104,14 +104,16 @@ pub struct Guests<'a> {
 pub struct Flow {
     pub file: OwnedFd,
     pub peer: Option<SocketAddr>,
-    /// Set if the stream is a write-only pipe, terminal or file rather than a connection.
+    /// The write-behind state specific to a write-only pipe, terminal or regular file. `None` for a socket or
+    /// the read end of a pipe.
     pub output: Option<Output>,
-    /// Set if the stream is a read-only pipe.
+    /// The state for reading ahead from a pipe. `None` unless this open file is the read end of a pipe.
     pub(crate) input: Option<Input>,
     /// Total bytes that home's daemon has consumed from this pipe or Unix socket on the guest's behalf.
     /// `None` for TCP, where the kernel counts received bytes.
     taken_locally: Option<u64>,
-    /// Whether the node reads directly from the socket.
+    /// Whether the node reads this socket through its own descriptor, which is possible only for a node on
+    /// home's machine.
     here: DirectRead,
     /// The readiness and the read and write limits last sent to the node; `None` if the node no longer has a
     /// valid copy of them.
@@ -128,19 +130,20 @@ pub struct Flow {
     /// Total flow-control credit used by writes for which guests did not wait, in bytes. For a socket, it
     /// includes an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// True from when home tells the node to discard this stream's cached data and readiness until the node's
-    /// next request on the stream. Meanwhile, the node's reports of earlier reads from that cache may still
-    /// arrive.
+    /// True if home has told the node to discard this open file's cached data and readiness, and the node has
+    /// sent no I/O request on the file since. Meanwhile, the node may still report reads that guests made
+    /// from the cache earlier.
     invalidated: bool,
-    /// Read-ahead and write-behind are disabled.
+    /// True if read-ahead and write-behind are disabled for this socket or pipe, for example because other
+    /// processes may use it.
     disabled: bool,
-    /// Whether write-behind is allowed on this stream. It is not if the peer runs on the same node, or if
-    /// this end is shut down.
+    /// Whether guests may write to this open file without waiting for home. False for a socket whose peer
+    /// runs on the same node, or that has been shut down.
     pub writes: bool,
     /// The socket options may have changed, so it must be checked again that they permit read-ahead and
     /// write-behind.
     pub options_changed: bool,
-    /// Written data that home's kernel has not accepted yet.
+    /// Data that guests have written to this open file, buffered until home's kernel accepts it.
     backlog: VecDeque<u8>,
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
@@ -148,19 +151,23 @@ pub struct Flow {
     /// Pids of the guests with unwritten data in `backlog`. A guest that exits is replaced by its parent
     /// process.
     pub writers: HashSet<u32>,
-    /// The deputies that must finish their guests' earlier system calls before home writes this stream's
-    /// buffered data. Each entry is a deputy's pid and the sequence number that the deputy must acknowledge.
+    /// The deputies that must finish their guests' earlier system calls before home writes the buffered data
+    /// to this open file. Each entry is a deputy's pid and the sequence number that the deputy must
+    /// acknowledge.
     pub awaited: Vec<(u32, u64)>,
-    /// The errno of a failed write-behind, until it is reported.
+    /// The errno of a write that failed at home after the guest had been told that it succeeded. Cleared when
+    /// the error is reported to the guest.
     failed: Option<i32>,
-    /// The write side is to be shut down once `backlog` is flushed.
+    /// True if a guest has called `shutdown`, and home must shut down the socket's write side after writing
+    /// the data buffered in `backlog`.
     pub ends: bool,
-    /// Requests deferred until `backlog` is flushed.
+    /// Guests' I/O requests on this open file that must wait until home has written the data buffered in
+    /// `backlog`.
     pub waiting: VecDeque<DeferredFrame>,
-    /// Id of the request that was just taken from the queue of deferred requests, and must not be deferred
-    /// again.
+    /// The ID of the guest I/O request that has just finished waiting for earlier writes. It is remembered so
+    /// that the request is not queued again.
     pub freed: Option<u64>,
-    /// Total size of the deferred requests, in bytes.
+    /// Total size in bytes of the guests' I/O requests that are queued in `waiting`.
     pub waiting_bytes: usize,
 }
 
@@ -232,8 +239,8 @@ impl Flow {
         }
     }
 
-    /// Records that the node has sent a request on this stream to home. In doing so the node discards its
-    /// read-ahead data and cached readiness.
+    /// Records that the node has forwarded a guest's I/O request on this open file to home. Whenever the node
+    /// does so, it discards its read-ahead data and cached readiness for the file.
     pub fn asked(&mut self) {
         self.reported = None;
         self.wasted += std::mem::take(&mut self.pushed);
@@ -241,8 +248,8 @@ impl Flow {
         self.invalidated = false;
     }
 
-    /// Disables read-ahead and write-behind because other processes may now use the stream. Write-only pipes,
-    /// terminals and files are exempt, as they are always shared.
+    /// Disables read-ahead and write-behind on this socket or input pipe, because other processes may now use
+    /// it. Has no effect on write-only pipes, terminals and files, which are always treated as shared.
     pub fn disable(&mut self) {
         self.disabled = self.output.is_none();
     }
@@ -260,9 +267,9 @@ impl Flow {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Appends to `notes` a message that updates or invalidates the node's copy of this stream's incoming
-    /// data, readiness and write credit. Set `happened` if home's kernel has signalled an event on the
-    /// stream. Returns `false` if more remains to be sent.
+    /// Appends to `notes` a message that updates or invalidates what the node caches for this open file:
+    /// incoming data, readiness and write credit. Set `happened` if home's kernel has signalled an event on
+    /// the file. Returns `false` if more remains to be sent.
     pub fn write_update(
         &mut self,
         handle: u64,
@@ -467,8 +474,9 @@ impl Flow {
         }
     }
 
-    /// Returns the socket's read position, in bytes, as of home's last full state update to the node. Returns
-    /// `None` unless the node reads the socket directly.
+    /// Returns how many bytes had been read from the socket when home last sent the node the socket's full
+    /// state. Returns `None` unless the node runs on home's machine and reads the socket through its own
+    /// descriptor.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -492,17 +500,17 @@ impl Flow {
         left
     }
 
-    /// Stores `bytes`, which were read from the stream without consuming them, as the read-ahead data to send
-    /// to the node next.
+    /// Sets `bytes` as the next read-ahead data to send to the node. They are a copy of data that is still
+    /// unread in the socket or pipe.
     fn set_peeked(&mut self, bytes: &[u8]) {
         self.peeked.clear();
         self.peeked.extend_from_slice(bytes);
         self.peeked_sent = 0;
     }
 
-    /// Returns the stream's number of unread bytes, including those already sent to the node, or `None` if
-    /// another process has consumed some. If the node needs more read-ahead, also copies further data without
-    /// consuming it.
+    /// Returns the number of unread bytes in the socket or pipe, including those already copied to the node,
+    /// or `None` if another process has consumed some. If the node needs more read-ahead, also copies further
+    /// data without consuming it.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;
@@ -623,7 +631,7 @@ impl Flow {
         Ok(self.reported.is_some_and(tells))
     }
 
-    /// Appends data to the backlog, to be written later.
+    /// Buffers data that a guest has written, until home's kernel can accept it.
     fn keep_bytes(&mut self, data: &[u8]) {
         self.backlog.extend(data);
         if self.output.is_some() && !data.is_empty() {
@@ -631,7 +639,7 @@ impl Flow {
         }
     }
 
-    /// Closes the agent's descriptor for the stream.
+    /// Closes the descriptor that home's daemon used for read-ahead and write-behind on this open file.
     pub fn close(self: Box<Self>) {
         fd_channel::close(self.file);
     }
@@ -699,8 +707,9 @@ fn write(output: &mut Option<Output>, file: BorrowedFd<'_>, data: &[u8]) -> Resu
     }
 }
 
-/// Builds a message that makes the node discard its cached state of the socket, pipe, terminal or file
-/// `handle`, so that it must ask home. `after` is the id of the node's latest request on that file.
+/// Builds a message that tells the node to discard its cached state of the socket, pipe, terminal or file
+/// `handle`. The node must then ask home on the next access. `after` is the ID of the node's latest I/O
+/// request on `handle`.
 pub fn unknown(handle: u64, after: u64) -> Head {
     Head {
         handle: handle.into(),

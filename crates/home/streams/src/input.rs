@@ -23,9 +23,10 @@ pub struct Input {
     copy: (OwnedFd, OwnedFd),
     size: usize,
     flags: ReadWriteFlags,
-    /// The other processes that hold the pipe, once known.
+    /// The other processes at home that could read this pipe; `None` until the search for them has finished.
     pub others: Option<OtherReaders>,
-    /// Records the consumed data, in case the program has to run again.
+    /// Records the data that guests read from the pipe, so that it can be replayed if the program is
+    /// restarted after losing its node.
     pub(crate) tap: Tap,
 }
 

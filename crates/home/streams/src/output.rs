@@ -49,7 +49,8 @@ pub struct Output {
     file_bytes: usize,
     /// The last time a write blocked on the disk.
     slow_since: Option<Instant>,
-    /// Records the written data, in case the program has to run again.
+    /// Records the data that guests write to this file, so that the output is not repeated if the program is
+    /// restarted after losing its node.
     pub(crate) tap: Tap,
 }
 

@@ -1,4 +1,5 @@
-//! The supervisor's connections to the agent: one for node updates, and one per migration.
+//! Connects a job's supervisor process to home's afield daemon. One connection carries reports about the
+//! job's nodes, and each migration uses a connection of its own.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
@@ -13,7 +14,8 @@ use serde::de::DeserializeOwned;
 
 use crate::Spread;
 
-/// Maximum number of bytes of log entries that are queued for an agent that is not reading.
+/// Maximum number of bytes of event log entries that a job's supervisor queues while home's afield daemon is
+/// not reading them.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 
 /// A connection from the supervisor to the agent.
@@ -25,7 +27,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Connects to the agent, starting it if necessary, and subscribes to node updates.
+    /// Connects to home's afield daemon, starting the daemon if necessary, and subscribes to its reports
+    /// about the job's nodes.
     pub fn open(spread: &Spread) -> Result<Self, String> {
         let request = Request::Spread {
             nodes: spread.nodes.clone(),
@@ -38,8 +41,8 @@ impl Connection {
         Self::ask(spread, &request)
     }
 
-    /// Asks the agent to migrate a process to a node, or home if `node` is `None`. Closing the connection
-    /// cancels the migration.
+    /// Asks home's afield daemon to migrate process `pid` to `node`, or to home if `node` is `None`. Closing
+    /// the returned connection cancels the migration.
     pub fn move_to(spread: &Spread, pid: u32, node: Option<usize>) -> Result<Self, String> {
         let (place, place_name) = match node {
             None => (None, "home".to_owned()),
@@ -58,7 +61,7 @@ impl Connection {
         Self::ask(spread, &request)
     }
 
-    /// Connects to the agent and sends `request`.
+    /// Connects to home's afield daemon and sends it `request`.
     pub fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
         let starts = !spread.agent_arguments.is_empty();
         let (socket, _) = start::connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
@@ -106,12 +109,12 @@ impl Connection {
         Some(peer.pid.as_raw_nonzero().get() as u32)
     }
 
-    /// Returns the socket, for polling.
+    /// Returns the socket to poll for messages from home's afield daemon.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
-    /// Returns the agent's next message without blocking, or `None` if there is none yet.
+    /// Returns the next message from home's afield daemon, or `None` if none has arrived. Does not block.
     pub fn next<Message: DeserializeOwned>(&mut self) -> Result<Option<Message>, ChannelError> {
         loop {
             if let Some(frame) = self.incoming.next_frame()? {

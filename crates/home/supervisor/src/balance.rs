@@ -72,15 +72,15 @@ impl Balance {
 }
 
 impl Supervisor {
-    /// Returns when the event loop must wake up to run [`balance`](Self::balance). Returns `None` during a
-    /// migration, and also if all programs run at home, since the loop then wakes anyway to sample their CPU
-    /// usage.
+    /// Returns the time at which the event loop must wake up to run [`balance`](Self::balance). Returns
+    /// `None` during a migration. Also returns `None` if all programs run at home, since the loop then wakes
+    /// anyway to sample their CPU usage.
     pub(crate) fn next_balance(&self) -> Option<Instant> {
         let is_worth_it = !self.balance.is_moving() && self.running.any_remote();
         is_worth_it.then_some(self.balance.next)
     }
 
-    /// Starts a migration if the planner recommends one.
+    /// Starts migrating one of the job's programs if the scheduler recommends that to balance the load.
     pub(crate) fn balance(&mut self, now: Instant) {
         self.resume_pending_move();
         if now < self.balance.next || self.balance.is_moving() {
@@ -124,7 +124,8 @@ impl Supervisor {
         self.running.get(process).is_some_and(is_here)
     }
 
-    /// Returns whether the program must grant the agent permission to trace it.
+    /// Returns true if the process to be migrated must first call `prctl(PR_SET_PTRACER)`, so that home's
+    /// afield daemon may trace it.
     fn needs_permission(&self, order: &PlannedMove) -> bool {
         order.node.is_some()
             && self.is_here(order.process)
@@ -133,8 +134,9 @@ impl Supervisor {
             && Scope::current() == Scope::Descendants
     }
 
-    /// Attaches to a runnable thread of `process` and interrupts it, in order to inject a call that lets the
-    /// agent trace the process. Returns the thread id.
+    /// Attaches to a runnable thread of `process` with ptrace, interrupts the thread and returns its id. The
+    /// thread will then be made to call `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace the
+    /// process.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
         let thread = caller::runnable_thread(process)?;
         if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
@@ -149,8 +151,8 @@ impl Supervisor {
         sys::interrupt(thread).ok().map(|()| thread)
     }
 
-    /// Lets the agent trace a process, by making its stopped thread call `prctl(PR_SET_PTRACER)`. Returns the
-    /// signal to resume the thread with.
+    /// Makes the stopped `thread` call `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace the
+    /// thread's process. Returns the signal to deliver when the thread is resumed.
     pub(crate) fn allow_agent(&self, thread: u32) -> i32 {
         let agent = self.agent.as_ref().and_then(Connection::agent);
         // If this fails, the agent reports why it cannot migrate the program.
@@ -162,8 +164,8 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Starts a migration that was waiting for the program to let the agent trace it. Does nothing while the
-    /// supervisor is still injecting the call that grants this permission.
+    /// Starts a migration that was delayed until home's afield daemon had permission to trace the process.
+    /// Does nothing while the supervisor is still injecting the `prctl` call that grants this permission.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);

@@ -29,8 +29,8 @@ const PAGE_BYTES: u64 = 4096;
 /// The execute permission bits for user, group and others.
 const EXECUTE_BITS: u32 = 0o111;
 
-/// Namespaces that a process must share with home, so that the agent interprets its deputy's paths and ids
-/// correctly.
+/// The namespaces that a process must share with the job's supervisor in order to be sent to a node.
+/// Otherwise home's afield daemon would misinterpret the process's paths and ids.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
 /// Reads an intercepted `execve` from the calling process's memory. Returns the executable's path, a

@@ -17,8 +17,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 /// number of such listeners that one job asks to borrow.
 const PEERS_MAX: usize = 128;
 
-/// Returns the name prefix of the abstract sockets on which one agent's finished jobs offer their seccomp
-/// listeners.
+/// Returns the name prefix of the abstract sockets on which finished jobs offer their seccomp listeners to
+/// later jobs. Each runtime directory has its own prefix.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);
@@ -48,8 +48,8 @@ pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Passes the seccomp listener to the next waiting supervisor. Returns the connection; that supervisor serves
-/// the listener until the connection closes.
+/// Accepts a connection on `offer` from a later job's supervisor, sends it the seccomp `listener`, and
+/// returns the connection. That supervisor answers the listener's notifications until the connection closes.
 pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
     channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
@@ -89,8 +89,8 @@ impl Loan {
         names.into_iter().filter_map(connect).take(PEERS_MAX).collect()
     }
 
-    /// Returns the borrowed seccomp listener if it has just arrived. An error means that the lending process
-    /// has exited.
+    /// Receives the seccomp listener that this supervisor asked to borrow from an earlier job. Returns `None`
+    /// unless the listener has just arrived, and fails if the process that lends it has exited.
     pub fn receive(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
         if self.incoming.receive(self.connection.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);

@@ -72,7 +72,8 @@ pub struct Spread {
     pub nodes: Vec<(Place, String)>,
     /// Set if the job starts at home although the user named a node for it.
     pub home_start: Option<HomeStart>,
-    /// Confines the job at home. Required if any of the nodes is restricted.
+    /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has
+    /// only limited access to home.
     pub jail: Option<Jail>,
     /// The `run --verbose` flag.
     pub verbose: bool,
@@ -87,7 +88,8 @@ pub struct Spread {
     pub pins: Pins,
     /// The file that stores the programs' resource profiles.
     pub profiles: PathBuf,
-    /// Arguments for starting afield as the agent if none is running. If empty, no agent is started.
+    /// The command-line arguments for starting home's afield daemon if it is not running. An empty list means
+    /// that the daemon is not started.
     pub agent_arguments: Vec<OsString>,
 }
 

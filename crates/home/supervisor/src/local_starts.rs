@@ -1,5 +1,5 @@
-//! The file that lists jobs to start at home even though the user names a node. Agents and supervisors update
-//! it under a lock.
+//! Reads and writes the file that lists jobs to start at home even though the user names a node. Home's
+//! afield daemon and each job's supervisor lock the file while they update it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

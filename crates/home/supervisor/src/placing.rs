@@ -25,7 +25,8 @@ const SHORT: Duration = Duration::from_millis(50);
 /// are still connecting.
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Name of the file, next to the profiles, that stores which nodes cache which files.
+/// Name of the file that records which of home's files each node has cached. It is stored in the same
+/// directory as the programs' resource profiles.
 const HOLDERS_FILE: &str = "inputs";
 
 /// The round-trip time to a node that program placement assumes until one is measured.
@@ -42,9 +43,9 @@ const HOME_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 struct Node {
     id: NodeId,
     load: Option<Load>,
-    /// Whether the agent has yet to report if the node is usable.
+    /// True until home's afield daemon reports whether this node is usable.
     is_connecting: bool,
-    /// When to retry the node after it rejected a program.
+    /// The time at which this node may be sent programs again, after it has rejected one.
     retry_at: Option<Instant>,
 }
 
@@ -57,7 +58,7 @@ pub struct Placer {
     nodes: Vec<Node>,
     home: Load,
     home_load: HomeLoad,
-    /// When to sample home's load next.
+    /// The time at which home's CPU and memory load is next sampled.
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
     file: PathBuf,
@@ -67,7 +68,8 @@ pub struct Placer {
 }
 
 impl Placer {
-    /// Creates a planner for the named nodes. A node is used once its state has been reported.
+    /// Creates the scheduler that distributes a job's programs over home and the nodes in `names`. A node
+    /// gets no programs until its capacity has been reported.
     pub fn new<'a>(names: impl Iterator<Item = &'a str>, file: PathBuf, pins: Pins) -> Self {
         let home_load = HomeLoad::measure();
         let cpus = home_load.cpus;
@@ -273,7 +275,8 @@ impl Placer {
         Some((relocation.ticket, relocation.to.node_index()))
     }
 
-    /// Tells the planner how much time a migration cost, or `None` if it failed.
+    /// Reports to the scheduler the outcome of the migration that it last proposed. `cost` is the time that
+    /// the migration cost, or `None` if the migration failed.
     pub fn relocated(&mut self, cost: Option<Duration>) {
         self.planner.relocated(cost, self.began.elapsed());
     }

@@ -34,7 +34,7 @@ const ANCESTORS_MAX: usize = 4;
 /// A running program that the supervisor tracks.
 #[derive(Debug)]
 pub struct Running {
-    /// The program's id in the planner.
+    /// The id by which the job's scheduler knows this program.
     pub ticket: Ticket,
     /// The index of the program's node, or `None` for home.
     pub node: Option<usize>,
@@ -84,7 +84,8 @@ impl Programs {
         self.running.len() < PROGRAMS_MAX
     }
 
-    /// Starts tracking the program that `process` executes. `end` is the process's pidfd.
+    /// Adds the program that `process` executes to the job's table of running programs. `end` is the
+    /// process's pidfd.
     pub fn begin(
         &mut self,
         process: u32,
@@ -117,8 +118,8 @@ impl Programs {
         self.running.get(&process)
     }
 
-    /// Returns the scheduler's id for the program that started `process`, which is the nearest ancestor in
-    /// the table of running programs.
+    /// Finds the nearest ancestor of `process` among the job's tracked programs, and returns the scheduler's
+    /// id for that ancestor.
     pub fn ancestor_of(&self, process: u32) -> Option<Ticket> {
         let mut ancestor = process;
         for _ in 0..ANCESTORS_MAX {
@@ -135,7 +136,7 @@ impl Programs {
         self.running.get_mut(&process)
     }
 
-    /// Returns the pid of the program whose id in the planner is `ticket`.
+    /// Returns the pid of the running program to which the job's scheduler gave the id `ticket`.
     pub fn process_of(&self, ticket: Ticket) -> Option<u32> {
         let mut all = self.running.iter();
         all.find(|(_, running)| running.ticket == ticket)

@@ -33,7 +33,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 pub(crate) enum Question {
     /// Asks for the machine best suited to rerun the program, whether a node or home.
     Best = 1,
-    /// Asks for any node that can run the program, even a busy one.
+    /// The deputy asks to rerun its program on any node that can run it, even a busy node.
     AnyNode,
 }
 

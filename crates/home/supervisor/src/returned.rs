@@ -41,7 +41,7 @@ pub struct SupervisorArgs {
     pub place: Place,
     /// The node's user-visible name.
     pub place_name: String,
-    /// The agent's runtime directory.
+    /// The runtime directory of home's afield daemon.
     pub runtime: Vec<u8>,
     /// The file that stores the programs' resource profiles.
     pub profiles: Vec<u8>,
@@ -77,7 +77,7 @@ pub struct ReturnChannel {
 }
 
 impl ReturnChannel {
-    /// Wraps a socket whose other end belongs to the agent.
+    /// Wraps the socket on which home's afield daemon reports processes that have migrated home.
     pub fn new(socket: OwnedFd) -> Self {
         Self {
             socket,
@@ -92,7 +92,7 @@ impl ReturnChannel {
         Ok(())
     }
 
-    /// Returns the socket, for polling.
+    /// Returns the socket to poll for reports that a process has migrated home.
     pub fn as_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }

@@ -1,4 +1,5 @@
-//! Build tools whose compilers are children of a long-lived server.
+//! Recognizes build tools, such as Gradle and Bazel, that start their compilers from a long-lived server
+//! process.
 
 use std::os::unix::fs::MetadataExt;
 

@@ -349,8 +349,9 @@ pub fn execute_with_token(
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// Makes an `execve` that the supervisor intercepts and that then fails with `EFAULT`. The supervisor
-/// recognizes it by `token`, reads `message`, and may write to `answer`.
+/// Sends `message` to the job's supervisor process by making a dummy `execve`, which the supervisor
+/// intercepts and recognizes by `token`. The supervisor may write a reply to `answer` before the call fails
+/// with `EFAULT`.
 pub fn ask_supervisor(program: &CStr, arguments: &[CString], token: u64, message: &CStr, answer: &mut [u8]) {
     let pointers = arguments.iter().map(|argument| argument.as_ptr());
     let arguments: Vec<_> = pointers.chain([std::ptr::null()]).collect();

@@ -34,7 +34,7 @@ pub enum CallError {
     Object {
         /// The system call number.
         number: u32,
-        /// The unknown handle.
+        /// The file handle that the node sent. It matches none of the deputy's open files.
         handle: u64,
     },
     /// The socket option's value contains pointers, so it cannot be forwarded as bytes.

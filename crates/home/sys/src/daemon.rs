@@ -62,10 +62,11 @@ fn lift_limits() {
 }
 
 /// Runs `work` on a new thread with a separate descriptor table, so that its files do not appear in
-/// `/proc/PID/fd`, which shows the main thread's table. The agent's open files belong to its guests, and
-/// `fuser -k` should kill those guests rather than the agent. The process should be single-threaded.
+/// `/proc/PID/fd`, which shows the main thread's table. Home's afield daemon holds files open on behalf of
+/// guests, and `fuser -k` should kill those guests rather than the daemon.
 ///
-/// `work` must use `/proc/thread-self/fd` instead of `/proc/self/fd`.
+/// The calling process should be single-threaded. `work` must use `/proc/thread-self/fd` instead of
+/// `/proc/self/fd`.
 pub fn with_private_fd_table<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new()

@@ -358,7 +358,8 @@ pub struct Title {
 }
 
 impl Title {
-    /// Reads this process's memory layout from `/proc`. Returns `None` if it is unavailable.
+    /// Prepares to change this process's visible command line, by reading its memory layout from
+    /// `/proc/self/stat`. Returns `None` if that file cannot be read or parsed.
     pub fn of_this_process() -> Option<Self> {
         let text = crate::proc::read("self/stat").ok()?;
         // Fields are counted from 1; the second, in parentheses, may contain anything.
@@ -683,7 +684,8 @@ pub fn environment() -> Vec<CString> {
     strings
 }
 
-/// Makes `targets[n]` the descriptor `n` of this process, and closes all others.
+/// Renumbers the descriptors in `targets` to 0, 1, 2 and so on, and closes all other descriptors of this
+/// process.
 pub fn only_descriptors(targets: &[RawFd]) {
     let mut places = targets.to_vec();
     let mut keep = targets.to_vec();

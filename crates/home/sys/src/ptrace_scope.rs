@@ -14,8 +14,8 @@ const CAP_SYS_PTRACE: u64 = 1 << 19;
 pub enum Scope {
     /// This process may trace any process of the same user.
     All,
-    /// Only descendants, and processes that have declared this process or an ancestor of it as their tracer
-    /// ([`allow_tracer`](crate::signals::allow_tracer)).
+    /// This process may trace only its descendants, and processes that have named it or one of its ancestors
+    /// as their tracer ([`allow_tracer`](crate::signals::allow_tracer)).
     Descendants,
     /// Tracing is not permitted.
     Nobody,

@@ -17,7 +17,8 @@ pub enum Denial {
 }
 
 impl Denial {
-    /// Describes the denial to the user, with the setting of `node` that would allow the request.
+    /// Returns a message that tells the user which action `node` was denied, and which configuration setting
+    /// would allow that action.
     pub fn message(&self, node: &str) -> String {
         // The node chooses the paths. `Debug` escapes their control characters.
         let (action, remedy) = match self {

@@ -117,7 +117,8 @@ impl Guard {
             .is_none()
     }
 
-    /// Returns the access to `path` that the job's own rules allow. A node's restrictions can only reduce it.
+    /// Returns the job's level of access to `path` before the limits configured for individual nodes are
+    /// applied. Those limits can only lower the level.
     fn ceiling(&self, path: &Path) -> Access {
         let most = match path.strip_prefix("/proc") {
             Ok(entry) if self.view.confines() => {

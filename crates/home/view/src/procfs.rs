@@ -7,7 +7,8 @@ use std::path::Path;
 
 use crate::Access;
 
-/// The readable entries of `/proc/PID` and `/proc/PID/task/TID`, separated by spaces.
+/// The space-separated names in home's `/proc/PID` and `/proc/PID/task/TID` that a job with limited file
+/// access may read.
 const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_map limits loginuid mountinfo mounts \
     oom_score oom_score_adj sessionid setgroups stat statm status uid_map wchan";
 

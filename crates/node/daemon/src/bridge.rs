@@ -222,7 +222,7 @@ impl Bridge {
         }
     }
 
-    /// Runs the daemon until it is idle.
+    /// Runs the node daemon that an ssh login has started, until the daemon's idle timeout expires.
     fn serve(
         &self,
         mut state: File,

@@ -1,6 +1,8 @@
 //! Relays packets between a home and this node's hub, the process through which homes share locks, mailboxes
-//! and names. The hub is an afield agent that runs under the node's user account, with its own directory. It
-//! starts on first use and exits when idle or when the node does.
+//! and service names.
+//!
+//! The hub is an instance of the afield daemon that normally runs at home, but uses the node's user account
+//! and its own directory. The hub starts on first use, and exits when it is idle or the node daemon exits.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -18,9 +20,9 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketT
 /// How long a refused connection stays open, so that the home can read the reason for the refusal.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Relays packets between a home and the hub until the home disconnects or its key is revoked. The hub is the
-/// process through which homes share locks, mailboxes and names. A home that is not admitted is sent only the
-/// reason.
+/// Relays packets between a home and the hub, the process through which homes share locks, mailboxes and
+/// service names. Returns when the home disconnects or its key is revoked. An unauthorized home is only told
+/// why it is refused.
 pub(crate) fn serve(
     directory: Option<&Path>,
     admitted: Result<(), String>,
@@ -52,8 +54,8 @@ pub(crate) fn serve(
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects to the hub on a home's behalf, starting it if necessary. The hub is the process through which
-/// homes share locks, mailboxes and names.
+/// Connects on behalf of `home` to the hub, the process through which homes share locks, mailboxes and
+/// service names. Starts the hub if it is not running.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
     // Identify the home before relaying any of its packets.

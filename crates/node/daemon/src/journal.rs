@@ -81,16 +81,19 @@ pub enum JournalError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// A newer agent of the same home (one with a higher epoch) has already connected.
+    /// The connection comes from an outdated instance of a home's afield daemon: an instance that started
+    /// later has already connected.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
         /// The outdated generation number that the connecting home sent. The number increases each time
         /// home's afield daemon starts.
         epoch: u64,
-        /// The highest agent generation number recorded for the home.
+        /// The highest generation number that this node has recorded for the home's afield daemon. The number
+        /// increases each time that daemon starts.
         latest: u64,
     },
-    /// A process left from a session with an earlier agent of this home could not be killed.
+    /// The process with this pid could not be killed. It is left over from a session with an earlier instance
+    /// of the home's afield daemon.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Unkillable(u32),
 }
@@ -165,7 +168,7 @@ pub struct Owner {
     pub key: String,
     /// ID that distinguishes homes that authenticate with the same key.
     pub home: u64,
-    /// Generation number of the home's agent, which increases each time the agent starts.
+    /// The generation number of the home's afield daemon. The number increases each time that daemon starts.
     pub epoch: u64,
 }
 
@@ -187,7 +190,8 @@ impl Owner {
 /// The on-disk record of one session's processes, used to kill them if they are left behind after a crash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// ID of the boot in which the pids are valid.
+    /// The kernel's boot ID at the time the session was recorded. The recorded pids are valid only during
+    /// that boot.
     pub boot: String,
     /// Inode number of the pid namespace in which the pids are valid.
     pub namespace: u64,
@@ -325,11 +329,12 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Registers the calling process as a session, after killing the sessions left by the same home's earlier
-    /// agents.
+    /// Records on disk that the calling process serves a session for the home `owner`. First kills the
+    /// sessions left by earlier instances of that home's afield daemon.
     ///
     /// # Errors
-    /// Fails if a newer agent of that home has been recorded or the journal cannot be updated.
+    ///
+    /// Fails if a newer instance of that daemon is already recorded, or if the records cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -399,7 +404,8 @@ impl Journal {
         entries
     }
 
-    /// Records the generation number (epoch) of the home's agent. Fails if a higher one is already recorded.
+    /// Records on disk the generation number (epoch) of a home's afield daemon. Fails if a higher number is
+    /// already recorded for that home.
     fn note_epoch(&self, owner: &Owner) -> Result<(), JournalError> {
         let path = self.directory.join(format!("epoch.{}", owner.name()));
         let latest = read_short(&path).and_then(|text| text.trim().parse::<u64>().ok());
@@ -417,8 +423,8 @@ impl Journal {
         write_atomically(&path, &format!("{}\n", owner.epoch))
     }
 
-    /// Makes space for one more home within `HOMES_MAX` by deleting the oldest `epoch.*` files. Each such
-    /// file records the generation number of one home's latest agent.
+    /// Deletes the oldest `epoch.*` files, so that one more fits within `HOMES_MAX`. Each such file records
+    /// the latest generation number of one home's afield daemon.
     fn forget_oldest(&self) {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return;
@@ -445,7 +451,8 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Records the pid of the sandbox's init.
+    /// Adds the sandbox's init process to the session's on-disk record, so that the process can be killed
+    /// after a crash.
     pub fn note_init(&mut self, pid: u32) -> Result<(), JournalError> {
         self.entry.init = Process::of(pid);
         self.save()

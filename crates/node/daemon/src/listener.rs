@@ -182,7 +182,8 @@ struct Child {
     peer: IpAddr,
     /// Index of the session's slot in the shared table that counts each home's guests.
     place: usize,
-    /// Control socket. The session sends its home's key; the daemon sends drain and end requests.
+    /// The node daemon's socket to the session process. The session reports its home's key on this socket,
+    /// and the daemon asks the session to evacuate its guests or to end.
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
@@ -192,7 +193,7 @@ struct Child {
     /// The contents of `authorized_homes` when the session began, kept to detect later changes to its home's
     /// resource limits.
     admissions: Admissions,
-    /// When the session was asked to end.
+    /// The time at which the node daemon asked this session process to exit.
     end_requested: Option<Instant>,
 }
 
@@ -220,14 +221,15 @@ struct Daemon<'a> {
     sessions: Vec<Child>,
     arriving: Vec<PendingConnection>,
     admissions: Admissions,
-    /// When the daemon last had a connection or session.
+    /// The time at which the node daemon last had a connection or a session.
     last_active: Instant,
     /// Whether `SIGINT` has been received.
     interrupted: bool,
-    /// When `SIGTERM` was received, after which guests have a limited time to leave.
+    /// The time at which the node daemon received `SIGTERM`. From then on, guests have a limited time to
+    /// migrate away.
     terminated: Option<Instant>,
-    /// Whether the daemon has stopped waiting for guests to leave, and exits as soon as its sessions have
-    /// notified their homes.
+    /// True if the node daemon is shutting down and no longer waits for guests to migrate away. The daemon
+    /// then exits as soon as each session has told its home about the shutdown.
     stopping: bool,
 }
 
@@ -311,7 +313,8 @@ impl Daemon<'_> {
         self.sessions.is_empty()
     }
 
-    /// Returns whether the idle timeout has expired and no client is about to connect.
+    /// Returns true if the node daemon should exit, because its idle timeout has expired and no home is about
+    /// to connect.
     fn is_done(&mut self, listener: &TcpListener) -> bool {
         let Some(idle) = &self.options.idle else {
             return false;
@@ -343,7 +346,7 @@ impl Daemon<'_> {
         done
     }
 
-    /// Reaps exited session processes and frees their quota slots.
+    /// Reaps exited session processes and clears their entries in the node's table of guest counts.
     fn reap_sessions(&mut self) {
         while let Some(pid) = process::reap_one() {
             if let Some(index) = self.sessions.iter().position(|child| child.pid == pid) {
@@ -364,7 +367,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Ends the sessions of homes that are no longer admitted, and idle sessions with outdated limits.
+    /// Reloads `authorized_homes` and ends the sessions of homes whose keys were removed. Also ends a session
+    /// that has no guests if its home's resource limits have changed.
     fn check_admissions(&mut self) {
         let now = Instant::now();
         for child in &self.sessions {
@@ -560,12 +564,14 @@ fn close_on_fork(listener: &TcpListener) {
     let _ = process::close_range(number, number);
 }
 
-/// The id, quota table slot and sockets that the daemon hands to a new session process.
+/// The values that the node daemon hands to a new session process: the session's id, its sockets, and its
+/// index in the table of guest counts.
 struct SessionStart {
     session: SessionId,
     place: usize,
     socket: TcpStream,
-    /// Control socket to the daemon.
+    /// The socket on which the session process reports its home's key to the node daemon, and receives the
+    /// daemon's requests to evacuate guests or exit.
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,

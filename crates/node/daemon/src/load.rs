@@ -39,7 +39,8 @@ struct CpuSample {
     guests: Duration,
 }
 
-/// Answers load queries for the life of the session. Samples only on demand.
+/// Answers home's queries about this node's CPU and memory usage until the session ends. Usage is sampled
+/// only when home asks.
 pub fn serve(
     guests: &Guests,
     (limits, quota): (&Limits, &Quota),

@@ -16,15 +16,15 @@ const FUSE_NUMBERS: (u32, u32) = (10, 229);
 
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// The operation that a node needs but a system setting prevents.
+/// The part of running a node, such as opening `/dev/fuse`, that a system setting prevents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prevents {
-    /// Opening `/dev/fuse`.
+    /// A system setting prevents the node from opening `/dev/fuse`.
     Fuse,
-    /// Mounting a new `/proc`.
+    /// A system setting prevents the node from mounting a new `/proc`.
     Proc,
-    /// Making the system calls that set up or run the guests' sandbox. A setting such as a seccomp profile
-    /// can deny any of them.
+    /// A system setting, such as a seccomp profile, can deny any of the system calls that set up or run the
+    /// guests' sandbox.
     Calls,
 }
 
@@ -79,9 +79,9 @@ enum Fuse {
     Usable,
     Missing,
     OtherDevice,
-    /// Access is denied by the file mode.
+    /// The permission bits of `/dev/fuse` deny access to this user.
     NotWritable,
-    /// Access is denied by the device cgroup.
+    /// The device cgroup denies access to `/dev/fuse`.
     Forbidden,
 }
 

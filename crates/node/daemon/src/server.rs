@@ -1,5 +1,5 @@
-//! Handlers for home's RPCs to the session. They run on the link reader, so they must not block or write to
-//! the link.
+//! Handles the RPCs that home sends to this node. The handlers run on the thread that reads from the
+//! connection to home, so they must neither block nor write to that connection.
 
 use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
@@ -27,7 +27,7 @@ use crate::spawner::Task;
 pub struct Server {
     /// Shared state of the FUSE server and the syscall supervisor, including the guest registry.
     pub supervisor: Arc<SupervisorState>,
-    /// Guests that are being moved.
+    /// The migrations of guests to and from this node that are in progress.
     pub moves: Arc<Moves>,
     /// Channel to the thread that starts guests through the sandbox's init.
     pub spawner: Sender<Task>,

@@ -142,7 +142,7 @@ pub struct SessionOptions {
     pub(crate) leases: Option<Arc<SharedBuffers>>,
     /// Channel on which a home on this machine passes socket descriptors.
     pub(crate) fd_channel: Option<FdChannel>,
-    /// Body of the thread that accepts the home's reconnections.
+    /// A function, run on its own thread, that accepts a new connection each time the home reconnects.
     pub arrivals: Option<Box<dyn FnOnce() + Send>>,
 }
 
@@ -164,7 +164,8 @@ impl std::fmt::Debug for SessionOptions {
     }
 }
 
-/// Sends a refusal to a home and discards whatever it has sent.
+/// Refuses a home's connection with the reason `why`. Then discards incoming data for about `limit` at most,
+/// since closing the socket with unread data could lose the refusal.
 pub fn refuse(link: Socket, name: &str, why: &str, limit: Duration) -> Result<(), SessionError> {
     let (mut reader, writer) = stream::split(link)?;
     refuse_home(&writer, name, why)?;
@@ -182,7 +183,8 @@ pub fn serve(reader: Reader, writer: Writer, name: &str, terms: SessionOptions) 
     serve_until_end(reader, writer, name, terms).inspect_err(|_| end_link(&last))
 }
 
-/// Flushes and closes the link. The calling thread's descriptor table must contain the link.
+/// Flushes and closes the connection to home. The connection's socket must be in the calling thread's
+/// descriptor table.
 fn end_link(writer: &Writer) {
     writer.shutdown();
     writer.finish();
@@ -428,8 +430,8 @@ fn open_store(terms: &SessionOptions) -> Option<Store> {
     }
 }
 
-/// Control byte with which the daemon requests evacuation of the guests. Any other data is the reason for
-/// ending the session.
+/// The byte that the node daemon sends on a session's control socket to have the guests migrated off the
+/// node. Any other data on that socket ends the session and gives the reason.
 pub const VACATE: u8 = 0;
 
 /// Handles the daemon's requests to evacuate guests or end the session.
@@ -468,7 +470,7 @@ fn install_through_init(installer: &Installer, sandbox: &Sandbox) -> io::Result<
     Ok(())
 }
 
-/// Ends the session when init ends.
+/// Arranges for the session with home to end when the sandbox's init process exits.
 fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {

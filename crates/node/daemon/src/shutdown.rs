@@ -98,7 +98,7 @@ fn connect() -> io::Result<UnixStream> {
     Ok(bus)
 }
 
-/// Encodes a method call whose arguments are all strings.
+/// Encodes a D-Bus method call whose arguments are all strings.
 fn method_call(
     serial: u32,
     [destination, path, interface]: Target,

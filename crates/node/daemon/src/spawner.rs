@@ -19,12 +19,13 @@ use tracing::debug;
 use crate::admission::{self, Limits, Quota, QuotaPermit};
 use crate::sandbox::{Sandbox, SandboxError};
 
-/// A request to the spawner thread, which creates processes and mounts through the sandbox's init.
+/// A task for the thread that asks the sandbox's init process to create guests and to mount file systems.
 #[derive(Debug)]
 pub enum Task {
     /// Start a guest.
     Start(Box<Spawn>),
-    /// Create the process that receives a migrating guest's memory while the guest still runs elsewhere.
+    /// Creates the process that receives a migrating guest's memory while the guest still runs on another
+    /// machine.
     Prepare(Box<PrecopySpawn>),
     /// Send a migrating guest's descriptors to the process that holds its pre-copied memory.
     SendDescriptors(DescriptorTransfer),
@@ -41,7 +42,7 @@ pub struct PrecopySpawn {
     pub spawn: Spawn,
     /// Numbers of the guest's descriptors whose file offset is maintained at home.
     pub seekable: Vec<u32>,
-    /// The new process's end of the channel on which it will receive descriptors.
+    /// The socket on which the newly created process will later receive the migrating guest's descriptors.
     pub channel: OwnedFd,
 }
 
@@ -69,7 +70,8 @@ pub struct Spawner {
 }
 
 impl Spawner {
-    /// Creates a spawner. If `ready` is an error, every start fails with it.
+    /// Creates the state for starting guests in `new_sandbox`. `ready` is the result of mounting the
+    /// sandbox's file systems; if mounting failed, every attempt to start a guest fails with that error.
     pub fn new(
         supervisor: Arc<SupervisorState>,
         (limits, quota): (Limits, Quota),
@@ -155,8 +157,8 @@ impl Spawner {
         }
     }
 
-    /// Returns whether the sandbox, and thus the session, is shutting down. Home retries jobs that arrive too
-    /// late.
+    /// Returns true if the sandbox's init process has died, which ends the session. Home retries any job that
+    /// it tried to start here after that.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }

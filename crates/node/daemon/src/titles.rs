@@ -40,8 +40,8 @@ struct LastPoll {
     holdings: ReportedFiles,
 }
 
-/// Polls guests for the life of the session. Needs its own thread, because reading a command line accesses
-/// guest memory.
+/// Polls guests' names, command lines and open files until the session ends, and reports changes to home.
+/// Needs its own thread, because reading a command line accesses guest memory, which may block.
 pub fn watch(shared: &Arc<Shared>) {
     let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {

@@ -113,8 +113,8 @@ struct Empty {
 }
 
 impl Empty {
-    /// Starts a nonexistent program and returns whether its lookup reached home. `before` runs before that
-    /// lookup is answered.
+    /// Asks the node to start the nonexistent `program`, and returns true if the mock home receives a FUSE
+    /// lookup for that name. Calls `before` just before answering the lookup.
     fn is_asked_for(&mut self, program: &str, before: impl Fn(&Writer)) -> bool {
         self.pid += 1;
         let node = NodeClient::new(self.calls.remote(0));

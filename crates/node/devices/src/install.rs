@@ -44,7 +44,8 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> InstallError {
     }
 }
 
-/// Returns a detached bind mount. A device on a read-only mount can still be written, but its mode cannot be changed.
+/// Returns a detached bind mount of `path`, read-only unless `is_writable` is set. A read-only mount of a
+/// device file still allows writes to the device, but prevents changes to the file's mode.
 fn detach(path: &Path, is_writable: bool) -> io::Result<OwnedFd> {
     let flags =
         OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;

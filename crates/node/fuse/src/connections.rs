@@ -28,7 +28,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::leases::SharedBuffer;
 use crate::request_buffers::RequestBuffer;
 
-/// Bit position of the connection index in request IDs and poll handles.
+/// The bit position at which a FUSE connection's index is stored in FUSE request IDs and poll handles, to
+/// make them unique across connections.
 const SHIFT: u32 = 48;
 const KERNEL_ID_MASK: u64 = (1 << SHIFT) - 1;
 
@@ -264,7 +265,8 @@ impl Connections {
     }
 }
 
-/// Selects the devices of the connections in `of`. `devices` is ordered by connection index.
+/// Returns the `/dev/fuse` descriptors of the FUSE connections in the set `of`. `devices` holds one
+/// descriptor per connection, in index order.
 pub fn select(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = BorrowedFd<'_>> {
     devices
         .iter()

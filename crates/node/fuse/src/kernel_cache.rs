@@ -65,7 +65,7 @@ struct Inode {
     /// Number of the inode's FUSE lookups that the node answered without asking home. They are included in
     /// `lookups`, but not in home's lookup count.
     own_lookups: u64,
-    /// Whether the kernel's cached file size is current.
+    /// Tracks whether the node's kernel has an up-to-date size cached for this file.
     length: SizeState,
     /// The directories in which the inode was looked up.
     parents: Vec<u64>,
@@ -81,12 +81,14 @@ struct Inode {
 /// The state of the kernel's cached file size, relative to the last invalidation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum SizeState {
-    /// The file size in the kernel's cache is at least as recent as the file's last invalidation.
+    /// The node's kernel has the current file size: home has reported no change to the file since the size
+    /// was cached.
     #[default]
     Current,
     /// The file size in the kernel's cache was current until the invalidation that is now in progress.
     Changed,
-    /// The file size in the kernel's cache may have been stale even before the invalidation in progress.
+    /// The node's kernel may have an outdated size cached for this file, because the size was not refreshed
+    /// after an earlier change at home.
     Stale,
 }
 
@@ -124,7 +126,7 @@ pub struct KernelCache {
     /// True if the kernel can mark a directory entry for revalidation without dropping it and detaching the
     /// mounts below. If false, entries on paths to mount points are never cached.
     expires: bool,
-    /// Inodes whose contents have changed since the last call to [`Self::revalidations`].
+    /// IDs of the inodes whose contents have changed at home since the last call to [`Self::revalidations`].
     changed: Vec<u64>,
 }
 
@@ -140,7 +142,7 @@ impl KernelCache {
         self.expires = true;
     }
 
-    /// Records that the kernel receives an inode on the given FUSE connection.
+    /// Records that the kernel may cache inode `node` on the FUSE connection with index `connection`.
     pub fn add_connection(&mut self, node: u64, connection: usize) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.connections.add(connection);
@@ -316,8 +318,8 @@ impl KernelCache {
         }
     }
 
-    /// Records whether the attributes just received for an inode stay valid until home invalidates them
-    /// (`lasting`).
+    /// Records whether home watches inode `node` for changes (`lasting`). If so, the attributes just received
+    /// from home stay valid until home invalidates them.
     pub fn set_watched(&mut self, node: u64, lasting: bool) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.watched = lasting;
@@ -334,8 +336,9 @@ impl KernelCache {
         self.nodes.get(&node).is_some_and(|known| known.watched)
     }
 
-    /// Subtracts `lookups` from an inode's lookup count. Returns whether the count has reached zero, and how
-    /// many of these lookups home had counted.
+    /// Handles a FUSE `FORGET` by subtracting `lookups` from the lookup count of inode `node`. Returns
+    /// whether the count reached zero, and the amount to subtract from home's count, which excludes lookups
+    /// answered without asking home.
     pub fn forget(&mut self, node: u64, lookups: u64) -> (bool, u64) {
         let Some(known) = self.nodes.get_mut(&node) else {
             return (false, lookups);
@@ -377,7 +380,8 @@ impl KernelCache {
         }
     }
 
-    /// Drops all cached entries of a directory and appends their invalidations to `notices`.
+    /// Forgets the names that the kernel has cached in directory `node`. Appends to `notices` the
+    /// invalidations that remove those names from the kernel's cache.
     pub fn drop_names(&mut self, node: u64, notices: &mut Vec<Invalidation>) {
         if let Some(directory) = self.directories.remove(&node) {
             self.count -= directory.names.len();

@@ -39,8 +39,8 @@ pub struct SharedBuffers {
 #[derive(Debug)]
 pub struct SharedBuffer {
     leases: Arc<SharedBuffers>,
-    /// The index of the first fixed-size slot of the shared memory that the buffer occupies; `count` is the
-    /// number of slots.
+    /// The offset of this buffer in the memory shared with home, in units of `SLOT_BYTES`. The buffer
+    /// occupies `count` such units.
     first: usize,
     count: usize,
     length: usize,
@@ -79,8 +79,8 @@ impl SharedBuffers {
         })
     }
 
-    /// Keeps the shared memory buffer `lease` allocated while home serves the read or write request with
-    /// frame ID `id`.
+    /// Keeps `lease`, a buffer in memory shared with home, allocated until home answers the read or write
+    /// that uses it. `id` identifies the frame that carries the read or write to home.
     pub fn keep(&self, id: u64, lease: SharedBuffer) {
         lock(&self.in_flight).insert(id, lease);
     }
@@ -93,7 +93,7 @@ impl SharedBuffers {
 }
 
 impl SharedBuffer {
-    /// Returns the buffer's offset in the shared memory and its length.
+    /// Returns the offset and length of this buffer within the memory shared with home.
     pub fn extent(&self) -> (usize, usize) {
         (self.first * SLOT_BYTES, self.length)
     }
@@ -110,7 +110,8 @@ impl SharedBuffer {
         debug_assert!(fits);
     }
 
-    /// Shrinks the buffer to `length` bytes and frees the unused slots.
+    /// Shrinks this buffer to `length` bytes, and frees the space that it no longer needs in the memory
+    /// shared with home.
     pub fn shrink(&mut self, length: usize) {
         self.length = self.length.min(length);
         let count = self.length.div_ceil(SLOT_BYTES).clamp(1, self.count);
@@ -133,7 +134,8 @@ impl SharedBuffer {
         data.unwrap_or_else(|| (&[][..]).into())
     }
 
-    /// Copies guest memory at `address` into the buffer at offset `start`.
+    /// Copies up to `length` bytes from `address` in guest thread `tid` to offset `start` in this shared
+    /// memory buffer.
     pub fn read_guest(&self, tid: i32, address: u64, start: usize, length: usize) -> io::Result<()> {
         let length = length.min(self.length.saturating_sub(start));
         match self

@@ -34,7 +34,7 @@ pub const SPECIAL: u64 = 1 << 61;
 /// Inode ID bit that marks symbolic links in `/proc`, such as `/proc/self`, whose target depends on the
 /// process that reads them.
 pub const PROC: u64 = 1 << 60;
-/// The inode ID bits reserved for the session. Home must not use them.
+/// The FUSE inode ID bits that the node reserves for its own use. Inode IDs from home must not have them set.
 pub const RESERVED_BITS: u64 = HANDLE | HIDDEN | SPECIAL | PROC;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -22,8 +22,8 @@ pub enum Ids {
     Range,
     /// The home user's IDs and all IDs below this value are mapped; others appear as `nobody`.
     Below(u32),
-    /// Only the home user's IDs are mapped. Other owners would appear as the overflow ID and must be
-    /// corrected.
+    /// The sandbox maps only the home user's uid and gid. Any other file owner would appear as the kernel's
+    /// overflow ID, so the node must correct the owners that guests see.
     Single,
 }
 
@@ -38,8 +38,8 @@ pub type Owner = (u32, u32);
 pub struct Owners {
     /// The home user's uid and gid, which are always mapped in the sandbox.
     shown: Owner,
-    /// If set, the sandbox also maps all user and group IDs below this value, and `stat` reports unmapped
-    /// owners as `nobody`.
+    /// If set, the sandbox maps all user and group IDs below this value in addition to the home user's.
+    /// `stat` reports any other owner as `nobody`.
     below: Option<u32>,
     /// The real uid and gid of each file whose owner the sandbox does not map, by inode number. The kernel
     /// was given a substitute owner.
@@ -63,7 +63,8 @@ impl Owners {
         lock(&self.real_owners).get(&inode).copied()
     }
 
-    /// Returns whether both IDs are mapped in the sandbox. -1 (no change) is always accepted.
+    /// Returns true if the sandbox's user namespace maps both `uid` and `gid`. An ID of -1, which tells
+    /// `chown` to make no change, counts as mapped.
     pub fn are_mapped(&self, (uid, gid): Owner) -> bool {
         let is_known =
             |id: u32, own: u32| id == u32::MAX || id == own || self.below.is_some_and(|below| id < below);

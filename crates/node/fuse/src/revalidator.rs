@@ -66,9 +66,11 @@ impl Revalidator {
         Ok(*self.process.insert(u32::from_ne_bytes(number)))
     }
 
-    /// Makes the kernel look up an inode, and waits until it has processed the reply.
+    /// Asks a helper process to look up inode `node`, so that the kernel refreshes the inode's cached
+    /// attributes. Waits until the kernel has processed the FUSE reply to that lookup.
     ///
     /// # Errors
+    ///
     /// Fails if the helper has exited.
     pub fn revalidate(&mut self, node: u64, connections: ConnectionSet) -> io::Result<()> {
         let request = RevalidateRequest {

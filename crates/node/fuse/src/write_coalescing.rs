@@ -38,7 +38,7 @@ struct Last {
     when: Instant,
 }
 
-/// The headers of a write request.
+/// The headers that precede the data in a FUSE write request.
 #[derive(Debug, Clone, Copy)]
 struct Head {
     header: RequestHeader,
@@ -60,7 +60,7 @@ impl Head {
         self.record.offset.saturating_add(self.record.size.into())
     }
 
-    /// Returns whether `next` can be appended to this write.
+    /// Returns true if the FUSE write `next` continues this one, so that the two can be merged.
     fn is_followed_by(&self, next: &Self) -> bool {
         let caller = |head: &Self| {
             (
@@ -204,7 +204,8 @@ mod tests {
                 .unwrap();
         }
 
-        /// Returns the handle, offset and data of the next write that home receives.
+        /// Returns the file handle, offset and data of the next FUSE write that the test's mock home
+        /// receives.
         fn next(&mut self) -> (u64, u64, Vec<u8>) {
             let frame = self.home.read_frame().unwrap();
             let (header, body) = RequestHeader::read_from_prefix(&frame.payload).unwrap();

@@ -18,17 +18,19 @@ pub struct Slot {
     key: AtomicU64,
     /// Number of guests in the session.
     guests: AtomicU32,
-    /// Index of the next CPU to assign, round-robin, to a home with a CPU limit. Node-wide, so stored only in
-    /// the table's first slot.
+    /// Index of the next CPU to assign, round-robin, to a home with a CPU limit. The value applies to the
+    /// whole node, so only the first entry of the session table stores it.
     cpu_next: AtomicU32,
-    /// Non-zero if the node accepts no new programs. Node-wide, so stored only in the table's first slot.
+    /// Non-zero if the node accepts no new programs. The flag applies to the whole node, so only the first
+    /// entry of the session table stores it.
     draining: AtomicU32,
     /// Non-zero once this session's home, having been asked to evacuate the node, has migrated away every
     /// guest that can be moved.
     vacated: AtomicU32,
 }
 
-/// Shared table of a node's sessions. Must be created before the session processes are forked.
+/// A table in shared memory that counts the guests of each session on this node. It must be created before
+/// the session processes are forked.
 #[derive(Debug, Clone, Copy)]
 pub struct QuotaTable {
     slots: &'static [Slot],
@@ -41,8 +43,8 @@ impl QuotaTable {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Initializes quota table slot `place` for a new session with no guests. `key` identifies the session's
-    /// home, which may run up to `most` guests.
+    /// Initializes entry `place` in the node's table of guest counts for a new session with no guests. `key`
+    /// identifies the session's home, and `most` is that home's maximum number of guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
         first.copy_from_slice(&key.bytes()[..8]);
@@ -57,7 +59,8 @@ impl QuotaTable {
         }
     }
 
-    /// Clears slot `place` in the table of per-session guest counts, after its session has ended or crashed.
+    /// Clears entry `place` in the node's table of per-session guest counts. Call after that entry's session
+    /// has ended or crashed.
     pub fn close(self, place: usize) {
         self.slots[place].key.store(0, Ordering::SeqCst);
         self.slots[place].guests.store(0, Ordering::SeqCst);
@@ -86,7 +89,7 @@ impl QuotaTable {
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// Returns whether the session in slot `place` has no guests.
+    /// Returns true if the session at index `place` in the node's table of guest counts has no guests.
     pub fn is_idle(self, place: usize) -> bool {
         self.slots[place].guests.load(Ordering::SeqCst) == 0
     }

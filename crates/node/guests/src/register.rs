@@ -15,7 +15,8 @@ use crate::descriptors::Descriptor;
 pub struct Thread {
     /// Home pid of the thread's process.
     pub pid: u32,
-    /// ID of the forwarded call that the thread waits in, if the call can block at home.
+    /// The request ID of the system call that home is executing for this thread. Set only for calls that can
+    /// block at home.
     pub call: Option<u64>,
     /// Whether another guest has attached to this thread with `ptrace`.
     pub attached: bool,
@@ -72,8 +73,8 @@ pub struct Process {
     pub has_left: bool,
     /// The tid of the thread that forked this process, or `None` if that was the parent's main thread.
     pub forking_thread: Option<i32>,
-    /// Whether the process is moving in order to call `execve` elsewhere. A `vfork` child then takes a copy
-    /// of its parent's memory, and close-on-exec descriptors are left behind.
+    /// True if the process is migrating in order to call `execve` on another machine. Such a migration omits
+    /// close-on-exec descriptors, and gives a `vfork` child a copy of its parent's memory.
     pub moves_for_exec: bool,
     /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
@@ -119,8 +120,8 @@ impl SigchldDisposition {
 #[derive(Debug, Clone, Default)]
 pub struct Duplicates {
     handles: HashSet<u64>,
-    /// Whether every open file must be assumed to have several descriptors, for example because the process
-    /// has received descriptors.
+    /// True if the guest process may have duplicate descriptors for any of its open files, for example
+    /// because another process has passed it descriptors.
     any: bool,
 }
 

@@ -159,7 +159,8 @@ pub(super) fn ids_of(status: &str, kind: &str) -> Option<[u32; 4]> {
     ids.try_into().ok()
 }
 
-/// Translates an id of the session's user namespace into the sandbox's, using `map`.
+/// Translates a uid or gid from this process's user namespace into the sandbox's. `map` is the text of a
+/// guest's `uid_map` or `gid_map`.
 fn map_id(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());

@@ -115,7 +115,8 @@ impl SyscallSupervisor {
         self.forward_named(notification, (tid, pid), number, arguments, None, then)
     }
 
-    /// Like [`forward`](Self::forward), but replaces the path in the first argument with `first`, if given.
+    /// Forwards a guest's system call to home. Unlike [`forward`](Self::forward), replaces the path in the
+    /// call's first argument with `first`, if given.
     pub(super) fn forward_named(
         &mut self,
         notification: &Notification,

@@ -212,8 +212,8 @@ impl SupervisorState {
         }
     }
 
-    /// Interrupts the forwarded system call `id` if it is marked as cancelled. Also called after sending a
-    /// call, because a signal can cancel the call before it is sent.
+    /// Interrupts the forwarded system call `id` if it is marked as cancelled. This check also runs after a
+    /// system call is sent to home, because a signal may have arrived before the send.
     pub fn cancel_if_wanted(&self, id: u64) {
         let pid = self
             .calls()

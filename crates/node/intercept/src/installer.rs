@@ -23,8 +23,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags, SeekFrom};
 use rustix::net::{AddressFamily, SocketFlags, SocketType};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// A request from the session to the sandbox's init. It is sent as raw bytes, since both run the same
-/// executable.
+/// A request to the sandbox's init process, for example to install a descriptor in a guest. The struct is
+/// sent as raw bytes, since sender and receiver run the same executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct InitRequest {
@@ -52,43 +52,50 @@ const INSTALL: u32 = 1;
 /// Registers a seccomp listener, whose descriptor accompanies the request.
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
-/// Request to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the descriptor number and
-/// `notification` the sandbox pid. Replies like [`INSTALL`].
+/// Asks the sandbox's init to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the
+/// descriptor number, and `notification` the guest's pid in the sandbox. Like [`INSTALL`], returns a negated
+/// errno on failure.
 const SET_DIRECT: u32 = 4;
 /// Asks the sandbox's init to write back the dirty pages of memory-mapped files. The `handle` field is a bit
-/// mask of the FUSE connections to sync. The reply is as for [`INSTALL`].
+/// mask of the FUSE connections to sync. Init replies with a four-byte result, in the format of the
+/// [`INSTALL`] reply.
 const WRITE_OUT: u32 = 5;
 
-/// Request to hold a copy of a guest's descriptor under the id in `handle`. The `listener` field carries the
-/// descriptor number and `notification` the sandbox pid. Replies like [`INSTALL`].
+/// Asks the sandbox's init to keep a duplicate of a guest's descriptor under the id in `handle`. The
+/// `listener` field carries the descriptor number, and `notification` the guest's pid in the sandbox. Like
+/// [`INSTALL`], returns a negated errno on failure.
 const HOLD: u32 = 6;
-/// Request to install a descriptor that init holds under the id `handle` in the guest blocked on a seccomp
-/// notification. If `offset` is 1, init retains its copy. Replies like [`INSTALL`].
+/// Asks the sandbox's init to give a blocked guest the descriptor stored under the id `handle`. If `offset`
+/// is 1, init keeps its own copy. Like [`INSTALL`], returns the new descriptor number or a negated errno.
 const INSTALL_HELD: u32 = 7;
 /// Request to close the descriptor that init holds under the id `handle`, in transit between guests.
 const DROP_HELD: u32 = 8;
 
-/// Request to open a path with `flags` and install the descriptor in the blocked process. The path follows
-/// the request, and the `answers` field carries its length. `handle` carries the required inode number and
-/// `offset`, unless negative, the required device number. Replies like [`INSTALL`].
+/// Asks the sandbox's init to open a path with `flags` and give the descriptor to a blocked guest. Like
+/// [`INSTALL`], returns the new descriptor number or a negated errno.
+///
+/// The path follows the request, and the `answers` field carries the path's length. The file must have inode
+/// number `handle` and, unless `offset` is negative, device number `offset`.
 const OPEN: u32 = 9;
 
-/// Request to open home's file `handle` at `offset` and install it over existing descriptors of guests. The
-/// descriptors to replace follow the request as [`Target`]s, and the `answers` field carries their count.
-/// Replies with the number replaced.
+/// Asks the sandbox's init to redirect existing guest descriptors to home's open file `handle`, at file
+/// offset `offset`. Init replies with the number of descriptors replaced.
+///
+/// The descriptors follow the request as [`Target`]s, and the `answers` field carries their count.
 const REPLACE: u32 = 10;
 
-/// Creates a `NETLINK_SOCK_DIAG` socket in the sandbox. Replies like [`INSTALL`], with the socket attached.
+/// Asks the sandbox's init to create a `NETLINK_SOCK_DIAG` socket. The reply has the four-byte format of the
+/// [`INSTALL`] reply, and carries the socket in `SCM_RIGHTS`.
 const OPEN_SOCK_DIAG: u32 = 11;
 
-/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor, so that the resulting
-/// FUSE request shows which open file it refers to. Replies like [`INSTALL`].
+/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor, so that the FUSE
+/// server learns the descriptor's file handle. Like [`INSTALL`], returns a negated errno on failure.
 ///
-/// The `handle` field carries a query id that is encoded in the lock's offset, `listener` the descriptor
-/// number, and `notification` the guest's pid in the sandbox.
+/// The `handle` field carries an id to encode in the lock's offset, `listener` the descriptor number, and
+/// `notification` the guest's pid in the sandbox.
 const IDENTIFY_FILE: u32 = 12;
 
-/// A descriptor to replace in a process that is blocked on a seccomp notification.
+/// A guest's descriptor to replace, with the seccomp notification in which that guest is blocked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Target {
@@ -110,7 +117,7 @@ const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOC
 /// The session's client for asking the sandbox's init to install descriptors in guests.
 #[derive(Debug)]
 pub struct Installer {
-    /// Connection to init; `None` until the sandbox is mounted.
+    /// The socket connected to the sandbox's init process; `None` until the sandbox is mounted.
     channel: Mutex<Option<UnixStream>>,
     handle_next: AtomicU64,
     listener_next: AtomicU32,
@@ -126,7 +133,8 @@ pub struct NewDescriptor {
     pub flags: u32,
     /// The initial file offset, if the object is seekable.
     pub offset: Option<i64>,
-    /// Whether the blocked call returns the new descriptor number.
+    /// True if installing the descriptor also completes the guest's blocked system call, with the new
+    /// descriptor number as the result.
     pub answers: bool,
 }
 
@@ -134,7 +142,7 @@ pub struct NewDescriptor {
 /// leads to the same file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedFile<'a> {
-    /// The inode number that the file opened by path must have.
+    /// The file's expected inode number, used to verify that `path` still leads to the same file.
     pub inode: u64,
     /// The expected device number inside the sandbox, if known.
     pub device: Option<u64>,
@@ -188,7 +196,8 @@ impl Installer {
         self.handle_next.fetch_add(count, Ordering::Relaxed)
     }
 
-    /// Registers a seccomp listener with init and returns its id.
+    /// Passes a seccomp listener to the sandbox's init, which needs it to install descriptors in guests.
+    /// Returns the id assigned to the listener.
     pub fn add_listener(&self, listener: OwnedFd) -> io::Result<u32> {
         let number = self.listener_next.fetch_add(1, Ordering::Relaxed);
         let request = InitRequest {
@@ -288,11 +297,15 @@ impl Installer {
         .map(drop)
     }
 
-    /// Installs a descriptor held by init in a process blocked on a seccomp notification, and returns its
-    /// number there. An `O_PATH` descriptor is delivered inside a socket. Blocks like [`Self::install`].
+    /// Gives a guest a descriptor that the sandbox's init has kept open for it, and returns the descriptor's
+    /// number in the guest. The guest must be blocked on a seccomp notification. For an `O_PATH` descriptor,
+    /// the guest gets a socket from which to receive it.
+    ///
+    /// Like [`Self::install`], blocks until init has responded.
     ///
     /// # Errors
-    /// As for [`Self::install`]. Init drops its copy even on failure, unless `peek` is set.
+    /// The errors of [`Self::install`], such as `EMFILE`. Init closes its copy of the descriptor even on
+    /// failure, unless `peek` is set.
     pub fn install_held(
         &self,
         listener: &Listener,
@@ -324,12 +337,14 @@ impl Installer {
         }
     }
 
-    /// Opens a directory of home's tree, or any file there with `O_PATH`, and installs it in a process
-    /// blocked on a seccomp notification. Returns its number there. An `O_PATH` descriptor is delivered
-    /// inside a socket. Blocks on init and home.
+    /// Opens a path in home's file tree for a guest that is blocked on a seccomp notification, and returns
+    /// the guest's new descriptor number. Only directories can be opened without `O_PATH`. For an `O_PATH`
+    /// descriptor, the guest gets a socket from which to receive it.
+    ///
+    /// Blocks until the sandbox's init and home have responded.
     ///
     /// # Errors
-    /// `ESTALE` if the path leads to a different file; otherwise as for [`Self::install`].
+    /// `ESTALE` if the path leads to a different file, and the errors of [`Self::install`], such as `EMFILE`.
     pub fn open(
         &self,
         listener: &Listener,

@@ -1,5 +1,6 @@
 //! Handles guests' system calls on resource limits. `RLIMIT_FSIZE` is set on and read from the deputy, so
-//! that home's kernel validates it. The node's kernel gets only the effective limit (see [`afield_trace`]).
+//! that home's kernel validates it. Only its soft limit is also set in the node's kernel (see
+//! [`afield_trace`]).
 
 use std::sync::Arc;
 

@@ -56,8 +56,8 @@ pub(super) enum Verdict {
     Later,
 }
 
-/// Returns `Verdict::Later` (the guest is answered when home replies) if a call was sent to home, or the
-/// errno if sending failed.
+/// Converts the result of sending a guest's system call to home: success becomes `Verdict::Later`, so that
+/// the guest waits for home's reply, and failure becomes an errno.
 pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, i32> {
     asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
 }

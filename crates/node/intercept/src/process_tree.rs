@@ -445,7 +445,7 @@ mod tests {
         }
     }
 
-    /// Returns the frame ids of the calls to be forwarded.
+    /// Returns the ids of the pending `wait4` or `waitid` calls in `left`.
     fn ids(left: &[PendingWait]) -> Vec<u64> {
         left.iter().map(|waiting| waiting.id).collect()
     }

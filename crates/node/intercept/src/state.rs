@@ -36,7 +36,7 @@ pub struct SupervisorState {
     pub(crate) in_flight: DescriptorsInFlight,
     /// State for moving node-local objects to home when guests pass them to processes there.
     pub(crate) promotions: Promotions,
-    /// Mailbox connections whose messages bypass home.
+    /// State for passing the messages of afield mailboxes directly between guests, bypassing home.
     pub circuits: Circuits,
     /// Allocates ids for guests' System V shared memory segments.
     pub(crate) segments: Segments,

@@ -13,7 +13,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_abi::syscalls::{HOME_LIMITS, nr};
 
-/// Maximum number of cached results per guest: one for each kind of query.
+/// Maximum number of system call results that the node caches per guest: one for each kind of call, such as
+/// `getpgrp` or `uname`.
 const KINDS: usize = 12;
 
 /// A system call that is forwarded to home and whose result the node can cache, such as `getpgrp` or `uname`.
@@ -55,7 +56,8 @@ impl FactQuery {
     }
 }
 
-/// Returns whether a system call may change a cached result of any guest.
+/// Returns whether a system call, such as `setsid` or `sethostname`, may invalidate the system call results
+/// that the node has cached for any guest.
 pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
     match number {
         nr::SETPGID | nr::SETSID | nr::SETRLIMIT | nr::SETHOSTNAME | nr::SETDOMAINNAME => true,
@@ -84,8 +86,8 @@ pub enum CacheEffect {
     /// The system call's result can be cached. The number is the cache's generation when the call was sent to
     /// home; if that has changed when home replies, the result is not cached.
     Query(FactQuery, u64),
-    /// The call may change cached system call results, as `setsid` does, at any time until it returns. The
-    /// cache is cleared again when home replies.
+    /// The forwarded system call, such as `setsid`, may make cached system call results stale at any time
+    /// until it returns. The cache is therefore cleared both when the call is sent and when home replies.
     Changes,
 }
 
@@ -115,7 +117,7 @@ impl Facts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the cached result of a query for guest `pid`.
+    /// Returns the cached result of the system call `question`, such as `getpgrp`, for guest `pid`.
     pub fn get(&self, pid: u32, question: FactQuery) -> Option<CachedResult> {
         let state = self.lock();
         let cached = state.of.get(&pid)?;
@@ -123,8 +125,8 @@ impl Facts {
         Some(cached.clone())
     }
 
-    /// Classifies a system call that is about to be forwarded, and clears the cache if the call may change
-    /// cached values.
+    /// Determines how a system call that is about to be forwarded to home affects the cache of system call
+    /// results. Clears the cache if the call may make those results stale.
     pub fn sent(&self, number: u32, arguments: &[u64; 6], pid: u32) -> CacheEffect {
         if changes(number, arguments) {
             self.invalidate_all();
@@ -142,8 +144,8 @@ impl Facts {
         CacheEffect::Query(question, self.lock().generation)
     }
 
-    /// Updates the cache with home's reply to a call. Must be called in the order in which frames arrive from
-    /// home.
+    /// Updates the cache of system call results with home's reply to a system call of guest `pid`. Must be
+    /// called in the order in which frames arrive from home.
     pub fn replied(&self, pid: u32, concern: CacheEffect, result: i64, data: &[u8]) {
         match concern {
             CacheEffect::None => {}

@@ -53,18 +53,19 @@ pub trait Session: Debug + Send + Sync {
     /// Allocates the ID by which the node will refer to a new socket or other open file at home.
     fn new_handle(&self) -> u64;
 
-    /// Makes the kernel write back dirty mapped pages on the given FUSE connections, and waits for it.
+    /// Makes the node's kernel write back the dirty pages of memory-mapped files on the given FUSE
+    /// connections, and waits until the writeback is complete.
     ///
     /// # Errors
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Tries to serve a guest's I/O on a mailbox socket on the node, without contacting home. `id` identifies
-    /// the I/O request. Returns false if it must be sent to home, as for any other descriptor held there.
+    /// Tries to serve a guest's I/O request `id` without contacting home, which may be possible on a socket
+    /// for one of afield's mailboxes. Returns false if the request must be sent to home as usual.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts a guest's I/O request `id` on a mailbox socket, if the node is serving it. Returns false if
-    /// the request was sent to home and must be cancelled there.
+    /// Interrupts a guest's I/O request `id` if the node is serving it locally, as it can for afield's
+    /// mailboxes. Returns false if the request was sent to home and must be cancelled there.
     fn interrupts(&self, id: u64) -> bool;
 }
 
@@ -83,8 +84,9 @@ pub enum TracerCommand {
         correction: Correction,
         reply: Vec<u8>,
     },
-    /// Start intercepting `readlink` in the process of thread `tid`, then run `then`. Needed when its working
-    /// directory is a `/proc/PID/fd`, where a relative path can name a descriptor's link.
+    /// Start intercepting `readlink` in the process of thread `tid`, then run the callback `then`. This is
+    /// needed when the process changes directory to `/proc/PID/fd`, because it can then read the symlinks
+    /// there by relative path.
     WatchLinks {
         tid: i32,
         then: Box<dyn FnOnce() + Send>,
@@ -92,7 +94,7 @@ pub enum TracerCommand {
     /// The kernel's file caches are being invalidated. Until that has finished, keep every thread that enters
     /// a ptrace stop from resuming.
     HoldStopped,
-    /// Deliver `reply` to a thread, and stop the thread before it returns to user mode.
+    /// Send the FUSE `reply` to the kernel, and stop the guest thread `tid` before it returns to user mode.
     ReplyAndStop { tid: i32, reply: HomeReply },
 }
 
@@ -100,16 +102,16 @@ pub enum TracerCommand {
 /// cannot report a file as home would.
 #[derive(Debug)]
 pub enum Correction {
-    /// Replace the result with this `struct stat` from home.
+    /// Overwrite the result of the guest's `stat`-family call with this `struct stat` from home.
     Status(Box<[u8; STAT_BYTES]>),
     /// Replace the uid and gid in a `stat` result with the file's real ones at home, which the sandbox's user
     /// namespace may not map.
     Owners,
-    /// Replace the target that `readlink` returned for `/proc/PID/fd/N` with the file's real name. `former`
-    /// holds the buffer's previous contents, since the real target may be shorter.
+    /// Replace the result of a guest's `readlink` of `/proc/PID/fd/N` with the file's real name. That name
+    /// may be shorter, so the call's output buffer is first restored to its `former` contents.
     Link { former: Vec<u8> },
-    /// Repeat an `open` without `O_NOFOLLOW`. It named a `/proc` entry that is normally a file or directory,
-    /// but that afield implements as a symbolic link.
+    /// Repeat the guest's `open` without `O_NOFOLLOW`, because afield implements the requested `/proc` file
+    /// or directory as a symlink.
     Opening,
     /// Overwrite `f_type` and `f_flags` in a `statfs` result with these values from home, which FUSE cannot
     /// pass on.
@@ -134,8 +136,8 @@ impl Shared {
         self.session.with_memory(task);
     }
 
-    /// Removes and returns the buffer, in memory shared with home, that was reserved for the data of the
-    /// finished request `id`.
+    /// Removes and returns the shared-memory buffer in which home and the node exchanged data for the
+    /// finished system call or FUSE request `id`.
     pub fn take_lease(&self, id: u64) -> Option<SharedBuffer> {
         self.leases.as_ref()?.take(id)
     }

@@ -81,9 +81,8 @@ impl Assembler {
             .collect()
     }
 
-    /// Frees memory by removing and returning one chunk of written data from the file with the most buffered
-    /// chunks. Takes the file's second chunk if there is one, since headers in the first are often written
-    /// last.
+    /// Frees memory by removing and returning one chunk of buffered file data, taken from the file with the
+    /// most chunks. Prefers the second chunk to the first, because programs often write a file's header last.
     fn evict(&mut self) -> Option<Vec<u8>> {
         let file = self.files.values_mut().max_by_key(|file| file.chunks.len())?;
         let index = *file.chunks.keys().take(2).max()?;
@@ -93,8 +92,8 @@ impl Assembler {
         Some(padded(file.size, chunk))
     }
 
-    /// Raises the recorded size of a new file to at least `size` bytes. Stops collecting its data for the
-    /// disk cache if it is too large for home to hash.
+    /// Records that a new file has grown to at least `size` bytes. If that exceeds the largest file size that
+    /// home hashes, stops collecting the file's data for the disk cache.
     pub fn extend(&mut self, inode: u64, size: u64) {
         if size > FILE_BYTES_MAX {
             self.forget(inode);
@@ -117,8 +116,8 @@ impl Assembler {
         }
     }
 
-    /// Returns the data that a new file should contain at `offset`, up to `size` bytes, judging by guests'
-    /// buffered writes. Returns `None` if the file is not tracked or part of the range was evicted.
+    /// Reads up to `size` bytes at `offset` from the in-memory copy of what guests have written to a new
+    /// file. Returns `None` if there is no such copy or part of the range was evicted.
     pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
         let file = self.files.get(&inode)?;
         let end = offset.saturating_add(size as u64).min(file.size);

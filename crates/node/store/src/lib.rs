@@ -58,7 +58,7 @@ pub struct Policy {
     pub most_bytes: u64,
 }
 
-/// One home's part of the disk cache.
+/// The node's on-disk cache of file contents from one home machine.
 #[derive(Debug)]
 pub struct Store {
     /// The directory that holds the cached chunks of this home's files.

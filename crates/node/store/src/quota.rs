@@ -1,9 +1,9 @@
-//! Enforces the disk cache's size limit across all homes and sessions.
+//! Enforces the size limit of the node's disk cache of file contents, across all homes and sessions.
 //!
-//! The total size is stored in a file and updated under its lock for every piece, which avoids directory
-//! scans. A piece is counted before it is written, since a session may end at any moment. The total can thus
-//! be too high, as it also is after a user has removed files, but never too low. It is recomputed before
-//! every eviction.
+//! To avoid directory scans, the total size is kept in a file, which is locked and updated for each new chunk
+//! of data. A chunk is counted before it is written, since a session may end at any moment. The total is thus
+//! never too low. It can be too high, also after a user has removed files, so it is recomputed before every
+//! eviction.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -18,7 +18,8 @@ use tracing::debug;
 /// The name prefix of temporary files that are still being written.
 pub const UNFINISHED: &str = ".unfinished-";
 
-/// Eviction frees at least the size limit divided by this value, so that it is not needed again soon.
+/// Each eviction from the disk cache frees at least `1 / EVICTION_DIVISOR` of the cache's maximum size, so
+/// that evictions are infrequent.
 const EVICTION_DIVISOR: u64 = 10;
 
 /// The disk cache's size limit and usage counter.

@@ -1,22 +1,22 @@
-//! Decides whether home's information about a file's contents may predate writes by this session's guests.
-//! Does no I/O.
+//! Decides whether file data or hashes from home may be stale because this session's guests have written to
+//! the file. Does no I/O.
 //!
-//! Home sends a session no cache invalidations for that session's own writes. The information is therefore
-//! usable only if it was requested after the last writer on the node had closed the file.
+//! Home sends a session no cache invalidations for that session's own writes. Data and hashes are therefore
+//! usable only if they were requested after the last writer on the node had closed the file.
 
 use std::collections::HashMap;
 use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of truncations and opens for writing for which no FUSE file handle has been recorded. While
-    /// this is nonzero, guests are assumed to be modifying the file.
+    /// Number of FUSE requests that truncate this file or open it for writing, and have not yielded a file
+    /// handle. While this is nonzero, guests are assumed to be modifying the file.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
     closed_at: Option<Instant>,
-    /// True if home has executed all of the guests' changes to this file, so prefetched replies that arrive
-    /// from now on include them.
+    /// Whether home has executed all of the guests' changes to this file. If so, any file data or hashes that
+    /// home now sends unasked reflect those changes.
     is_confirmed: bool,
     /// The largest size that the file is known to have had.
     size_max: u64,
@@ -83,9 +83,9 @@ impl Writers {
         }
     }
 
-    /// Returns whether information about a file, requested from home at `requested_at`, reflects all writes
-    /// by this session's guests. Pass `None` if home sent the information unasked, so that its age is
-    /// unknown.
+    /// Returns whether file data or hashes received from home reflect all writes that this session's guests
+    /// have made to `inode`. `requested_at` is the time at which the node asked for them, or `None` if home
+    /// sent them unasked and their age is unknown.
     pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
         self.0.get(&inode).is_none_or(|file| {
             let is_later = requested_at.map_or(file.is_confirmed, |at| file.closed_at < Some(at));

@@ -34,7 +34,8 @@ pub(super) struct Attached {
 pub struct Waiter {
     /// The thread blocked in `wait4`.
     pub tid: i32,
-    /// The call's seccomp listener and notification id.
+    /// The seccomp listener that intercepted the guest's `wait4`. `notification` identifies the call to this
+    /// listener.
     pub listener: Arc<Listener>,
     pub notification: u64,
     /// Guest address for the wait status, or 0.
@@ -44,8 +45,8 @@ pub struct Waiter {
 }
 
 impl Waiter {
-    /// Completes the attaching guest's wait call, reporting that a thread has stopped. `inner` is that
-    /// thread's ID in the sandbox's pid namespace.
+    /// Completes a guest's `wait4`, reporting that the thread it attached to with `ptrace` has stopped.
+    /// `inner` is the stopped thread's ID in the sandbox's pid namespace.
     fn report_stop(mut self, mount: &Shared, inner: u32) {
         mount.with_memory(Box::new(move |_| {
             // Move all of `self` into the closure, because dropping it answers the call.

@@ -41,8 +41,9 @@ impl Step {
 }
 
 impl Tracer {
-    /// Starts replacing the pidfd that `clone` has just given a stopped thread with a pidfd for the child's
-    /// deputy. The thread later resumes with `registers`. Returns false if it must keep the node-local pidfd.
+    /// Starts replacing the node-local pidfd from `CLONE_PIDFD` with a pidfd for the child's deputy. The
+    /// stopped parent thread `tid` later resumes with `registers`. Returns false if the pidfd cannot be
+    /// replaced.
     pub(super) fn hand_over(&mut self, tid: i32, registers: Registers, place: u64, child: u32) -> bool {
         let mut given = [0; 4];
         if memory::read(tid, place, &mut given).is_err() {

@@ -82,7 +82,7 @@ impl Fork {
         self.has_executed = true;
     }
 
-    /// Returns whether the caller requested a pidfd for the child.
+    /// Returns whether the forking thread asked for a pidfd for its child (`CLONE_PIDFD`).
     fn gives_descriptor(&self) -> bool {
         self.arguments.flags & libc::CLONE_PIDFD as u64 != 0
     }
@@ -105,8 +105,8 @@ const CLONE_CLEAR_SIGHAND: u64 = 1 << 32;
 const CLONE_INTO_CGROUP: u64 = 1 << 33;
 
 impl Tracer {
-    /// Dispatches a seccomp stop: a fork or clone, a call that receives signals synchronously, or another
-    /// traced call.
+    /// Handles a guest thread's `PTRACE_EVENT_SECCOMP` stop according to the system call being made, such as
+    /// `clone`, `rt_sigtimedwait` or `flock`.
     pub(super) fn process_call(&mut self, tid: i32) {
         let registers = match ptrace::registers(tid) {
             Ok(registers) => registers,
@@ -206,7 +206,8 @@ impl Tracer {
         }
     }
 
-    /// Asks home to discard a deputy whose guest will not be created.
+    /// Asks home to discard the deputy that it forked for `child`, because the matching fork on the node will
+    /// not happen.
     pub(super) fn unfork(&mut self, parent: u32, child: u32) {
         self.settling.remove(&child);
         self.log_send_error(self.mount.home.unfork(parent, child));
@@ -472,8 +473,8 @@ impl Tracer {
         }
     }
 
-    /// Kills a newly forked process whose deputy has been discarded because the forking thread died before
-    /// the kernel reported the fork. Leaves other processes running.
+    /// Kills the new process `tid` if the thread that forked it died before ptrace reported the fork. The
+    /// deputy of such a child has already been discarded.
     pub(super) fn end_if_doomed(&mut self, tid: i32) {
         if self.doomed.is_empty() {
             return;
@@ -492,7 +493,8 @@ impl Tracer {
         }
     }
 
-    /// Skips a call at its seccomp stop and makes it return `result`.
+    /// Makes the system call of thread `tid` return `result` without being executed. The thread must be in a
+    /// seccomp stop.
     fn finish_call(&mut self, tid: i32, mut registers: Registers, result: i64) {
         registers.orig_rax = u64::MAX;
         registers.rax = result as u64;
@@ -576,8 +578,8 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
     }
 }
 
-/// Validates `clone3` arguments as the kernel does. The kernel's own check would come after home has forked,
-/// and would not see the original exit signal.
+/// Returns whether the kernel would accept these `clone3` arguments. The kernel's own check comes too late:
+/// by then, home has forked the deputy and the tracer has rewritten the exit signal.
 fn is_valid(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);

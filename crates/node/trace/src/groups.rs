@@ -23,7 +23,8 @@ use super::Tracer;
 /// Maximum number of recent signals remembered in order to detect those sent to a whole process group.
 const RECENT_MAX: usize = 256;
 
-/// Window within which identical signals to different guests count as one group signal.
+/// If different guests receive identical signals within this interval, the signal is assumed to have been
+/// sent to their process group.
 const GROUP_WINDOW: Duration = Duration::from_millis(100);
 
 /// The set of signals that a terminal generates.
@@ -46,7 +47,8 @@ struct Sent {
 pub(super) struct RecentSignals(VecDeque<Sent>);
 
 impl RecentSignals {
-    /// Records a signal received by a process, if it could be a group signal.
+    /// Records that process `receiver` got a signal, if the signal may have been sent to its whole process
+    /// group by `kill` or a terminal.
     pub(super) fn note(&mut self, receiver: u32, siginfo: &[u8; INFO_BYTES], when: Instant) {
         let word = |at: usize| {
             siginfo[at..]
@@ -110,7 +112,8 @@ impl Tracer {
         set != 0 && State::of(tid).is_ok_and(|state| state.interrupting(state.pending & set) != 0)
     }
 
-    /// Returns the signals that a new child must get because they reached its parent's group during the fork.
+    /// Returns the signals sent to the process group of `parent` since its fork began at `since`. The new
+    /// child must receive them too.
     pub(super) fn signals_for_child(&self, parent: u32, since: Instant) -> Vec<[u8; INFO_BYTES]> {
         let guests = &self.mount.guests;
         self.recent_signals

@@ -73,9 +73,10 @@ impl Tracer {
         self.resume_parked(None);
     }
 
-    /// Stops any running thread while guests are paused because home is unreachable. Sleeping threads use no
-    /// CPU and are left until they wake, because a stop makes some calls fail with `EINTR`. A thread that is
-    /// just going to sleep has its call restarted.
+    /// Stops any guest thread that is running although guests are paused because home is unreachable.
+    ///
+    /// Sleeping threads are left alone: they use no CPU, and stopping them would make some system calls fail
+    /// with `EINTR`. If a thread is stopped just as it goes to sleep, its system call is restarted.
     pub(super) fn check_frozen(&mut self) {
         if !self.frozen {
             return;

@@ -11,8 +11,9 @@ use afield_link::wire::DeviceNumbers;
 use super::Tracer;
 
 impl Tracer {
-    /// Translates a file system's device number at `home` into the `st_dev` that `stat` must report to thread
-    /// `tid`. Returns `None` if the thread's process sees the node's own device numbers.
+    /// Returns the `st_dev` that thread `tid` must see for a file system, given the device number `home` that
+    /// the file system has at home. Returns `None` if the value from the node's kernel needs no translation
+    /// for this process.
     pub(super) fn device_for(&self, tid: i32, home: u64) -> Option<u64> {
         let register = self.mount.guests.lock();
         let numbers: &DeviceNumbers = register.process(self.threads.get(&tid)?.pid)?.devices.as_ref()?;
@@ -20,7 +21,8 @@ impl Tracer {
         Some(renumbered.map_or(home, |&(_, shown)| shown))
     }
 
-    /// Translates a mount ID of the sandbox into the ID of home's mount that contains the same path.
+    /// Finds the path of mount `id` in the guest's sandbox, and returns the ID of the mount that contains
+    /// this path at home.
     pub(super) fn home_mount(&self, tid: i32, id: u64) -> Option<u32> {
         let list = std::fs::read(format!("/proc/{tid}/mountinfo")).ok()?;
         let (list, id) = (String::from_utf8_lossy(&list), format!("{id} "));

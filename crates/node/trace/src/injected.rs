@@ -1,5 +1,5 @@
-//! Waits for threads to block in a system call injected by the tracer, whose seccomp notification allows
-//! installing descriptors in their processes.
+//! Waits for guest threads to block in system calls injected by the tracer. Each blocked call raises a
+//! seccomp notification, through which afield can install descriptors in the thread's process.
 
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -16,12 +16,14 @@ pub(crate) struct PendingInjections {
     then: Task<OnInjected>,
 }
 
-/// A thread blocked on a seccomp notification so that descriptors can be installed in its process.
+/// A guest thread that is blocked in a system call injected by the tracer. The call's seccomp notification
+/// lets afield install descriptors in the guest.
 #[derive(Debug)]
 pub struct BlockedThread {
     /// The blocked thread.
     pub tid: i32,
-    /// The call's seccomp listener and notification id.
+    /// The seccomp listener that intercepted the thread's injected system call. `notification` identifies the
+    /// call to this listener.
     pub listener: Arc<Listener>,
     pub notification: u64,
 }
@@ -35,8 +37,8 @@ impl Handle {
         self.forced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Arranges for `then` to run once each of `tids` has blocked in, finished or failed its injected system
-    /// calls.
+    /// Registers the callback `then` to run once the system calls injected into the threads `tids` have all
+    /// blocked, finished or failed.
     pub fn expect(&self, tids: &[i32], then: OnInjected) {
         let forced = PendingInjections {
             missing: tids.iter().copied().collect(),
@@ -66,8 +68,8 @@ impl Handle {
         true
     }
 
-    /// Stops waiting for a thread to block, because its injected system calls have finished or failed.
-    /// Triggers the completion callback if no other thread is awaited.
+    /// Records that the system calls injected into thread `tid` have finished or failed, so it will not block
+    /// in them. If it was the last thread awaited, schedules the callback passed to `expect`.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);

@@ -90,14 +90,15 @@ struct Thread {
     correction: Option<Correction>,
     /// The system call, made by the guest or injected, whose syscall-exit stop the tracer is waiting for.
     operation: Option<PendingOperation>,
-    /// System calls to start tracing, through a seccomp filter installed at the thread's next stop.
+    /// The system calls that the tracer is about to start intercepting. It installs a seccomp filter for them
+    /// at this thread's next ptrace stop.
     pending_filter: Option<&'static [u32]>,
     /// Received `O_PATH` descriptors to install at the next stop. Each is queued in a temporary socket, since
     /// seccomp cannot install it directly.
     pending_descriptors: Option<Received>,
     /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
-    /// The thread is stopped at a safe point: about to return to user mode, with no operation in progress.
+    /// Whether the thread is stopped just before returning to user mode, with no system call in progress.
     at_safe_point: bool,
     /// The tracer has requested a stop that the guest must not notice.
     has_hidden_stop: bool,
@@ -105,8 +106,8 @@ struct Thread {
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
-    /// Whether the thread should stop before it exits (`PTRACE_O_TRACEEXIT`). `needs_exit_option` means that
-    /// the option has yet to be set.
+    /// Whether the tracer wants a ptrace stop when this thread exits. `needs_exit_option` stays true until
+    /// `PTRACE_O_TRACEEXIT` has been set for that purpose.
     wants_exit_stop: bool,
     needs_exit_option: bool,
     /// The thread has reached its `PTRACE_EVENT_EXIT` stop.
@@ -152,17 +153,18 @@ impl Thread {
 /// stop.
 #[derive(Debug)]
 enum PendingOperation {
-    /// `rt_sigtimedwait`, with the address of its siginfo buffer.
+    /// The thread is in `rt_sigtimedwait`. The value is the address at which the call stores the siginfo.
     SignalWait(u64),
     /// A read from a signalfd.
     Read(signalfd::Read),
-    /// An injected `seccomp` call that adds a filter, with the registers of the guest's own call to run
-    /// afterwards.
+    /// The thread is executing an injected `seccomp` call that adds a filter. The saved registers describe
+    /// the guest's own system call, which runs afterwards.
     Installing(Registers),
-    /// Injected calls that replace a new child's pidfd with home's.
+    /// The thread is executing injected system calls that replace the pidfd from `CLONE_PIDFD` with one for
+    /// the child's deputy.
     HandingOver(Box<clone_pidfd::Handover>),
-    /// A write to a descriptor held at home, such as a socket, during which the node's `RLIMIT_FSIZE` is
-    /// lifted.
+    /// The thread is writing to a descriptor held at home, such as a socket. The node lifts `RLIMIT_FSIZE`
+    /// for this write.
     Exempt,
     /// A `seccomp` call injected after the guest's own call to add a filter, for example to trace writes.
     InstallingFilter(Box<limits::FilterInstallation>),
@@ -195,16 +197,19 @@ struct Process {
     executing: bool,
     /// The process must be killed as soon as it exists.
     killed: bool,
-    /// Signals that arrived before the process existed or had executed its program.
+    /// The siginfos of signals from home that are held back until this process has been created and has
+    /// executed its program.
     early_signals: Vec<[u8; 128]>,
     /// Whether the tracer intercepts the process's reads. It does so from the process's first signalfd on, to
     /// correct the siginfos that are read.
     reads_stop: bool,
-    /// Writes are traced because the process has an `RLIMIT_FSIZE`.
+    /// Whether the tracer intercepts this process's writes. It does so if the process has an `RLIMIT_FSIZE`,
+    /// to exempt descriptors held at home, such as sockets.
     writes_stop: bool,
     /// Whether `lseek` and `readlink` are traced because they may refer to a descriptor held at home.
     watches: watches::Watches,
-    /// Threads currently writing to descriptors held at home, for which the node's `RLIMIT_FSIZE` is lifted.
+    /// The process's threads that are writing to a descriptor held at home, such as a socket. The node lifts
+    /// `RLIMIT_FSIZE` during these writes.
     exempt: limits::Exempt,
     /// Counts the process against the node's limit on guests from this home.
     seat: QuotaPermit,
@@ -238,7 +243,8 @@ enum Resume {
     ToCallEnd,
 }
 
-/// A new thread that stopped or exited before its creator's ptrace event identified it.
+/// A stop or exit of a new thread, seen by the tracer before the ptrace event that reports the thread's
+/// creation.
 #[derive(Debug, Clone, Copy)]
 enum Early {
     Stopped,
@@ -257,10 +263,11 @@ pub struct Tracer {
     threads: HashMap<i32, Thread>,
     processes: HashMap<u32, Process>,
     early: HashMap<i32, Early>,
-    /// The state, such as early signals, of guests that have a deputy but no process on the node yet, by pid.
+    /// The guests that have a deputy but no process on the node yet, by pid. Each entry holds state for the
+    /// future process, such as signals already sent to it.
     unborn: HashMap<u32, Process>,
-    /// Child pids of forks whose caller was killed. The kernel may have created these children without
-    /// reporting them.
+    /// The pids assigned to children whose parent thread was killed in the middle of `fork`. These children
+    /// may exist even though no ptrace event reported them.
     doomed: HashSet<u32>,
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
@@ -272,7 +279,8 @@ pub struct Tracer {
     recent_signals: groups::RecentSignals,
     /// All guests are paused because home is unreachable.
     frozen: bool,
-    /// Threads that stop must stay stopped while the kernel's file caches are invalidated.
+    /// Whether the node's kernel file caches are being invalidated. Meanwhile, the tracer does not resume
+    /// guest threads from ptrace stops.
     is_invalidating: bool,
     /// The pids of guests whose threads are stopped, or being stopped, to replace their descriptors or to
     /// migrate them.
@@ -508,8 +516,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Kills a guest immediately because its deputy is gone, so home does not need its exit status. A guest
-    /// that does not exist yet is killed as soon as it is created.
+    /// Kills guest `pid` immediately or, if its process does not exist yet, as soon as it is created. Called
+    /// when the deputy is gone and home no longer needs the guest's exit status.
     fn kill(&mut self, pid: u32) {
         if self.session.kill(pid) {
             self.session.abandon_calls_of(pid);
@@ -605,8 +613,9 @@ impl Tracer {
         self.resume_or_park_at(tid, how, false);
     }
 
-    /// Resumes a thread from a ptrace stop, unless it must stay paused. `calm` is true if the thread is about
-    /// to return to user mode, with no system call in progress.
+    /// Resumes a guest thread from a ptrace stop, or leaves it stopped if, for example, its process is paused
+    /// or migrating. `calm` is true if the thread is about to return to user mode, with no system call in
+    /// progress.
     fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -684,8 +693,8 @@ impl Tracer {
         }
     }
 
-    /// Cleans up after a thread that exited during a fork, an injected system call or a write exempt from
-    /// `RLIMIT_FSIZE`.
+    /// Cleans up whatever an exited thread left unfinished: a fork, an injected system call, or a write for
+    /// which the tracer had lifted `RLIMIT_FSIZE`.
     fn abandon(&mut self, tid: i32, thread: Thread) {
         match thread.operation {
             Some(PendingOperation::Exempt) => self.end_exemption(thread.pid, tid),
@@ -697,21 +706,22 @@ impl Tracer {
         }
     }
 
-    /// Reports that guest `pid` failed to start because it was killed before executing its program. Does
-    /// nothing if the outcome of the start has already been reported.
+    /// Reports that guest `pid` was killed before it executed its program, unless its start has already been
+    /// reported as successful or failed.
     fn killed_at_its_start(&self, pid: u32) {
         self.handle.started(pid, Err(died()));
     }
 
-    /// Drains pending FUSE requests, so that home learns of files that guests have closed before the tracer's
-    /// next message.
+    /// Serves the queued FUSE requests, so that guests' file closes reach home ahead of the tracer's next
+    /// message.
     fn flush_closes(&self) {
         if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
             debug!("the FUSE server: {error}");
         }
     }
 
-    /// Logs a failure to notify home. It needs no handling, since the session ends with the link.
+    /// Logs the error if a message to home could not be sent. Nothing more is needed, because losing the
+    /// connection to home ends the session.
     fn log_send_error(&self, sent: Result<(), CallError>) {
         if let Err(error) = sent {
             debug!("notifying home: {error}");

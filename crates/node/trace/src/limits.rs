@@ -99,8 +99,8 @@ impl Tracer {
         }
     }
 
-    /// Makes a thread stopped after a system call install its pending seccomp filter. Returns false if there
-    /// is none or the call cannot be injected.
+    /// Injects a `seccomp` call to install the filter scheduled for thread `tid`, which is stopped after a
+    /// system call. Returns false if no filter is scheduled or the injection fails.
     pub(super) fn install_filter(&mut self, tid: i32) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;

@@ -35,16 +35,16 @@ pub(crate) enum MigrationState {
     Departing,
     /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
-    /// The process was created to become a guest that is migrating to this node. The tracer does not keep it
-    /// stopped until it has completed `execve`.
+    /// A guest migrating to this node will be restored into this process. The tracer lets the process run
+    /// until it has completed `execve`.
     Arriving,
     /// An arriving process is being restored from its image.
     Restoring,
 }
 
 impl Tracer {
-    /// Fails if a guest cannot migrate because of an exited main thread, an attached debugger or its own
-    /// seccomp filter. The check works on a running guest, so that its threads are not stopped in vain.
+    /// Fails if a guest cannot migrate because its main thread has exited, a debugger is attached, or it has
+    /// installed a seccomp filter. This can be checked while the guest runs, to avoid stopping it needlessly.
     pub fn check_movable(&self, pid: u32) -> Result<(), String> {
         let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {

@@ -1,9 +1,9 @@
-//! Emulates `O_NOFOLLOW` on entries of a guest's `/proc` directory that are symlinks into the node's procfs
-//! (`fs::proc`) but are not symlinks natively.
+//! Makes `open` with `O_NOFOLLOW` work on the `/proc/PID` files and directories that afield implements as
+//! symlinks into the node's procfs (`fs::proc`).
 //!
-//! Such an `open` fails because of the link. The tracer repeats the call without `O_NOFOLLOW` and then
-//! restores the caller's registers. With `O_PATH`, the first call opens the link itself, so that descriptor
-//! is closed first.
+//! The symlink makes the guest's `open` fail, so the tracer repeats the call without `O_NOFOLLOW` and then
+//! restores the thread's registers. With `O_PATH`, the first attempt opens the symlink itself, and the tracer
+//! closes that descriptor before retrying.
 
 use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;

@@ -39,9 +39,10 @@ pub enum Order {
         seat: QuotaPermit,
         answer: SyncSender<io::Result<()>>,
     },
-    /// Home's reply to a fork request.
+    /// Home has answered the node's request `id` to fork a deputy. `result` is the new deputy's pid or an
+    /// errno.
     Forked { id: u64, result: Result<u32, i32> },
-    /// Home confirms that the deputy of `child`, which it had forked in advance, is now in the process group
+    /// Home confirms that the pre-forked deputy assigned to the new guest `child` is now in the process group
     /// of `parent`.
     Settled { parent: u32, child: u32 },
     /// Ask home to discard the unused deputies `pids`, which it forked in advance for future children of
@@ -49,7 +50,7 @@ pub enum Order {
     GiveBackSpares { parent: u32, pids: Vec<u32> },
     /// A signal from home for a guest that has not executed its program yet.
     EarlySignal { pid: u32, info: Box<[u8; 128]> },
-    /// A signal from home is pending for a guest.
+    /// Notifies the tracer that a signal relayed from home is now pending for guest `pid`.
     Signalled { pid: u32, info: Box<[u8; 128]> },
     /// Kill a guest immediately.
     Kill { pid: u32 },
@@ -91,20 +92,21 @@ pub enum Order {
     /// Complete a guest's socket receive call that delivers descriptors. Before it returns, install any
     /// `O_PATH` descriptors and, if needed, start intercepting `lseek`.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Start intercepting `lseek` or `readlink` in a thread's process, because these calls may now refer to
-    /// descriptors held at home. Schedule a seccomp filter for the end of the thread's current system call,
-    /// and run `then`.
+    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`, because these calls may now
+    /// refer to descriptors held at home. The required seccomp filter is installed when the thread's current
+    /// system call ends; `then` runs as soon as that is scheduled.
     Watch {
         tid: i32,
         watch: Watch,
         then: Task<OnWatched>,
     },
-    /// Stop all threads of the given guests, and then run `then`. Skip thread `sender`, which is already
-    /// blocked in the system call that needs the others stopped.
+    /// Stop all threads of the guests `pids`, then run the callback `then`. If a guest's system call
+    /// triggered this command, `sender` is the calling thread, which is already blocked and is skipped.
     Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
-        /// Wait one polling interval before checking whether all threads have stopped.
+        /// Whether the tracer waits for `QUIESCE_POLL_INTERVAL` before checking that all of the guests'
+        /// threads have stopped.
         later: bool,
         then: Task<OnQuiesced>,
     },
@@ -125,7 +127,8 @@ pub enum Order {
     Freeze,
     /// Resume frozen guests because home is reachable again.
     Thaw,
-    /// Keep any thread that stops from resuming while the kernel's file caches are invalidated.
+    /// The node's kernel file caches are being invalidated. Do not resume guest threads from ptrace stops
+    /// until `EndInvalidation`.
     BeginInvalidation,
     /// File cache invalidation is complete; resume the threads kept stopped since `BeginInvalidation`.
     EndInvalidation,
@@ -221,8 +224,8 @@ impl Orders {
         })
     }
 
-    /// Queues a command for the tracer. The queue needs no limit of its own: each command stems from an
-    /// in-flight request, notification or frame, and the number of those is bounded.
+    /// Queues a command for the tracer. The queue needs no size limit, because commands stem from events such
+    /// as guests' system calls and home's messages, of which only a bounded number can be in flight.
     pub fn send(&self, order: Order) {
         // The receiver lives as long as `self`.
         let _ = self.sender.send(order);

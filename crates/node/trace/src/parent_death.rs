@@ -16,8 +16,9 @@ use super::{CallAnswer, Process, Resume, Tracer, resume};
 const EXITING: u64 = 4;
 
 impl Tracer {
-    /// Answers the `PR_SET_PDEATHSIG` call of `pid`, after arranging for its parent thread to stop on exit.
-    /// Without that stop, a thread group leader's exit is reported only after all other threads have exited.
+    /// Completes the `prctl(PR_SET_PDEATHSIG)` of guest `pid`, after requesting a ptrace exit stop for its
+    /// parent thread. Without that stop, the tracer would not see a main thread exit until the rest of its
+    /// process had exited.
     pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
@@ -36,8 +37,8 @@ impl Tracer {
         }
     }
 
-    /// Arranges a `PTRACE_EVENT_EXIT` stop for a process's parent thread. The thread is interrupted so that
-    /// it cannot exit before that is enabled.
+    /// Requests a `PTRACE_EVENT_EXIT` stop for the parent thread of guest `pid`. Interrupts that thread, so
+    /// that it cannot exit before the tracer has set `PTRACE_O_TRACEEXIT`.
     fn request_exit_stop(&mut self, pid: u32) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))
@@ -75,8 +76,9 @@ impl Tracer {
         resume(tid, Resume::Run(0));
     }
 
-    /// Reparents an exiting thread's children to another thread of its process. Returns the children that
-    /// need a parent-death signal; none if the whole process is exiting, since home then signals them.
+    /// Reparents the children of the exiting thread `tid` to another thread of process `pid`, and returns
+    /// those that need their `PR_SET_PDEATHSIG` signal. Returns none if the whole process is exiting, because
+    /// home then sends these signals.
     pub(super) fn reparent_children(&mut self, pid: u32, tid: i32) -> Vec<u32> {
         let is_its = |child: &Process| child.parent_thread == Some(tid);
         if !self.processes.values().any(is_its) {
@@ -118,9 +120,8 @@ impl Tracer {
         }
     }
 
-    /// Reassigns the children of thread `before` to thread `now`, whose exit will trigger their
-    /// `PR_SET_PDEATHSIG` signals. `now` is the thread that survived an `execve`, or `None` if the parent
-    /// process has exited.
+    /// Makes `now` the parent thread, for `PR_SET_PDEATHSIG`, of all children of thread `before`. `now` is
+    /// the thread that survived an `execve`, or `None` if the parent process has exited.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {

@@ -25,8 +25,9 @@ pub(super) struct PartialWrite {
     done: u64,
     /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// The system call (`sendto` or `recvfrom`) and `MSG_*` flags with which to finish a partial transfer, or
-    /// `None` for `write`. Even a plain write is first continued with `sendto`, which can suppress `SIGPIPE`.
+    /// The system call (`sendto` or `recvfrom`) and `MSG_*` flags used to transfer the remaining bytes;
+    /// `None` selects `write`. The tracer tries `sendto` first even if the guest called `write`, because
+    /// `sendto` can suppress `SIGPIPE`.
     message: Option<(i64, u64)>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -59,8 +60,8 @@ impl Tracer {
         }
     }
 
-    /// Resumes a thread, first making it repeat a failed `O_NOFOLLOW` open or finish a partial write, if
-    /// either is pending.
+    /// Resumes a guest thread from a ptrace stop. If needed, first injects system calls to retry an `open`
+    /// without `O_NOFOLLOW`, or to finish a write that the stop cut short.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
             && thread.operation.is_none()

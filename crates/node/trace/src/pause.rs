@@ -14,7 +14,8 @@ const PAUSES_MAX: usize = 64;
 /// A reason for keeping a guest paused. Several can apply at once, and the guest resumes when none is left.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Pause {
-    /// Home has requested the pause with this id.
+    /// Home has asked for the guest to be paused. The value identifies this pause, so that home can end it
+    /// later.
     Home(u64),
     /// The guests use more memory than the node can spare.
     Memory,

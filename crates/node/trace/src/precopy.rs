@@ -15,11 +15,11 @@ pub struct PrecopyState {
     /// The Unix socket from which the process being restored receives the migrating guest's descriptors, as a
     /// descriptor number in that process.
     pub channel: u32,
-    /// Number of descriptors that the process being restored must receive from the socket `channel`. They are
-    /// numbered from 0 as they arrive.
+    /// Number of descriptors that the process being restored must receive over the socket `channel`. They
+    /// become its descriptors 0 to `count - 1`, in order of arrival.
     pub count: u32,
-    /// Numbers of dummy descriptors that only fill gaps in the guest's descriptor numbering. They are closed
-    /// after being received.
+    /// The descriptor numbers that the migrating guest does not use. The restored process receives dummy
+    /// descriptors to fill these gaps, and then closes them.
     pub unused: Vec<u32>,
     /// Descriptors to mark close-on-exec.
     pub closed_on_execve: Vec<u32>,
@@ -81,8 +81,8 @@ impl Tracer {
 /// Installs a migrating guest's descriptors in the process being restored, by injecting `recvmsg` calls. They
 /// get their original numbers because the kernel assigns the lowest free ones in order.
 fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
-    /// Offsets of the `struct iovec`, the data byte and the control buffer in the guest memory used for the
-    /// injected `recvmsg`. They follow the `struct msghdr`.
+    /// The layout of the injected `recvmsg` call's arguments in guest memory: offsets of the `struct iovec`,
+    /// the one-byte payload and the ancillary data. The `struct msghdr` is at offset 0.
     const PLACES: [u64; 3] = [56, 72, 80];
     let failed = |error: std::io::Error| format!("its descriptors: {error}");
     let place = restore.scratch();

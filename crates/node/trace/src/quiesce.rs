@@ -28,16 +28,16 @@ use crate::signalfd::RED_ZONE_BYTES;
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// A callback that runs on a worker thread once all threads of a set of guests are stopped or blocked. Its
-/// argument is false if the thread whose system call needed them stopped has since exited.
+/// argument is false if the guests were stopped on behalf of a thread that has since exited.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The thread, if any, whose system call needs the other guest threads stopped. It is blocked in that
-    /// call, so it need not be stopped itself.
+    /// The guest thread, if any, whose system call triggered this request to stop guests. That thread is
+    /// already blocked in the call, so the tracer need not stop it.
     sender: Option<i32>,
-    /// The earliest time at which to report that the guests have stopped. The delay covers threads that seem
-    /// stopped but have yet to reach their ptrace stop.
+    /// The earliest time at which the tracer may report the guests as stopped. This gives threads that only
+    /// appear stopped time to reach their ptrace stop.
     from: Option<Instant>,
     then: OnQuiesced,
 }
@@ -55,8 +55,8 @@ pub struct InjectedCall {
 const DATA_BYTES: usize = 12;
 
 impl InjectedCall {
-    /// Creates the pseudo system call `TAKE_DESCRIPTORS`. It blocks a thread in a seccomp notification, so
-    /// that descriptors can be installed in its process.
+    /// Creates a call to the fake system call number `TAKE_DESCRIPTORS`. A guest thread that makes this call
+    /// blocks in a seccomp notification, which lets afield install descriptors in the guest.
     pub fn take() -> Self {
         Self {
             number: TAKE_DESCRIPTORS.into(),
@@ -96,8 +96,8 @@ pub(super) struct Injection {
     blocked: u64,
     /// Address of a `syscall` instruction in the guest.
     instruction: u64,
-    /// Address of scratch space below the thread's stack, for an injected call's memory argument. The next
-    /// field saves its original contents.
+    /// Address of scratch memory below the thread's stack, where the tracer puts a struct to pass to an
+    /// injected system call. `saved_scratch` holds the overwritten bytes.
     scratch: u64,
     saved_scratch: Option<[u8; DATA_BYTES]>,
     calls: VecDeque<InjectedCall>,
@@ -105,7 +105,8 @@ pub(super) struct Injection {
     begun: bool,
 }
 
-/// Calls that fail with `EINTR` after any stop if their socket has a timeout.
+/// The system calls that fail with `EINTR` if their thread is stopped while blocked on a socket with a
+/// timeout.
 const TIMED: [i64; 12] = [
     libc::SYS_read,
     libc::SYS_readv,
@@ -122,9 +123,9 @@ const TIMED: [i64; 12] = [
 ];
 
 impl Tracer {
-    /// Stops all threads of the given guests, except the already blocked thread `sender`, and then calls
-    /// `then`. If `later` is set, the callback waits at least one polling interval, for threads that have yet
-    /// to reach a stop.
+    /// Stops all threads of the guests `pids`, except the already blocked thread `sender`, and then runs the
+    /// callback `then`. `later` delays the callback by at least `QUIESCE_POLL_INTERVAL`, giving threads time
+    /// to reach their ptrace stops.
     pub(super) fn quiesce(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnQuiesced) {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.quiesced.insert(pid) {
@@ -201,8 +202,9 @@ impl Tracer {
         }
     }
 
-    /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended. A child that is
-    /// migrating to call `execve` elsewhere does not count, since it takes a copy of the parent's memory.
+    /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended. Returns false if the
+    /// child is migrating in order to call `execve` on another machine, because it then gets its own copy of
+    /// the parent's memory.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register

@@ -122,9 +122,9 @@ impl Tracer {
         }
     }
 
-    /// Starts installing the `O_PATH` descriptors that a stopped thread has just been sent in a socket
-    /// message. Injected calls fetch each from the temporary socket in which it is queued. Returns false if
-    /// there are none or injection fails.
+    /// Starts installing the `O_PATH` descriptors that the stopped thread `tid` was sent with `SCM_RIGHTS`.
+    /// Each descriptor is queued in a temporary socket, so the tracer injects system calls to receive it.
+    /// Returns false if there are no such descriptors or the injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
         let Some(mut received) = self
             .threads

@@ -179,8 +179,8 @@ fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> s
     memory::write(tid, registers.rsi + FLAGS, &u64::from(flags).to_ne_bytes())
 }
 
-/// Restores the buffer of a finished `readlink`, and repeats the call under an afield-specific system call
-/// number, so that afield answers it instead of the kernel.
+/// Makes a guest thread repeat its `readlink` under a fake system call number, so that afield answers instead
+/// of the node's kernel. First restores the call's output buffer to its `former` contents.
 fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Result<()> {
     let Some(number) = link_at_home(registers.orig_rax) else {
         return Ok(());
@@ -207,9 +207,9 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Overwrites the guest's result `shown` with the attributes in `truth`, a `struct stat` from home. `shown`
-/// is a `struct statx` if `extended`, otherwise a `struct stat`. `here` is the file system's device number on
-/// the node, if it differs from the one in `shown`.
+/// Copies the attributes in `truth`, a `struct stat` from home, into a guest's `stat` result `shown`. That
+/// result is a `struct statx` if `extended` is true. `here`, if given, is the file system's device number on
+/// the node, and replaces the one in `shown`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];

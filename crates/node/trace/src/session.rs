@@ -9,11 +9,12 @@ use afield_link::wire::Usage;
 /// The callbacks through which the tracer reports guests' forks, signals and exits to the rest of the node,
 /// and cancels their forwarded system calls. Call IDs come from the node's table of guests.
 pub trait Session: Debug + Send + Sync {
-    /// Records a signal from home for a guest. Returns false if the guest has already received it.
+    /// Records that home has relayed a signal to guest `pid`. Returns false if the signal is a duplicate,
+    /// such as a `SIGCHLD` that the node has already delivered.
     fn record_signal(&self, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool;
 
-    /// Kills a guest, so that it cannot run again when home answers one of its pending system calls. Returns
-    /// whether the guest exists.
+    /// Kills guest `pid` and returns whether it existed. Afterwards, not even a reply from home to a pending
+    /// system call can make the guest run again.
     fn kill(&self, pid: u32) -> bool;
 
     /// Records that process `maker` has created guest `pid`. `exit_signal` is `None` if the new guest is a
@@ -23,7 +24,8 @@ pub trait Session: Debug + Send + Sync {
     /// Reports a guest's exit, first to home and then to the guest's parent.
     fn ended(&self, pid: u32, status: i32, usage: Usage);
 
-    /// Removes an exited process without reporting its exit.
+    /// Removes the exited guest `pid` from the node's records of parents and children, without reporting its
+    /// exit.
     fn forget(&self, pid: u32);
 
     /// Returns whether a thread can be treated as stopped because it is blocked in an intercepted system

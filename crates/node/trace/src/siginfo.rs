@@ -52,8 +52,8 @@ impl SignalInfos {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Stores a siginfo and returns the `si_value` to send with the signal, by which the siginfo is found on
-    /// delivery.
+    /// Saves the original siginfo of a signal for guest `pid`, and returns a lookup key. Send the key as the
+    /// signal's `si_value`, so that the tracer can restore the siginfo on delivery.
     pub(super) fn store(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
         let mut kept = self.lock();
         kept.last_key = kept.last_key.wrapping_add(1);
@@ -82,7 +82,8 @@ impl SignalInfos {
         MARK | u64::from(key)
     }
 
-    /// Discards the siginfo stored under `value` because its signal could not be sent.
+    /// Discards the saved siginfo of a signal that could not be sent to guest `pid`. `value` is the key that
+    /// `store` returned for the siginfo.
     pub(super) fn drop_unsent(&self, pid: u32, value: u64) {
         if let Some(siginfos) = self.lock().processes.get_mut(&pid) {
             siginfos.retain(|info| info.key != value as u32);
@@ -108,8 +109,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// Removes and returns the oldest original siginfo saved for `signal` to process `pid`. Used when the
-    /// delivered signal does not identify its saved siginfo by a key in `si_value`.
+    /// Removes and returns the oldest siginfo saved for guest `pid` with signal number `signal`. This is the
+    /// fallback for a signal that carries no lookup key in its `si_value`.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;
@@ -141,9 +142,9 @@ impl SignalInfos {
     }
 }
 
-/// Returns whether the siginfo `shown` describes a signal sent from outside the sandbox, other than one
-/// relayed from home. Returns false for thread-directed signals, whose only outside sender is afield acting
-/// for the kernel.
+/// Returns whether the siginfo `shown` belongs to a signal that came from outside the guest's sandbox and was
+/// not relayed from home. Thread-directed signals never count: only afield sends those from outside, to
+/// emulate signals from the kernel.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()
@@ -153,8 +154,8 @@ fn word_in(shown: &[u8; INFO_BYTES], at: usize) -> i32 {
     i32::from_ne_bytes([shown[at], shown[at + 1], shown[at + 2], shown[at + 3]])
 }
 
-/// Returns the key under which the original siginfo of a signal relayed from home is stored. The key is read
-/// from the `si_value` of the delivered siginfo `shown`, if present.
+/// If the siginfo `shown` belongs to a signal relayed from home, returns the key in its `si_value`. The
+/// signal's original siginfo is stored under that key.
 fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
     let value = (info::VALUE..info::VALUE + 8)
         .rev()

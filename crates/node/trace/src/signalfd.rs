@@ -177,8 +177,8 @@ impl Tracer {
     }
 }
 
-/// Returns registers with the `seccomp` arguments for a filter that traces `calls`. The filter is written
-/// below the thread's stack.
+/// Prepares a `seccomp` call that makes the system calls `calls` stop in the tracer. Writes the BPF program
+/// below the stack of thread `tid`, and returns `registers` with the arguments filled in.
 pub(crate) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io::Result<Registers> {
     let program = filter::tracing(calls);
     // `struct sock_fprog`, followed by the instructions.
@@ -197,7 +197,8 @@ pub(crate) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io:
     Ok(registers)
 }
 
-/// Returns the guest buffers that received the first `total` bytes of a read.
+/// Returns the address and length of each range of guest memory filled by a `read`-family system call, given
+/// that the call returned `total` bytes.
 fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u64, usize)>> {
     let number = registers.orig_rax as i64;
     if number == libc::SYS_read || number == libc::SYS_pread64 {

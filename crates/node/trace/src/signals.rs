@@ -45,17 +45,17 @@ const ERESTARTSYS: i64 = 512;
 const ERESTARTNOINTR: i64 = 513;
 
 impl Handle {
-    /// Delivers a signal that the deputy received. Runs on the thread that reads messages from home, so that
-    /// the signal is pending before any later reply reaches the guest. `is_new` returns false if the guest
-    /// has already received the signal.
+    /// Delivers to guest `pid` a signal that its deputy received, unless `is_new` reports that the guest
+    /// already got the signal. Runs on the thread that reads home's messages, so that the signal is pending
+    /// before any later system call result reaches the guest.
     pub fn deliver(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) {
         if self.make_pending(pid, siginfo, is_new) {
             self.report_pending(pid, siginfo);
         }
     }
 
-    /// Queues a signal from home for a guest. Returns false if it was dropped, or deferred until the guest
-    /// has started.
+    /// Makes a signal relayed from home pending for guest `pid`. Returns false if the signal was instead
+    /// dropped, or deferred until the guest has started.
     fn make_pending(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) -> bool {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
         if !(1..=64).contains(&signal) || signal == libc::SIGKILL || signal == libc::SIGSTOP {
@@ -73,9 +73,8 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Keeps the tracer from discarding a signal that a guest queued, or that was pending when guest `pid`
-    /// migrated here. If such a signal has no sender pid, it would otherwise seem to come from outside the
-    /// sandbox.
+    /// Registers a signal that a guest queued, or that was pending when guest `pid` migrated here. The tracer
+    /// discards unregistered signals without a sender pid, assuming that they come from outside the sandbox.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -130,11 +129,12 @@ fn is_dropped(leader: i32, signal: i32) -> bool {
 /// Timeout for reading a process's `/proc/PID/syscall`.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Maximum number of helper threads that read `/proc/PID/syscall`. Only one takes requests. The others are
-/// stuck in a read until the inspected process finishes `execve`, and then exit.
+/// Maximum number of helper threads that read `/proc/PID/syscall`. Only one is in use at a time. The others
+/// are stuck reading that file for a process in `execve`, and exit once their read returns.
 const PROBE_THREADS_MAX: usize = 5;
 
-/// A process to inspect, and the channel for reporting whether it is in `sigtimedwait`.
+/// A request for a helper thread to check whether a process is blocked in `sigtimedwait`: the pid, and a
+/// channel for the answer.
 type ProbeRequest = (i32, Sender<bool>);
 
 static PROBE_THREAD: Mutex<Option<Sender<ProbeRequest>>> = Mutex::new(None);
@@ -207,8 +207,8 @@ fn force_restart(tid: i32) {
     }
 }
 
-/// Returns whether a handled signal would interrupt a thread's current system call in a native run. This
-/// holds for calls that can block, except on a non-blocking socket.
+/// Returns whether a signal handler would interrupt the thread's current system call if the process ran
+/// without afield. Calls that can block are interruptible, unless made on a non-blocking socket.
 fn is_interruptible(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
@@ -240,11 +240,11 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a signal from home that arrived before the guest had started, and records it in case a new
-    /// child must also get it as a process-group signal.
+    /// Delivers a signal that home sent before guest `pid` had started. Also records the signal, because a
+    /// child being forked must get it too if it was sent to the process group.
     ///
-    /// This bypasses the tracer's command queue. Otherwise home's reply to a later fork could be handled
-    /// first, and that child would miss the signal.
+    /// The signal is recorded at once, not through the tracer's command queue. Otherwise a later fork could
+    /// complete first, and its child would miss the signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -252,7 +252,8 @@ impl Tracer {
         }
     }
 
-    /// Records that a signal from home is pending for a guest, and interrupts a forwarded call if necessary.
+    /// Records that a signal from home is pending for guest `pid`. If the thread that will get the signal is
+    /// waiting for a system call at home, interrupts that call.
     pub(super) fn signalled(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let signal = i32::from_ne_bytes([siginfo[0], siginfo[1], siginfo[2], siginfo[3]]);
         self.recent_signals.note(pid, siginfo, Instant::now());
@@ -274,7 +275,8 @@ impl Tracer {
         }
     }
 
-    /// Interrupts the forwarded call, if any, of the thread that the kernel selects for a new signal.
+    /// Finds the thread of guest `pid` to which the kernel will deliver `signal`. If that thread is waiting
+    /// for a system call forwarded to home, interrupts the call.
     pub(super) fn interrupt_waiting(&mut self, pid: u32, signal: i32) {
         let threads: Vec<(i32, Option<u64>)> = {
             let register = self.mount.guests.lock();
@@ -316,7 +318,8 @@ impl Tracer {
         }
     }
 
-    /// Returns how long the tracer may sleep before it must poll; `None` means indefinitely.
+    /// Returns how long the tracer may sleep before checking guest threads for changes that raise no event,
+    /// such as a pending timer signal. `None` means indefinitely.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let frozen = (self.frozen && !self.threads.is_empty()).then_some(super::hold::FROZEN_POLL_INTERVAL);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
@@ -365,8 +368,9 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a signal came from a non-guest process on the node. A batch system or service manager
-    /// that stops a node also signals its guests, which must survive to migrate away.
+    /// Returns whether a guest's signal was sent by a process on the node that is not a guest. A batch system
+    /// or service manager sends such signals when shutting a node down, and guests must survive them in order
+    /// to migrate away.
     fn is_from_node(&self, tid: i32, pid: u32, signal: i32) -> bool {
         if !ptrace::signal_info(tid).is_ok_and(|shown| siginfo::is_from_outside(&shown)) {
             return false;

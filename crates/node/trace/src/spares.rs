@@ -1,8 +1,8 @@
-//! Pids of spare deputies, which home forks in advance so that a guest's fork needs no round trip.
+//! Tracks spare deputies, which home forks in advance so that a guest's `fork` needs no round trip.
+//! `home::agent::spares` describes which guests get spares and when.
 //!
-//! `home::agent::spares` describes which guests get spares and when. The thread that reads home's messages
-//! updates the list directly. So if home discards a spare and then replies to a guest's call, the resumed
-//! guest cannot use that spare.
+//! The table of spares is updated directly by the thread that reads home's messages. A discarded spare is
+//! therefore gone from the table before any later reply from home lets a guest resume and fork.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};

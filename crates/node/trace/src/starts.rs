@@ -1,4 +1,4 @@
-//! Reports the result of starting a guest to the party that requested it.
+//! Reports whether a guest has started: to home for a new job, or to the restoring thread for a migration.
 
 use std::collections::HashMap;
 use std::sync::mpsc::Sender;
@@ -50,8 +50,8 @@ impl Handle {
         }
     }
 
-    /// Registers `waiting` to receive the result of starting the process into which the migrating guest `pid`
-    /// will be restored.
+    /// Records that a process is being started for guest `pid`, which is migrating to this node. The channel
+    /// `waiting` will receive the result of that start.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
         self.starting().insert(pid, StartWaiter::Moved(waiting));
     }

@@ -30,8 +30,9 @@ pub enum Watch {
     /// Intercept `lseek`, because the process has received over a socket a file whose offset is kept at home.
     /// The default seccomp filter covers only the descriptor numbers that the job inherited.
     Seeks,
-    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. From any other
-    /// directory, the FUSE server notices a `readlink` of a descriptor during path lookup.
+    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. From other
+    /// directories no interception is needed, because resolving a path to `/proc/PID/fd/N` involves the FUSE
+    /// server.
     Links,
 }
 

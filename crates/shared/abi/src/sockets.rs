@@ -129,7 +129,7 @@ pub const FILTER_INSTRUCTIONS_MAX: usize = 4096;
 /// How the value of a socket option is forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OptionValue {
-    /// The value is copied as plain bytes.
+    /// The socket option's value is copied between the node and home as plain bytes.
     Bytes,
     /// The option value is a `struct sock_fprog`. The BPF instructions that it points to are sent to home in
     /// place of the struct.

@@ -27,13 +27,13 @@ pub struct LockRequest {
     pub until: Option<Time>,
     /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
-    /// Number of additional, consecutive fencing tokens to reserve for the lock holder, which normally gets
-    /// one. The holder is told only the highest token.
+    /// Number of consecutive fencing tokens to reserve for the lock holder in addition to the usual one. The
+    /// lock grant reports only the highest of them.
     pub extra_tokens: u64,
 }
 
-/// What the caller must do next for a lock that needs a majority of lock servers: send a message to one
-/// server, or report an event such as the grant.
+/// An output of the state machine that acquires a lock from a majority of lock servers: a message to send to
+/// a server, or an event to report to the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send this protocol line to the server with this index.
@@ -53,7 +53,7 @@ pub enum Action {
 enum Vote {
     /// The client has not yet asked this lock server for the lock.
     Open,
-    /// The request has been sent and awaits a reply.
+    /// The client has asked this lock server for the lock, and is waiting for the reply.
     Asked,
     /// The server granted the lock with this fencing token.
     Granted(u64),
@@ -62,7 +62,7 @@ enum Vote {
     Raising,
     /// The server granted the lock and will issue only higher fencing tokens to later holders.
     Agreed,
-    /// The server is unreachable or has revoked the lock.
+    /// This lock server is unreachable, or has revoked the lock that it granted to the client.
     Gone,
 }
 
@@ -82,8 +82,9 @@ pub struct Agreement {
 }
 
 impl Agreement {
-    /// Starts a lock request. `authorities` has `Ok` for each reachable server and an error message for the
-    /// others. All participants must use the same servers in the same order.
+    /// Starts acquiring a lock from a majority of lock servers. `authorities` has one entry per server: `Ok`
+    /// if it is reachable, otherwise an error message. All clients of the lock must list the same servers in
+    /// the same order.
     pub fn new(now: Time, terms: LockRequest, authorities: &[Result<(), String>]) -> Self {
         let trouble = authorities.iter().find_map(|reached| reached.clone().err());
         let vote = |reached: &Result<(), String>| if reached.is_ok() { Vote::Open } else { Vote::Gone };
@@ -130,7 +131,8 @@ impl Agreement {
         }
     }
 
-    /// Returns the next message to send to a lock server, or the next lock event to report to the client.
+    /// Dequeues the caller's next action: send a message to a lock server, or report an event such as the
+    /// granting of the lock.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }

@@ -18,26 +18,26 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of packets buffered at one end of a direct channel between two mailbox clients; `BYTES_MAX`
-/// limits their total size. Beyond either limit, the client must send through the mailbox server instead.
+/// Maximum number of packets buffered at one end of a direct channel between two mailbox clients. A client
+/// that would exceed this number, or `BYTES_MAX` bytes, must send through the mailbox server instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Number of unacknowledged packets at which a receiver sends an acknowledgement even if it has no data to
-/// send. The next constant is the same threshold in bytes.
+/// Number of unacknowledged packets at which a mailbox client acknowledges them to its peer, even with no
+/// data to send. `UNACKED_BYTES_MAX` is the corresponding threshold in bytes.
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
 /// The role of a mailbox client that exchanges messages directly with its peer, bypassing the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// The mailbox client only sends messages to its peer, and expects no replies.
+    /// The mailbox client only sends messages, and expects no replies.
     Sender,
-    /// The mailbox client sends requests to its peer and reads the replies in order.
+    /// The mailbox client sends RPC requests to another client, and reads the replies in order.
     Caller,
-    /// The mailbox client only receives messages from its peer, and sends no replies.
+    /// The mailbox client only receives messages, and sends no replies.
     Receiver,
-    /// The mailbox client receives requests from its peer and replies to each.
+    /// The mailbox client receives RPC requests from another client, and replies to each.
     Server,
 }
 
@@ -46,14 +46,15 @@ pub enum Role {
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// Cumulative acknowledgement: how many packets from the opposite direction this packet's sender has
-    /// consumed. A request counts once it is answered, any other packet once it is read.
+    /// Cumulative acknowledgement: the number of packets that the sender of this packet has consumed from its
+    /// peer. An RPC request counts as consumed once answered, and any other packet once read.
     pub done: u64,
     /// The payload written by the client.
     pub body: Vec<u8>,
 }
 
-/// The error returned when an endpoint's send buffer is full.
+/// The error returned when a mailbox client cannot send directly to its peer, because too much data is still
+/// unacknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full;
 
@@ -65,13 +66,14 @@ pub struct InvalidPacket;
 /// The mailbox server needs them to resume relaying the clients' messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
-    /// Number of packets that the client has written.
+    /// Number of packets that this mailbox client has sent directly to its peer.
     pub written: u64,
-    /// The written packets that the peer has not acknowledged.
+    /// The packets that this mailbox client has sent directly to its peer without receiving an
+    /// acknowledgement.
     pub kept: Vec<Vec<u8>>,
     /// Number of packets that the client has read.
     pub read: u64,
-    /// The received packets that the client has not read.
+    /// The packets that this mailbox client has received directly from its peer but has not read.
     pub unread: Vec<Vec<u8>>,
 }
 
@@ -85,8 +87,8 @@ pub struct Endpoint {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of received packets that this end of the channel has acknowledged. The next field counts the
-    /// bytes that its client has read since the last acknowledgement.
+    /// Number of packets from the remote mailbox client that this endpoint has acknowledged. `unacked_bytes`
+    /// counts the bytes read since the last acknowledgement.
     acknowledged: u64,
     unacked_bytes: usize,
     needs_wakeup: bool,
@@ -109,11 +111,10 @@ impl Endpoint {
         }
     }
 
-    /// Turns a message written by the local mailbox client into a packet for its peer. Returns `None` if the
-    /// client may not write, because it only receives or has no request to answer.
+    /// Wraps a message from the local mailbox client in a packet for the remote client. Returns `None` if the
+    /// local client may not send, because it is receive-only or has no request to answer.
     ///
     /// # Errors
-    ///
     /// Fails without changing any state if the send buffer is full.
     pub fn write(&mut self, body: Vec<u8>) -> Result<Option<Packet>, Full> {
         if self.role == Role::Receiver || self.role == Role::Server && self.read == self.written {
@@ -130,18 +131,20 @@ impl Endpoint {
         Ok(Some(self.make_packet(self.written, body)))
     }
 
-    /// Returns whether the client can read a message now.
+    /// Returns whether the local mailbox client can read a message from its peer now. A client that serves
+    /// RPC requests must answer each before reading the next.
     pub fn has_next(&self) -> bool {
         !self.unread.is_empty() && (self.role != Role::Server || self.read <= self.written)
     }
 
-    /// Returns and clears the flag that a message has become readable. If it was set, the caller must wake
-    /// the mailbox client, which may be polling its connection.
+    /// Returns whether a message has become readable since the last call to this method. If so, the caller
+    /// must wake the local mailbox client, which may be blocked in `poll`.
     pub fn take_wakeup(&mut self) -> bool {
         std::mem::take(&mut self.needs_wakeup) && self.has_next()
     }
 
-    /// Returns the next readable message, if any, without consuming it.
+    /// Returns the next message that the local mailbox client can read from its peer, without consuming the
+    /// message.
     pub fn peek(&self) -> Option<&[u8]> {
         let next = self.unread.front().filter(|_| self.has_next());
         next.map(Vec::as_slice)
@@ -156,7 +159,8 @@ impl Endpoint {
         Some(body)
     }
 
-    /// Returns a standalone acknowledgement packet if one is due.
+    /// Returns an acknowledgement-only packet for the remote mailbox client, if enough of its packets or
+    /// bytes have been consumed since the last acknowledgement.
     pub fn acknowledge(&mut self) -> Option<Packet> {
         let is_due = self.done() - self.acknowledged >= UNACKED_MAX
             || self.done() > self.acknowledged && self.unacked_bytes >= UNACKED_BYTES_MAX;
@@ -190,7 +194,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns all unacknowledged packets, for retransmission to a peer endpoint that has just started.
+    /// Returns all packets that the remote mailbox client has not acknowledged, so that they can be resent
+    /// once its end of the channel is ready.
     pub fn retransmit(&self) -> impl Iterator<Item = Packet> {
         let first = self.written - self.kept.len() as u64 + 1;
         let done = self.done();
@@ -234,20 +239,23 @@ impl Endpoint {
 /// closes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// The messages that the receiving client has not read, or the requests that it has not answered.
+    /// The messages that were still unread, or RPC requests still unanswered, when a direct channel between
+    /// two mailbox clients closed.
     pub written: Vec<Vec<u8>>,
-    /// Whether the receiving mailbox client may already be working on the first request in `written`. If so,
-    /// that request must not be delivered to another client.
+    /// Whether the first message in `written` is an RPC request that its receiver may already be processing.
+    /// If so, the request must not be delivered to another receiver.
     pub call_in_progress: bool,
-    /// The replies that the requesting client has not read.
+    /// The RPC replies that a mailbox client had not yet read when its direct channel to the replying client
+    /// closed.
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Computes the messages that the mailbox server must take over when a direct channel between two clients
-/// closes. `front` and `back` are the final states of the sending and receiving ends.
+/// Computes the messages that the mailbox server must still deliver after a direct channel between two of its
+/// clients has closed.
 ///
-/// A state is `None` if its node is gone. `back` is also `None` if its node is unreachable and other clients
-/// should not wait for it. The receiver is then assumed to have processed only what it acknowledged.
+/// `front` and `back` are the final states of the sender and the receiver, or `None` if that client's node is
+/// gone. `back` is also `None` if the receiver is unreachable and other clients should not wait for it.
+/// Without `back`, only acknowledged messages count as processed.
 pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
@@ -273,9 +281,9 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the unprocessed packets in one direction of a closed channel between mailbox clients: all after
-/// the first `done`. They come from the send buffer of `writer` or, if that is lost, the receive buffer of
-/// `reader`.
+/// Returns the packets that one mailbox client (`writer`) sent directly to another (`reader`), skipping the
+/// first `done`, which were processed. Takes them from the writer's send buffer or, if that is lost, from the
+/// reader's receive buffer.
 fn outstanding(writer: Option<&EndpointState>, reader: Option<&EndpointState>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (

@@ -25,9 +25,9 @@ pub const REQUESTS_MAX: usize = 65_536;
 /// The mode in which a lock is held.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Compatible with other shared holders.
+    /// Several clients may hold the lock at once, provided that all use this mode.
     Shared,
-    /// Excludes all other holders.
+    /// Only one client may hold the lock at a time.
     Exclusive,
 }
 
@@ -85,11 +85,12 @@ pub struct Entry {
 struct Claim {
     request: Request,
     since: Time,
-    /// The time at which the wait times out, or an unreachable holder's lease expires.
+    /// The time at which this lock request times out or, if its client holds the lock but is unreachable, at
+    /// which the lock is revoked.
     deadline: Option<Time>,
     token: Option<u64>,
     is_unreachable: bool,
-    /// Whether the holder has been notified of a waiter.
+    /// Whether the client holding the lock has been notified that another client is waiting for it.
     is_notified: bool,
 }
 
@@ -134,7 +135,8 @@ impl LockTable {
         self.tokens.end - self.tokens.start
     }
 
-    /// Returns whether a request may be blocked only because no fencing tokens are left.
+    /// Returns whether the lock table has run out of fencing tokens while a client is waiting for a lock.
+    /// Supplying more tokens may unblock that client.
     pub fn lacks_tokens(&self) -> bool {
         self.tokens.is_empty() && self.claims.len() > self.held
     }

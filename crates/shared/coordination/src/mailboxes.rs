@@ -43,11 +43,12 @@ pub const LEASE: Duration = Duration::from_secs(10);
 /// The point at which a message is acknowledged to its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Acknowledgement {
-    /// No acknowledgement. The message is dropped if it cannot be stored or delivered immediately.
+    /// The sender gets no acknowledgement. Its message is dropped unless it can be queued or delivered
+    /// immediately.
     None,
-    /// Acknowledge once the mailbox has stored the message.
+    /// The sender gets an acknowledgement once its message is stored in the queue.
     Kept,
-    /// Acknowledge once a receiver has confirmed the message.
+    /// The sender gets an acknowledgement once a receiver has confirmed receipt of the message.
     Received,
     /// Acknowledge with the receiver's reply, as in a remote procedure call.
     Answered,
@@ -68,16 +69,18 @@ pub struct Message {
     pub body: Arc<Vec<u8>>,
     /// The acknowledgement that the sender waits for.
     pub acknowledgement: Acknowledgement,
-    /// Whether the mailbox may store the message. If not, it is delivered only to a waiting receiver.
+    /// Whether this message may be stored in its queue for later delivery. If not, it is delivered only to a
+    /// waiting receiver.
     pub keep: bool,
     /// The sender's deadline. `None` waits forever.
     pub until: Option<Time>,
 }
 
-/// The result of a send, call or receive request.
+/// The result of a client's attempt to send to or receive from a mailbox.
 #[derive(Debug, Clone)]
 pub enum Outcome {
-    /// The message was stored or received, whichever the sender asked to wait for.
+    /// The send succeeded: the message was stored in its queue or acknowledged by a receiver, whichever the
+    /// sender chose to wait for.
     Sent,
     /// The receiver's reply to a message that asked for one.
     Answer(Arc<Vec<u8>>),
@@ -89,7 +92,8 @@ pub enum Outcome {
     Unanswered,
     /// No reply will come, because the message's receiver exited or is unreachable.
     ReceiverGone,
-    /// A message for a receiver, which must acknowledge it.
+    /// A client's receive request has yielded this message from the queue. The client must acknowledge the
+    /// message.
     Received {
         /// The ID with which the receiver acknowledges the message.
         message: Ticket,
@@ -126,7 +130,8 @@ struct QueuedMessage {
     /// limits while it is queued.
     is_stored: bool,
     is_repeated: bool,
-    /// Whether the sender has disconnected or stopped waiting.
+    /// Whether the client that sent this message has disconnected or stopped waiting for the result of the
+    /// send.
     is_orphan: bool,
     /// The receiver that holds the message and has yet to acknowledge it.
     receiver: Option<Connection>,
@@ -135,8 +140,8 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Addresses `outcome` to this message's sender by adding the sender's request ID and connection. Returns
-    /// `None` if the sender is not waiting for a result.
+    /// Returns `outcome` together with the request ID and connection needed to report it to this message's
+    /// sender. Returns `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -174,7 +179,7 @@ pub struct Mailboxes {
     by_connection: BTreeSet<(Connection, Ticket)>,
     /// The delivered but unacknowledged messages, by receiver.
     unacknowledged: BTreeSet<(Connection, Ticket)>,
-    /// Unreachable connections, and the time at which each is treated as having exited.
+    /// Maps each unreachable mailbox client to the time at which it will be treated as having exited.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
@@ -194,8 +199,8 @@ impl Mailboxes {
         self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
 
-    /// Sends a message to its mailbox. The caller must first check for [capacity](Self::has_capacity). The
-    /// message's ID (`ticket`) must be higher than those of earlier messages.
+    /// Adds a message to its destination queue. The caller must first check for
+    /// [capacity](Self::has_capacity), and must assign message IDs (`ticket`) in increasing order.
     pub fn send(&mut self, now: Time, message: Message) {
         let (ticket, mailbox) = (message.ticket, Arc::clone(&message.mailbox));
         let until = match message.acknowledgement {
@@ -227,8 +232,8 @@ impl Mailboxes {
         }
     }
 
-    /// Requests the next message from `mailbox`, waiting at most until `until`. The caller must first check
-    /// for [capacity](Self::has_capacity).
+    /// Registers a client's request for the next message in the queue named `mailbox`, with the deadline
+    /// `until`. The caller must first check for [capacity](Self::has_capacity).
     pub fn receive(
         &mut self,
         now: Time,
@@ -255,8 +260,8 @@ impl Mailboxes {
         }
     }
 
-    /// Completes the delivery of a message, passing `answer` to the sender if it expects a reply. Returns
-    /// `false` if `receiver` does not hold the message.
+    /// Handles a receiver's acknowledgement of a message, and passes `answer` to the sender if the sender
+    /// expects a reply. Returns `false` if the message is not awaiting acknowledgement from `receiver`.
     pub fn acknowledge(&mut self, receiver: Connection, message: Ticket, answer: Arc<Vec<u8>>) -> bool {
         let is_its = |letter: &QueuedMessage| letter.receiver == Some(receiver);
         if !self.messages.get(&message).is_some_and(is_its) {
@@ -275,8 +280,8 @@ impl Mailboxes {
         true
     }
 
-    /// Cancels a pending send or receive request. A message already stored stays in the mailbox, unless it
-    /// expects a reply.
+    /// Cancels a client's pending send or receive on a mailbox. A message that is already stored stays
+    /// queued, unless its sender asked for a reply.
     pub fn withdraw(&mut self, connection: Connection, ticket: Ticket) -> bool {
         if !self.by_connection.contains(&(connection, ticket)) {
             return false;
@@ -356,7 +361,7 @@ impl Mailboxes {
         self.outcomes.pop_front()
     }
 
-    /// Returns whether a mailbox is empty and has exactly one waiting receiver.
+    /// Returns whether the mailbox named `mailbox` is empty and has exactly one waiting receiver.
     pub fn is_awaited(&self, mailbox: &str) -> bool {
         self.boxes
             .get(mailbox)
@@ -430,7 +435,8 @@ impl Mailboxes {
         }
     }
 
-    /// Delivers the first message to the first reachable receiver. Returns `false` if either is missing.
+    /// Delivers the oldest message in the queue `mailbox` to the first waiting receiver that is reachable.
+    /// Returns `false` if there is no message or no such receiver.
     fn deliver(&mut self, mailbox: &Arc<str>) -> bool {
         let Some(the_box) = self.boxes.get_mut(mailbox) else {
             return false;
@@ -523,8 +529,8 @@ impl Mailboxes {
         Some(letter)
     }
 
-    /// Returns the messages that a receiver has not acknowledged to their original positions in their
-    /// mailboxes. If a message expects a reply, its sender gets an error instead.
+    /// Requeues, at their original positions, the messages that the client on `connection` has received but
+    /// not acknowledged. An RPC request is not requeued; its sender gets an error instead.
     fn requeue(&mut self, connection: Connection) {
         let all = (connection, Ticket(0))..=(connection, Ticket(u64::MAX));
         let held: Vec<_> = self

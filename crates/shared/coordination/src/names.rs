@@ -71,7 +71,8 @@ pub enum Query {
 pub enum Missing {
     /// There is no such service.
     Service,
-    /// The name is registered only with these other versions.
+    /// Services with the requested name exist, but none has the requested version. The value lists the
+    /// available versions.
     Version(Vec<String>),
 }
 
@@ -128,8 +129,8 @@ impl Names {
         self.services.insert(registered.service.id, registered);
     }
 
-    /// Returns the reachable services that match `query` and are visible to `home`. Successive lookups rotate
-    /// which one comes first, to balance load.
+    /// Returns the reachable services that match `query` and are visible to clients on the machine `home`. To
+    /// balance load, the services take turns at being listed first.
     pub fn find(&mut self, query: &Query, home: Option<&str>) -> Result<Vec<Service>, Missing> {
         let reachable = self.services.values().filter(|registered| !registered.is_cut_off);
         let (mut found, mut others) = (Vec::new(), Vec::new());
@@ -258,7 +259,8 @@ impl Names {
     }
 }
 
-/// Returns whether the version `has` satisfies a request for `wanted`.
+/// Returns whether a service's version `has` matches the version prefix `wanted`. For example, `2` matches
+/// `2` and `2.1`, and an empty prefix matches every version.
 fn version_fits(wanted: &str, has: &str) -> bool {
     let rest = has.strip_prefix(wanted);
     wanted.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))

@@ -72,7 +72,8 @@ impl<'a> Line<'a> {
         self.words().next().unwrap_or_default()
     }
 
-    /// Returns the name of the target object: the second word, which must not be a `key=value` pair.
+    /// Returns the header line's second word, which names the lock, mailbox or service concerned. That word
+    /// must not be a `key=value` pair.
     pub fn name(self) -> Result<Cow<'a, str>, ProtocolError> {
         let word = self.words().nth(1).filter(|word| !word.contains('='));
         let word = word.ok_or_else(|| ProtocolError::Name(self.verb().to_owned()))?;

@@ -28,7 +28,7 @@ const BARRIER_REGISTRATIONS: u64 = 1 << 9;
 /// slow or busy machine, because the vDSO's clock functions retry after each timer tick.
 const STEPS_MAX: usize = 500;
 
-/// Maximum number of injected calls per batch.
+/// Maximum number of system calls injected into a tracee in one batch.
 const RECORDS: usize = 256;
 const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 
@@ -177,8 +177,8 @@ fn check_position(registers: &Registers, vdso: Option<memory::Span>) -> Result<(
     registers.is_native().then_some(()).ok_or(Refusal::NotNative)
 }
 
-/// Checks that system calls can safely be injected into a stopped process's main thread, and aborts that
-/// thread's rseq critical section. Used when the process's state is not being captured.
+/// Prepares a stopped process's main thread for injected system calls, without capturing the process. Checks
+/// that injection is safe, and aborts any rseq critical section that the thread is in.
 pub(crate) fn prepare_leader(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
     checks::before_injection(leader, threads)?;
     let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
@@ -500,12 +500,12 @@ fn capture_process_state(
     })
 }
 
-/// Returns the mask of `MEMBARRIER_CMD_REGISTER_*` commands that a process has issued. Each is one bit above
-/// the command for the barrier itself.
+/// Returns the mask of `MEMBARRIER_CMD_REGISTER_*` commands that a process has issued. Each such command is
+/// the corresponding barrier command shifted left by one.
 ///
-/// Linux before 6.3 cannot report registrations, so this makes the process try each barrier: a private one
-/// fails unless registered. The global barrier never fails and so always counts as registered, which is
-/// harmless.
+/// Linux before 6.3 cannot report registrations, so the process is made to try each barrier. A private
+/// barrier succeeds only if registered. The global barrier always succeeds and so always counts as
+/// registered, which is harmless.
 fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error> {
     let barriers = [
         libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED,
@@ -623,8 +623,8 @@ impl<'a> CallBatch<'a> {
         }
     }
 
-    /// Appends one system call per item to the batch to inject, and returns the index of the first. `call`
-    /// builds each from its item and the address of its output buffer.
+    /// Adds one system call to this batch for each item in `of`, and returns the index of the first call
+    /// added. `call` builds a system call from an item and the address of an output buffer in the tracee.
     fn add<T>(&mut self, of: &[T], call: impl Fn(&T, u64) -> Call) -> usize {
         let first = self.calls.len();
         let calls = of.iter().enumerate();

@@ -64,7 +64,8 @@ impl Ids {
         }
     }
 
-    /// Builds two pairs of calls: `setresgid` and `setresuid`, then `setfsgid` and `setfsuid`.
+    /// Builds the system calls that set these user and group IDs, as two pairs: `setresgid` and `setresuid`,
+    /// then `setfsgid` and `setfsuid`.
     fn calls(&self) -> [[Call; 2]; 2] {
         let [users @ .., file_user] = self.users.map(u64::from);
         let [groups @ .., file_group] = self.groups.map(u64::from);
@@ -134,7 +135,8 @@ impl Privileges {
     }
 }
 
-/// The credentials of a process at home.
+/// The credentials that a process has at home: user and group ids, capabilities, securebits and related
+/// settings.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credentials {
     privileges: Privileges,

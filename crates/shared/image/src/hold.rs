@@ -171,7 +171,7 @@ impl StoppedProcess {
     }
 }
 
-/// Returns whether a thread has exited and is not held as a zombie by a tracer.
+/// Returns whether a thread no longer exists, or has exited and has no tracer that must reap it.
 fn is_vanishing(tid: i32) -> bool {
     match procfs::status(tid) {
         Ok(status) => status.has_ended && status.tracer == 0,

@@ -88,9 +88,11 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
     Ok(())
 }
 
-/// Locates the copies of thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t` whose owner field is at
-/// `address`. Returns their distances in bytes before `address`. The caller overwrites these words, so the
-/// result is empty unless the whole structure looks like a lock held by `id`.
+/// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`. `address` is the
+/// lock's owner field, and each result is a byte offset to subtract from it.
+///
+/// Returns nothing unless the whole structure looks like a lock held by `id`, because the caller will
+/// overwrite these fields.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;
     const ERROR_CHECKING: u32 = 2;

@@ -203,7 +203,7 @@ pub struct Timer {
 }
 
 impl Timer {
-    /// The kernel's id for a thread's CPU-time clock; thread 0 is the caller.
+    /// Returns the `clockid_t` of thread `tid`'s CPU-time clock. A `tid` of 0 means the calling thread.
     pub(crate) fn clock_of_thread(tid: i32) -> i32 {
         !tid << 3 | 6
     }
@@ -257,7 +257,8 @@ pub struct Thread {
 pub struct Wait {
     /// Number of the system call that started the wait.
     pub call: i64,
-    /// When the timeout expires, in nanoseconds of `CLOCK_MONOTONIC` as the process sees it.
+    /// The time at which the interrupted system call times out, in nanoseconds of the process's
+    /// `CLOCK_MONOTONIC`.
     pub deadline_ns: u64,
 }
 

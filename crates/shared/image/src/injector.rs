@@ -37,7 +37,7 @@ impl Caller {
     }
 }
 
-/// Signal mask of a thread during injection.
+/// The signal mask of a thread while it runs injected system calls: all signals but `SIGTRAP` are blocked.
 pub const ALL_BUT_TRAP: u64 = !(1 << (libc::SIGTRAP - 1));
 
 /// Location in the tracee of the code that runs a batch of system calls, and of its list of calls.

@@ -1,7 +1,9 @@
-//! Transfers the contents of a memfd through one of the process's descriptors instead of a mapping.
+//! Transfers the contents of a migrating process's memfd, using the process's descriptor instead of a
+//! mapping.
 //!
-//! Each chunk consists of data, its file offset (`u64`), the descriptor number (`u32`), and the tag [`MARK`]
-//! where chunks of ordinary memory have their count of address ranges.
+//! Each transferred chunk holds data, its file offset (`u64`), the descriptor number (`u32`) and the tag
+//! [`MARK`]. The tag distinguishes it from a chunk of ordinary memory, which ends with a count of address
+//! ranges.
 
 use std::fs::File;
 use std::io;

@@ -21,8 +21,8 @@ const RECORD_BYTES: usize = 0x100;
 /// Offset of an endless loop in the page added below a moved process's original vDSO. A thread spins there
 /// while it passes from one tracer to another.
 pub(crate) const SPIN: u64 = 0xd00;
-/// Offset of the trampolines that jump to the current kernel's vDSO, within the page added below a moved
-/// process's original vDSO.
+/// Offset of the trampolines within the page that migration adds below a process's original vDSO. They
+/// redirect calls from that vDSO to the current kernel's.
 pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
@@ -34,7 +34,7 @@ pub struct Origin {
     pub cpu: Cpu,
     /// The features of the original CPU that were hidden from the program's libraries, to keep it portable.
     pub hidden: Features,
-    /// The address of the page that stores this record in the process, if an earlier move has created one.
+    /// The address of the page in the process's memory where an earlier move stored this `Origin`, if any.
     pub(crate) page: Option<u64>,
     /// Address ranges of vDSO copies from intermediate machines, kept because a thread may still return into
     /// them.

@@ -12,7 +12,8 @@ use crate::sys::memory::{self, Span};
 /// Maximum number of threads that write into one process. More would contend for its page tables.
 const THREADS_MAX: usize = 8;
 
-/// Number of consecutive chunks that a thread writes, so that threads rarely share a page table.
+/// Number of consecutive memory chunks that each thread writes into the restored process at a time. Batching
+/// them keeps the threads from contending for the same page table.
 const BATCH_CHUNKS: usize = 16;
 
 /// The latest contents of each page from any number of pre-copy rounds.
@@ -56,9 +57,11 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Adds pages sent after the process's final stop to the buffer of pre-copied pages, so that no page is
-    /// written into the process twice. If `chunk` has pages outside the sorted address ranges `present`, such
-    /// as shared memory, it is returned unbuffered.
+    /// Merges pages that were read after the source process's final stop into the buffer of pre-copied pages,
+    /// so that each page is restored only once.
+    ///
+    /// If any page of `chunk` lies outside the sorted address ranges `present`, as shared memory does,
+    /// returns `chunk` instead of buffering it.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {

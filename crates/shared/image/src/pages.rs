@@ -37,11 +37,12 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Pages that have ever been written, in mappings that are still registered for dirty-page tracking.
+    /// Pages that have ever been written, but only in mappings that are still registered for dirty-page
+    /// tracking.
     ///
-    /// Mappings created since tracking began are skipped, because the target machine still has the old
-    /// mappings and may be unable to store the new pages there. For example, the dynamic loader maps a
-    /// library's data over a mapping that extends past the end of the file.
+    /// Newer mappings are skipped, because the target machine does not have them yet, and its old mapping at
+    /// the same address may be unable to hold their pages. For example, the dynamic loader maps a library's
+    /// data over a mapping that extends past the end of the file.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,
@@ -284,7 +285,8 @@ impl Pages {
         Ok(kept.finish(bytes))
     }
 
-    /// Reads through `/proc/PID/mem`, which bypasses page protection.
+    /// Reads the address ranges `spans` of the process into `bytes` through `/proc/PID/mem`, which bypasses
+    /// page protection.
     fn read_forced(&self, spans: &[Span], bytes: &mut [u8]) -> io::Result<()> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         let mut at = 0;

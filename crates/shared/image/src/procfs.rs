@@ -30,7 +30,7 @@ pub struct Status {
     pub filters: u32,
     /// Whether the thread is in `SECCOMP_MODE_STRICT`.
     pub is_strict: bool,
-    /// `PR_SET_NO_NEW_PRIVS`
+    /// Whether the thread has `no_new_privs` set (`PR_SET_NO_NEW_PRIVS`).
     pub no_new_privileges: bool,
 }
 

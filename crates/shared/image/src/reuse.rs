@@ -1,8 +1,9 @@
-//! Decides which pre-copied pages can be reused when a later image of a process replaces an earlier one.
+//! Decides which pre-copied pages can be kept after a migrating process's mappings have changed.
 //!
-//! A program may `mremap` adjacent mappings that its kernel has merged. The kernel merges neighbours only if
-//! their pages came from one mapping; separately populated mappings stay separate. So when several earlier
-//! runs of memory have become contiguous, only one is reused. The others are mapped and sent again.
+//! Adjacent mappings that the source kernel has merged must also be merged on the target, because the program
+//! may `mremap` them as one. But the kernel does not merge mappings that were populated separately. So if
+//! several pre-copied ranges have become contiguous, only the largest is kept; the others are mapped and sent
+//! again.
 
 use std::collections::HashMap;
 
@@ -13,7 +14,8 @@ use crate::sys::memory::Span;
 /// agree in these.
 const KIND: u32 = flags::DROPPABLE | flags::GROWS_DOWN;
 
-/// Returns the contiguous runs of anonymous memory, each with its `KIND` flags.
+/// Returns the address ranges of anonymous memory, each with its flags masked by `KIND`. Adjacent mappings
+/// are merged if those flags are equal.
 fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     let mut runs: Vec<(Span, u32)> = Vec::new();
     let anonymous = |mapping: &&Mapping| matches!(mapping.content, Content::Anonymous { .. });

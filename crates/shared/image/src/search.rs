@@ -4,8 +4,8 @@
 use crate::image::Image;
 use crate::pages;
 
-/// Applies `test` to each pair of adjacent aligned words in the captured memory and returns the first match.
-/// The unused parts of stacks are skipped.
+/// Calls `test` on each pair of adjacent, aligned 64-bit words in a process's captured memory, and returns
+/// the first `Some` result. Stack memory below a thread's stack pointer is ignored.
 pub fn find_words<'a, T>(
     image: &Image,
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,

@@ -207,8 +207,9 @@ impl NodePriorities {
         }
     }
 
-    /// Raises an arriving process's nice value, scheduling policy number and `oom_score_adj` to at least the
-    /// node's; larger values mean lower priority. Returns the original values.
+    /// Lowers the priorities in an arriving process's image so that they do not exceed the node's, and
+    /// returns the original values. The nice value, scheduling policy number and `oom_score_adj` each become
+    /// the larger of the process's value and the node's.
     pub fn impose(&self, image: &mut Image) -> OwnPriorities {
         let mut own = OwnPriorities::default();
         for thread in &mut image.threads {

@@ -20,8 +20,8 @@ use crate::sys::ptrace;
 /// line that `ps` shows.
 const RESIDENT: u32 = flags::GROWS_DOWN | flags::LOCKED | flags::SEALED | flags::DROPPABLE | flags::COPIED;
 
-/// Divides a captured process's memory into the part that can be released, which is private, anonymous and
-/// writable, and the part that stays resident.
+/// Swaps out the private, anonymous, writable memory of a captured process. The rest of its memory stays
+/// resident.
 #[derive(Debug, Clone)]
 pub struct Swap {
     tid: i32,

@@ -1,5 +1,5 @@
-//! Lists the System V objects in a stopped process's IPC namespace. The process makes the calls, since a
-//! node's tracer is outside that namespace.
+//! Lists the System V IPC objects in a stopped process's IPC namespace. The necessary system calls are
+//! injected into the process, because on a node its tracer is outside that namespace.
 
 use std::mem::offset_of;
 use std::time::SystemTime;

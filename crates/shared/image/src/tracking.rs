@@ -85,9 +85,10 @@ impl Tracking {
         })
     }
 
-    /// Resumes dirty-page tracking after [`finish`](Self::finish). `pages` is the reader that `finish`
-    /// returned, and must have been read to the end. Returns `None` if the process has called `execve`, in
-    /// which case tracking must start from scratch.
+    /// Resumes dirty-page tracking after [`finish`](Self::finish). The caller must first have read all of
+    /// `pages`, the result of `finish`.
+    ///
+    /// Returns `None` if the process has called `execve`; tracking must then start from scratch.
     pub fn resume(tid: i32, pages: Pages, image: &Image) -> Option<Self> {
         let tracked = image
             .mappings
@@ -164,9 +165,9 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also tracks and includes the
-    /// mappings that are new in `image`. The receiver of the pages must accept any address, as a checkpoint
-    /// file does.
+    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also covers the private mappings in
+    /// `image` that were not tracked yet. Use it only if the destination can store pages at any address, as a
+    /// checkpoint file can.
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();

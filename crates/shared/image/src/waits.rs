@@ -32,7 +32,7 @@ pub struct SleepSamples {
 /// Scheduler statistics of a thread.
 #[derive(Debug, Clone, Copy)]
 struct Activity {
-    /// When the thread last ran, in milliseconds of the scheduler clock.
+    /// The time at which the thread last ran, in milliseconds of the scheduler clock.
     last_run_ms: f64,
     /// Number of voluntary context switches.
     waits: u64,
@@ -105,8 +105,8 @@ pub(crate) fn resume_registers(registers: &Registers, interrupted: bool) -> Regi
 /// Magic number that identifies the record of an interrupted timed wait, saved below a thread's stack.
 const MARK: [u64; 2] = [0x6166_6965_6c64_2077, 0xd3c1_9a55_7e0b_42f8];
 
-/// An interrupted timed wait as saved below a thread's stack: magic number, system call number, deadline and
-/// instruction pointer.
+/// The words saved below a thread's stack to describe an interrupted system call with a timeout: a two-word
+/// magic number, the call's number, its deadline and the instruction pointer.
 type Record = [u64; 5];
 
 fn record_place(registers: &Registers) -> u64 {
@@ -123,8 +123,8 @@ fn recorded(tid: i32, registers: &Registers) -> Option<Wait> {
     })
 }
 
-/// Saves a timed wait's system call number and deadline below the thread's stack, where the next capture
-/// finds them on any machine.
+/// Writes the number and deadline of a thread's interrupted system call below the thread's stack. They
+/// migrate with the process's memory, so the next capture finds them on any machine.
 fn record(tid: i32, registers: &Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],
@@ -193,8 +193,9 @@ pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u6
     Some(wait)
 }
 
-/// Returns the system call arguments that restart an interrupted timed wait with its remaining time, and the
-/// `timespec` to store at address `place` in the process.
+/// Returns the system call arguments that restart an interrupted timed wait, and the remaining time as a
+/// `timespec`. The caller must store the `timespec` at address `place` in the process, because the arguments
+/// may point there.
 pub(crate) fn arguments_for(
     wait: &Wait,
     registers: &Registers,

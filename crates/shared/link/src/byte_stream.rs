@@ -24,8 +24,8 @@ pub trait ByteStream: fmt::Debug + Send + Sync {
     /// with `WouldBlock` if the send buffer is full.
     fn write(&self, slices: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Sends data that [`write`](Self::write) accepted but could not pass to the kernel (buffered TLS
-    /// records), without blocking. Returns true if nothing remains buffered.
+    /// Sends, without blocking, the TLS records that [`write`](Self::write) had to buffer because the socket
+    /// was full. Returns true if nothing remains buffered.
     fn flush(&self) -> io::Result<bool> {
         Ok(true)
     }
@@ -44,10 +44,11 @@ pub trait ByteStream: fmt::Debug + Send + Sync {
     fn shutdown(&self);
 }
 
-/// Callback that wraps a connected, blocking socket in the link's byte stream, by a deadline.
+/// Callback that sets up a link's transport, TLS or plain TCP, on a connected, blocking socket before the
+/// given deadline.
 ///
-/// It runs in the process that owns the session, after the [preamble](crate::preamble) exchange, for the
-/// first connection and for every reconnection.
+/// The process that owns the session calls it after the [preamble](crate::preamble) exchange, for the first
+/// connection and for every reconnection.
 pub type StreamWrapper = Arc<dyn Fn(TcpStream, Instant) -> io::Result<Arc<dyn ByteStream>> + Send + Sync>;
 
 /// An unencrypted TCP stream.

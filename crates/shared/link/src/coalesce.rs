@@ -17,7 +17,8 @@ pub const DELAY_MAX: Duration = Duration::from_millis(1);
 /// coalescing.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// A slot for one delayed frame, with the state of the thread that flushes it.
+/// Briefly delays one outgoing frame so that more data can be merged into it. A background thread sends the
+/// frame when the delay expires.
 #[derive(Debug, Default)]
 pub struct Coalescer {
     /// Whether a frame is being delayed for coalescing. Modified only under the `state` lock.
@@ -28,7 +29,8 @@ pub struct Coalescer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The frame that is being delayed for coalescing, and when its delay began.
+    /// The outgoing frame that is being delayed so that more data can be merged into it, and the time at
+    /// which the delay began.
     held: Option<(Frame, Instant)>,
     /// Whether the thread that sends delayed frames has been started.
     has_flusher: bool,

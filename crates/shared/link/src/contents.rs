@@ -42,11 +42,12 @@ pub fn chunk_count(size: u64) -> u64 {
     size.div_ceil(CHUNK_BYTES as u64)
 }
 
-/// The information about a file's contents in an open reply: none, chunk hashes, or the data itself.
+/// The information about a file's contents that home includes in a FUSE open reply: none, chunk hashes, or
+/// the data itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ContentInfo<'a> {
-    /// Home's reply to the FUSE open request has neither the file's data nor its hashes, because home has
-    /// none to send or the node already has them.
+    /// Home sends neither the file's data nor its hashes with the FUSE open reply. Either home has none to
+    /// send, or the node already has them.
     Nothing,
     /// The BLAKE3 hash of each fixed-size chunk of the file.
     Hashes(&'a [Hash]),
@@ -54,13 +55,14 @@ pub enum ContentInfo<'a> {
     Inline(&'a [u8]),
 }
 
-/// A file's size and optionally its chunk hashes or data. Home appends this to an open reply, for the node's
-/// content cache.
+/// A file's size and, optionally, its chunk hashes or data. Home appends these to its FUSE open reply, for
+/// the node's cache of file contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Contents<'a> {
     /// File size in bytes.
     pub size: u64,
-    /// Path at which the node may have its own copy of the file; empty if there is no such path.
+    /// The path at which the node may find a copy of this file in its local file system; empty if there is no
+    /// such path.
     pub path: &'a [u8],
     /// The chunk hashes or inline data, if any.
     pub info: ContentInfo<'a>,
@@ -74,7 +76,7 @@ struct Head {
     path: U16,
 }
 
-/// Appends a file's size, path, and any chunk hashes or inline data to an open reply.
+/// Appends a file's size, path, and any chunk hashes or inline data to home's reply to a FUSE open request.
 pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     let (form, info) = match contents.info {
         ContentInfo::Nothing => (0, &[][..]),
@@ -96,11 +98,11 @@ pub fn append(reply: &mut Vec<u8>, contents: &Contents<'_>) {
     reply.extend_from_slice(info);
 }
 
-/// Decodes the file size, path, and any chunk hashes or inline data that follow an open reply. They must span
-/// all of `bytes`.
+/// Decodes the file size, path, and any chunk hashes or inline data that home appends to a FUSE open reply.
 ///
 /// # Errors
-/// The bytes are malformed.
+///
+/// `bytes` is malformed or has trailing data.
 pub fn decode(bytes: &[u8]) -> Result<Contents<'_>, WireError> {
     let malformed = || WireError::Malformed("contents of a file");
     let (head, rest) = Head::ref_from_prefix(bytes).map_err(|_| malformed())?;

@@ -23,17 +23,18 @@ use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 /// Operations that home calls on a node.
 #[interface(name = "afield.node", version = 15)]
 pub trait Node {
-    /// Starts a guest. The node replies once `execve` has succeeded or the start has failed, and before it
-    /// forwards any request of the new program to home.
+    /// Starts a guest on the node. The node replies once `execve` has succeeded or the start has failed. It
+    /// forwards none of the new program's requests to home before that reply.
     #[at_most_once]
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
-    /// Replaces the list of home's mounts sent in [`Hello`](crate::wire::Hello), for jobs started from now
-    /// on. Each file system keeps its `file_system` index while it stays mounted.
+    /// Sends the node a new list of home's mounts, replacing the list from [`Hello`](crate::wire::Hello) for
+    /// jobs that start from now on. A file system that has stayed mounted has the same `file_system` index in
+    /// both lists.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// Reports that the guests running as home's user no longer all have the same Linux capabilities, so file
-    /// system replies cached for one guest may not apply to another.
+    /// Tells the node that the guests with home's user id now differ in their Linux capabilities. A FUSE
+    /// reply cached for one guest may therefore be wrong for another.
     #[maybe]
     fn rights_differ(&self);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
@@ -47,16 +48,17 @@ pub trait Node {
     /// and then calls [`Home::forked`].
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
-    /// Tells the node that the deputies forked in advance for future children of guest `parent` are gone.
-    /// Home sends this while the guest is stopped or waiting for home, so that no fork can race with it.
+    /// Tells the node that guest `parent` has lost its spare deputies, which home had forked in advance for
+    /// the guest's future children. To avoid a race with `fork`, home sends this only while the guest is
+    /// stopped or waiting for home.
     #[maybe]
     fn spares_end(&self, parent: u32);
-    /// Asks the node to give up the deputies forked in advance for future children of guest `parent`. The
-    /// node calls [`Home::unfork`] for each deputy that is still unused.
+    /// Asks the node to return the spare deputies that home forked in advance for future children of guest
+    /// `parent`. The node returns each unused one by calling [`Home::unfork`].
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges a fork that the node reported with [`Home::forked`]. Home first forwards all signals that
-    /// the parent's deputy received earlier.
+    /// Acknowledges a fork that the node reported with [`Home::forked`]. Before this call, home forwards to
+    /// the node all signals that the parent's deputy had already received.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -65,11 +67,12 @@ pub trait Node {
     /// Resumes a guest because its deputy is running again.
     #[maybe]
     fn release(&self, pid: u32);
-    /// Reports the deputy's new `nice` value.
+    /// Tells the node that the nice value of a guest's deputy has changed, so that the node can apply it to
+    /// the guest.
     #[maybe]
     fn priority(&self, pid: u32, nice: i8);
-    /// Tells the node that the descriptor `handle` at home, which guest `pid` is polling, is ready for
-    /// `events` (`POLL*`). The deputy numbers its polls, and `look` is the number of the one that found these
+    /// Tells the node that a descriptor at home, identified by `handle`, is ready for `events` (`POLL*`)
+    /// while guest `pid` is polling it. `look` is the sequence number of the deputy's poll that found the
     /// events (see [`crate::wire::HandleReply::poll_sequence`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
@@ -77,16 +80,16 @@ pub trait Node {
     #[maybe]
     fn dies(&self, pid: u32);
 
-    /// Tells the node to resume a guest for which it requested a different CPU model ([`Home::needs_cpu`]).
-    /// Does nothing if the guest has been moved meanwhile.
+    /// Tells the node to resume a guest that is waiting to be moved to a different CPU model
+    /// ([`Home::needs_cpu`]). Does nothing if the guest has already been moved.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
     /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn guests(&self) -> Vec<u32>;
-    /// Returns the node's statistics for this session. If `stages` is set, the node also starts timing each
-    /// stage of serving this RPC.
+    /// Returns the node's statistics for its session with this home, such as the number of guests. If
+    /// `stages` is set, the node also starts recording a latency breakdown of this RPC.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn statistics(&self, stages: bool) -> Statistics;
@@ -98,34 +101,38 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUsage>;
-    /// Returns the guests among `pids`, plus all guests that share memory with them, directly or
-    /// transitively.
+    /// Returns those of `pids` that are guests on this node, plus every guest that shares memory with them,
+    /// directly or transitively.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
     /// Returns guest `pid`'s descriptors for the memory and files that it shares with the other guests in
     /// `group`.
     ///
-    /// `group` lists the guests that move together, in the order in which the target creates them. Home calls
-    /// this after all have been [stopped](Self::depart) and before it requests the guest's pages.
+    /// `group` lists the guests that move together, in their order of creation on the target machine. Home
+    /// calls this after [stopping](Self::depart) all of them and before requesting the guest's pages.
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
     /// Starts tracking a running guest's dirty pages, so that its memory can be copied ahead of a move;
-    /// [`stay`](Self::stay) cancels the tracking. Returns the guest's current state and for how many
-    /// nanoseconds the guest was paused. Of its open files, that state includes only those whose offset home
-    /// maintains.
+    /// [`stay`](Self::stay) cancels the tracking.
+    ///
+    /// Returns a snapshot of the guest's state, and for how many nanoseconds the guest was paused. The
+    /// snapshot lists an open file only if home maintains that file's offset.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
-    /// Starts a pre-copy round. [`pages`](Self::pages) then sends the pages dirtied since the previous round
-    /// began, or all pages in the first round. If the guest is stopped and its memory has been read, as after
-    /// a periodic checkpoint, this resumes it and keeps tracking the pages that it writes.
+    /// Starts a round of pre-copying a guest's memory. [`pages`](Self::pages) then sends the pages dirtied
+    /// since the previous round began, or all pages in the first round.
+    ///
+    /// If the guest is stopped and its memory has been read, as after a periodic checkpoint, the node resumes
+    /// the guest and keeps tracking its dirty pages.
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// Starts another round of pre-copying a guest's memory, if between `least` and `most` bytes are dirty.
-    /// Returns how long the guest was paused, in nanoseconds, or `None` if no round was started.
+    /// Starts another round of pre-copying a guest's memory, if the guest has dirtied between `least` and
+    /// `most` bytes. Returns for how many nanoseconds the guest was paused to start the round, or `None` if
+    /// no round was started.
     #[at_most_once]
     #[later]
     fn next_round(&self, pid: u32, least: u64, most: u64) -> Result<Option<u64>, String>;
@@ -156,11 +163,12 @@ pub trait Node {
     /// Cancels a move; the guest resumes on this node.
     #[maybe]
     fn stay(&self, pid: u32);
-    /// Reports that the guest now runs on another node. The local copy is killed without reporting an exit.
+    /// Tells the source node of a move that the guest now runs on another node. The source node kills its
+    /// copy of the guest without reporting an exit to home.
     #[maybe]
     fn departed(&self, pid: u32);
-    /// Creates the process for a guest arriving from another node. It does not run yet; [`kill`](Self::kill)
-    /// discards it.
+    /// Creates the process for a guest arriving from another node, and leaves it stopped. Home can discard
+    /// the process with [`kill`](Self::kill).
     #[at_most_once(timeout = "30s")]
     #[later]
     fn arrive(&self, guest: MovedGuest) -> Result<(), String>;
@@ -187,23 +195,23 @@ pub trait Node {
     #[maybe]
     fn run(&self, pid: u32);
     /// Asks the node to deliver the messages of a guest's `afield mail` connection directly, bypassing home.
-    /// This takes effect when the node confirms with [`Home::lent`].
+    /// The switch takes effect when the node confirms it with [`Home::lent`].
     ///
-    /// `end` identifies this connection, and `end ^ 1` the one that it exchanges messages with. `way` is the
-    /// id of the direct channel to that connection's node, or 0 if both are on this node.
+    /// `end` is the id of this connection, and `end ^ 1` is the id of its peer. `way` identifies the channel
+    /// to the peer's node, or is 0 if the peer is on this node too.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Asks the node to hand back a mailbox connection whose messages have been bypassing home. The node
-    /// responds with [`Home::returned`].
+    /// Asks the node to stop delivering the messages of the `afield mail` connection `end` directly, so that
+    /// home can relay them again. The node responds with [`Home::returned`].
     #[maybe]
     fn recall(&self, end: u64);
     /// Tells the node that home has resumed relaying the messages of the `afield mail` connection `end`,
-    /// including those already queued. The node can now continue the guest's calls on that connection, which
-    /// it delayed during the switch.
+    /// including those already queued. The node blocks the guest's system calls on the connection during the
+    /// handover, and can now let them continue.
     #[maybe]
     fn restore(&self, end: u64);
-    /// Returns the fingerprint of the TLS key that this node uses, in this session, for direct connections
-    /// with home's other nodes.
+    /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
+    /// The key is specific to this session with home.
     #[at_most_once]
     #[later]
     fn introduce(&self) -> Result<Fingerprint, String>;
@@ -217,12 +225,13 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers the sequence number `mark`, which the node at the other end of the direct channel `way` asked
-    /// home to [relay](Home::mark). This node delays messages from that channel until the number arrives, so
-    /// that they cannot overtake earlier traffic that goes through home.
+    /// Delivers the sequence number `mark`, which the peer of the node-to-node channel `way` [sent through
+    /// home](Home::mark). This node delays messages from the channel until `mark` arrives, so that they
+    /// cannot overtake earlier traffic through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
-    /// Lists the node's devices, including the device files whose paths are among `names`.
+    /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
+    /// `names` is listed too.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn devices(&self, names: Vec<String>) -> Inventory;
@@ -231,15 +240,17 @@ pub trait Node {
 /// Operations that a node calls on home.
 #[interface(name = "afield.home", version = 12)]
 pub trait Home {
-    /// Forks the deputy of `pid` because its guest is forking. Returns the child's pid or an errno.
+    /// Asks home to fork the deputy of guest `pid`, because the guest is forking. Returns the child's pid or
+    /// an errno.
     ///
     /// `exit_signal` is sent to the parent when the child exits (usually `SIGCHLD`, 0 for none). `sibling`
-    /// selects `CLONE_PARENT`. `alone` means that the guest is single-threaded and so may get [pre-forked
-    /// deputies](Node::spare).
+    /// selects `CLONE_PARENT`. `alone` means that the guest is single-threaded, so home may [fork deputies in
+    /// advance](Node::spare) for its later children.
     #[at_most_once]
     #[later]
     fn fork(&self, pid: u32, exit_signal: u32, sibling: bool, alone: bool) -> Result<u32, i32>;
-    /// Reports that a guest forked a child using the pid of a [pre-forked deputy](Node::spare).
+    /// Tells home that guest `parent` has forked, and that the node gave the child the `pid` of a [deputy
+    /// forked in advance](Node::spare).
     #[maybe]
     fn forked(&self, parent: u32, pid: u32);
     /// Silently discards a forked or pre-forked child deputy that is not needed after all.
@@ -258,13 +269,14 @@ pub trait Home {
     /// Reports that the guest exited, with its `waitpid` status.
     #[maybe]
     fn exit(&self, pid: u32, status: i32, usage: Usage);
-    /// Asks home to make a guest's deputy stop itself with the stop signal `signal`, as that signal's default
-    /// action. Home calls [`Node::release`] when the deputy continues, or immediately if home's kernel
-    /// ignores the stop.
+    /// Asks home to make a guest's deputy take the default action for the stop signal `signal`. Home calls
+    /// [`Node::release`] to resume the guest when the deputy continues, or immediately if home's kernel does
+    /// not stop the deputy.
     #[maybe]
     fn stop(&self, pid: u32, signal: u32);
-    /// Reports that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The guest
-    /// waits to be moved home for the dump, or for [`Node::dies`].
+    /// Tells home that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The
+    /// guest stays stopped until it is moved home to dump core there, or until [`Node::dies`] lets it die on
+    /// the node.
     #[maybe]
     fn crashes(&self, pid: u32, core: u64);
 
@@ -272,18 +284,19 @@ pub trait Home {
     /// it has been moved, or until [`Node::keep_cpu`].
     #[maybe]
     fn needs_cpu(&self, pid: u32, need: CpuNeed);
-    /// Reports that a system call was rejected because guests cannot use it.
+    /// Tells home that the node failed a guest's system call with `errno`, because afield does not support
+    /// that call.
     #[maybe]
     fn unsupported(&self, pid: u32, call: u32, errno: i32);
     /// Reports that the node rejected a guest's system call as unsupported for the particular kernel object
     /// that it acts on. `why` names that object and says what would work instead.
     #[maybe]
     fn refused(&self, pid: u32, call: u32, errno: i32, why: String);
-    /// Reports that the thread that created this guest has exited, while the rest of the parent process keeps
-    /// running.
+    /// Tells home that the thread that forked guest `pid` has exited, although other threads of the parent
+    /// process are still running.
     #[maybe]
     fn deserted(&self, pid: u32);
-    /// Sends a message to the user of this guest's job.
+    /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
     #[maybe]
     fn notice(&self, pid: u32, text: String);
     /// Asks home to move its guests elsewhere because the node is shutting down. Replies after the attempt,
@@ -298,15 +311,15 @@ pub trait Home {
     /// Reports why the node is ending the session.
     #[maybe]
     fn farewell(&self, why: String);
-    /// Tells home that no guest refers any longer to `handle`, a descriptor that home has kept open since the
-    /// node sent [`HandleOp::Share`](crate::wire::HandleOp::Share).
+    /// Tells home that no guest uses the open file `handle` any more. Home can then close the duplicate
+    /// descriptor that it made for [`HandleOp::Share`](crate::wire::HandleOp::Share).
     #[maybe]
     fn released(&self, handle: u64);
     /// Makes a round trip and does nothing else.
     #[at_least_once(timeout = "5s")]
     fn ping(&self);
-    /// Reports changes to the guest's descriptor table since the last report. [`DESCRIPTORS_REPORTED_MAX`] bounds
-    /// both the count of changes and the descriptor numbers.
+    /// Tells home how a guest's descriptor table has changed since the previous call.
+    /// [`DESCRIPTORS_REPORTED_MAX`] limits both the number of changes and the descriptor numbers in them.
     #[maybe]
     fn descriptors(&self, pid: u32, changes: Vec<DescriptorChange>);
     /// Reports that the guest started or stopped ignoring `SIGTSTP`, `SIGTTIN` or `SIGTTOU`.
@@ -316,27 +329,26 @@ pub trait Home {
     /// the node see that process as reaped.
     #[maybe]
     fn reap(&self, parent: u32, pid: u32);
-    /// Reports the inode ids of files that guests opened without a round trip, using replies that home sent
-    /// in advance. At most [`OPENED_REPORTED_MAX`] per call.
+    /// Tells home the inode ids of files that guests have opened using prefetched FUSE replies, without
+    /// contacting home. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
     /// Confirms that the node now delivers the messages of the `afield mail` connection `end` directly. All
     /// messages that the guest wrote earlier have been sent to home; later ones bypass home.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to resume relaying the messages of the `afield mail` connection `end`, because the node
-    /// cannot deliver them directly or the guest needs an operation that only home supports.
+    /// Asks home to resume relaying the messages of the `afield mail` connection with id `end`. The node
+    /// calls this if it cannot deliver them directly, or if the guest uses the connection in a way that only
+    /// home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// Hands back the encoded state of a mailbox connection whose messages bypassed home, so that home can
-    /// resume relaying them.
+    /// Sends home the encoded state of the `afield mail` connection with id `end`. Home needs it to resume
+    /// relaying the connection's messages, which the node has been delivering directly.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// Asks home to relay the sequence number `mark` to the other node of the direct channel `way`, after
-    /// everything that home currently has to send there.
-    ///
-    /// That node holds back direct messages until the number arrives, so that they cannot overtake traffic
-    /// through home.
+    /// Asks home to forward the sequence number `mark` to the peer of the node-to-node channel `way`, behind
+    /// all of home's pending traffic to that peer. The peer delays messages from the channel until `mark`
+    /// arrives, so that they cannot overtake traffic through home.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Reports that the node-to-node channel `way` is disconnected.
@@ -359,10 +371,10 @@ pub enum CpuNeed {
     NativeFlag(String),
 }
 
-/// A guest's connection to a mailbox, one of afield's named message queues.
+/// A guest's connection to an `afield mail` message queue.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailSocket {
-    /// The process that connected to the mailbox.
+    /// The pid of the process that connected to the `afield mail` mailbox.
     pub pid: u32,
     /// The name of the `afield mail` message queue and this connection's role in it, as `NAME/ROLE`.
     pub endpoint: String,
@@ -381,7 +393,8 @@ pub const DESCRIPTORS_REPORTED_MAX: u32 = 4096;
 /// descriptors.
 pub const PROGRAM: u32 = DESCRIPTORS_REPORTED_MAX;
 
-/// A change to a guest's descriptor table, reported so that home can display it.
+/// A change to a guest's descriptor table. The node reports these changes so that home can show the guest's
+/// open files.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub struct DescriptorChange {
     /// The descriptor number.
@@ -393,7 +406,7 @@ pub struct DescriptorChange {
 /// The object that a guest's descriptor refers to.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum DescriptorTarget {
-    /// The descriptor is closed or has no counterpart at home.
+    /// The guest's descriptor is closed, or refers to an object that does not exist at home.
     Nothing,
     /// A file in home's file system, identified by the inode id used in FUSE replies.
     File(u64),
@@ -416,18 +429,21 @@ pub struct Statistics {
     pub guests: u32,
     /// Number of paused guests.
     pub held: u32,
-    /// Number of calls waiting for a reply from home.
+    /// Number of guest system calls that are waiting for a reply from home.
     pub calls: u32,
-    /// The time that the node spent in each stage of serving the `statistics` RPC, if requested.
+    /// Latency breakdown of the `statistics` RPC on the node. Measured only if home has set that RPC's
+    /// `stages` argument.
     pub served: ServerTimings,
 }
 
-/// A node's CPU and memory usage, and the capacity available to the requesting home's guests.
+/// A node's report to a home: the node's CPU and memory usage, and the capacity available to that home's
+/// guests.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq)]
 pub struct Load {
     /// Number of CPUs that this home's guests may use.
     pub cpus: u32,
-    /// Number of the usable CPUs that other programs keep busy.
+    /// Load from programs other than this home's guests, as a number of busy CPUs. Only the CPUs that the
+    /// guests may use are counted.
     pub busy: f64,
     /// Number of CPUs kept busy by this home's guests and the processes that serve them.
     pub used: f64,
@@ -449,7 +465,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Returns the number of CPUs unavailable to new guests because other programs use them.
+    /// Returns how many of the node's CPUs are unavailable to new guests because other programs keep them
+    /// busy. The result is 0 unless guests get only idle CPU time.
     pub fn taken_by_others(&self) -> f64 {
         if self.competes { 0.0 } else { self.busy }
     }

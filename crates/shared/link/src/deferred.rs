@@ -1,8 +1,9 @@
-//! FUSE requests (file creations, attribute changes and copies) for which a node reports success to the guest
-//! without waiting for home.
+//! Deferred FUSE requests: file creations, attribute changes and copies that a node reports to the guest as
+//! successful without waiting for home.
 //!
-//! Home executes such a request before any later frame, and replies as usual. A guest may use a new file
-//! before home's reply arrives, so both sides derive the file's inode ID and handle from the request's ID.
+//! Home executes such a request before handling any later frame from the node, and replies as usual. A guest
+//! may use a new file before that reply arrives, so home and the node both derive the file's inode ID and
+//! handle from the request's ID.
 
 use afield_abi::fuse::RequestHeader;
 

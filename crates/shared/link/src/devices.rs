@@ -7,7 +7,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of device names in one request.
+/// Maximum number of devices that one job may request by name.
 pub const NAMES_MAX: usize = 256;
 
 /// Text in a node's error message that tells home that a requested device is only busy, so waiting would
@@ -50,14 +50,14 @@ pub enum Occupancy {
     Free,
     /// The device is in use, but no job has requested exclusive access.
     Shared,
-    /// Used by one job exclusively.
+    /// One job has exclusive use of the device.
     Reserved,
 }
 
 /// A device, such as a GPU, that a node offers to jobs. The same hardware may be listed under several names.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// The argument for `--device`.
+    /// The name by which a user requests this device with `--device`.
     pub name: String,
     /// Text that describes the device: its model, its driver, or the Container Device Interface spec that
     /// defines it.
@@ -69,7 +69,7 @@ pub struct Device {
     /// it once.
     pub gpu: Option<Vendor>,
     pub occupancy: Occupancy,
-    /// Whether the node's owner lets the asking home use the device.
+    /// Whether the node's owner has granted this home access to the device.
     pub is_granted: bool,
     /// Why the device cannot be used, with a remedy.
     pub problem: Option<String>,
@@ -81,8 +81,8 @@ pub struct Inventory {
     pub devices: Vec<Device>,
     /// Messages about CDI specs that the node ignores, in whole or in part.
     pub warnings: Vec<String>,
-    /// The command that lets the requesting home use another of the node's devices. The device's name must be
-    /// appended.
+    /// The command that the node's owner can run, with a device name appended, to grant this home access to
+    /// that device.
     pub grant_command: String,
 }
 

@@ -1,8 +1,8 @@
-//! A side channel over which home passes descriptors to a node on the same machine.
+//! A socket pair over which home passes descriptors to a node on the same machine.
 //!
-//! Each message carries the descriptor and id of a guest's connected socket or open file. Files are passed
-//! for reading. How and when the node may use a socket is controlled by messages on the main link
-//! ([`streams`](crate::streams)).
+//! Each message carries an id and one descriptor: either a guest's connected socket, or a file for the node
+//! to read. Messages on the main link ([`streams`](crate::streams)) control how and when the node may use a
+//! passed socket.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -63,9 +63,10 @@ impl AsFd for FdChannel {
 }
 
 impl FdChannel {
-    /// Creates both ends of a channel.
+    /// Creates both ends of a non-blocking socket pair for passing descriptors.
     ///
     /// # Errors
+    ///
     /// Any error from `socketpair`.
     pub fn pair() -> io::Result<(Self, Self)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
@@ -90,10 +91,11 @@ impl FdChannel {
         Ok(())
     }
 
-    /// Receives the next id and descriptor, or `None` if no message is queued. The descriptor is missing if
-    /// this process has reached its descriptor limit.
+    /// Receives the next passed descriptor and its id, or returns `None` if no message is queued. If this
+    /// process has reached its descriptor limit, only the id is returned.
     ///
     /// # Errors
+    ///
     /// Any error from `recvmsg`; `InvalidData` if the message is malformed.
     pub fn receive(&self) -> io::Result<Option<(DescriptorId, Option<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -129,7 +131,8 @@ impl From<OwnedFd> for Connection {
 }
 
 impl Connection {
-    /// Borrows the socket. Always `Some` until the connection is dropped.
+    /// Borrows the descriptor of the guest's connected socket. Returns `None` only while `self` is being
+    /// dropped.
     pub fn socket(&self) -> Option<BorrowedFd<'_>> {
         self.0.as_ref().map(AsFd::as_fd)
     }

@@ -47,9 +47,11 @@ pub enum Kind {
     /// Home to node: the result of a forwarded system call, as a [`wire::CallReply`](crate::wire::CallReply)
     /// and the output buffers.
     CallReply = 5,
-    /// Node to home: interrupt the request `id`. That request still gets a reply: its result or `EINTR`.
+    /// Node to home: interrupt the pending request whose frame had the same id as this one. Home still
+    /// answers that request, with its result or `EINTR`.
     Cancel = 6,
-    /// Node to home: a raw FUSE request. The header's `pid` is the caller's home pid (0 if unknown).
+    /// Node to home: a raw FUSE request. The `pid` in its FUSE header is the pid that the calling process has
+    /// at home, or 0 if unknown.
     File = 7,
     /// Home to node: a raw FUSE reply.
     FileReply = 8,
@@ -69,8 +71,9 @@ pub enum Kind {
     Streams = 13,
     /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,
-    /// Node to home: a [`wire::DirectMessage`](crate::wire::DirectMessage) for each mailbox message that a
-    /// guest read without going through home. Precedes any later request from that guest.
+    /// Node to home: a [`wire::DirectMessage`](crate::wire::DirectMessage) for each `afield mail` message
+    /// that a guest has read without home relaying it. The node sends this frame before it forwards any later
+    /// request from that guest.
     DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,
@@ -128,7 +131,7 @@ pub struct Head {
     pub kind: Kind,
     /// Pairs requests with replies.
     pub id: u64,
-    /// Payload length in bytes.
+    /// Length of the frame's payload in bytes.
     pub length: usize,
 }
 

@@ -12,7 +12,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Maximum size of an invalidation payload. A sender with more changes sends [`Change::Everything`] instead.
+/// Maximum payload size of a cache invalidation frame. If the invalidations do not fit, home sends
+/// [`Change::Everything`] instead.
 pub const BYTES_MAX: usize = 32 << 10;
 
 /// Maximum file name length on Linux.
@@ -25,7 +26,7 @@ pub const FOREVER_SECONDS: u64 = 1 << 32;
 /// A change at home that invalidates part or all of a node's file cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Change<'a> {
-    /// Invalidates all cached data.
+    /// Invalidates everything that the node has cached about home's files.
     Everything,
     /// Invalidates one directory entry (possibly negative) and the directory's listing and attributes, but
     /// not its other entries.
@@ -54,11 +55,11 @@ pub enum Change<'a> {
 pub struct FreshAttributes {
     /// The file's inode id.
     pub inode: u64,
-    /// The attributes after the change.
+    /// The file's attributes after it was changed at home.
     pub attributes: Attributes,
 }
 
-/// A decoded invalidation payload.
+/// The decoded payload of a frame in which home invalidates parts of a node's caches.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Invalidations<'a> {
     /// The invalidations, in wire order.
@@ -83,10 +84,12 @@ struct Head {
     inode: U64,
 }
 
-/// Appends an invalidation to a payload.
+/// Appends `change` to the payload of a cache invalidation frame.
 ///
 /// # Errors
-/// The payload or the name would be too long. The payload is left unchanged.
+///
+/// The payload would become too long, or the file name in `change` is too long. The payload is left
+/// unchanged.
 pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError> {
     let (tag, node, name) = match change {
         Change::Everything => (0, 0, None),
@@ -107,9 +110,10 @@ pub fn append(payload: &mut Vec<u8>, change: Change<'_>) -> Result<(), WireError
     Ok(())
 }
 
-/// Appends a file's fresh attributes to a payload.
+/// Appends a changed file's new attributes to the payload of a cache invalidation frame.
 ///
 /// # Errors
+///
 /// The payload would be too long; it is left unchanged.
 pub fn append_fresh_attributes(payload: &mut Vec<u8>, now: &FreshAttributes) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() + size_of::<Attributes>() > BYTES_MAX {
@@ -127,9 +131,11 @@ pub fn append_fresh_attributes(payload: &mut Vec<u8>, now: &FreshAttributes) -> 
     Ok(())
 }
 
-/// Appends an entry that invalidates cached process and machine information.
+/// Appends an entry to a cache invalidation frame's payload, telling the node to discard the parent pids,
+/// resource limits and host name cached from home.
 ///
 /// # Errors
+///
 /// The payload would be too long; it is left unchanged.
 pub fn append_process_info_stale(payload: &mut Vec<u8>) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() > BYTES_MAX {

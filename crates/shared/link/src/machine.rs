@@ -96,8 +96,8 @@ impl Cpus {
         self.allowed.min(1.0)
     }
 
-    /// Returns how many CPUs are unavailable to this process when other programs demand `others` CPUs. The
-    /// result is `others`, or 0 if this process runs in a container with its own CPU quota.
+    /// Returns how many CPUs this process loses to other programs that keep `others` CPUs busy. The result is
+    /// `others`, or 0 if this process has its own cgroup CPU quota, as in a container.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,

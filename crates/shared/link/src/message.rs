@@ -17,7 +17,7 @@ pub const DATA_BYTES_MAX: usize = 4 << 20;
 pub const CONTROL_BYTES_MAX: usize = 64 << 10;
 /// Maximum size of a socket address (`sockaddr_storage`).
 pub const NAME_BYTES_MAX: usize = 128;
-/// Maximum path length of a file passed with a message.
+/// Maximum path length of a file whose descriptor is passed over a UNIX socket (`SCM_RIGHTS`).
 pub const PATH_BYTES_MAX: usize = 4096;
 /// Maximum number of `SCM_RIGHTS` descriptors in one send or receive call that a node forwards to home.
 pub const OBJECTS_MAX: usize = 1024;
@@ -30,7 +30,8 @@ const MALFORMED: WireError = WireError::Malformed("message");
 pub enum PassedDescriptor {
     /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Handle(u64),
-    /// A file in home's tree, which is reopened with the given flags and offset.
+    /// A file in home's file system. The deputy reopens it with the given flags and offset, and sends the
+    /// resulting descriptor.
     File {
         /// The passed file's absolute path at home.
         path: Vec<u8>,
@@ -61,7 +62,7 @@ pub fn placeholder_id(link: &[u8]) -> Option<u64> {
 /// A socket message that a guest sends with `sendmsg` or `sendmmsg`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Outgoing<'a> {
-    /// Destination address; `None` for NULL.
+    /// The socket address to send the message to; `None` if `msg_name` is NULL.
     pub name: Option<&'a [u8]>,
     /// Ancillary data.
     pub control: &'a [u8],
@@ -69,21 +70,21 @@ pub struct Outgoing<'a> {
     pub data: &'a [u8],
 }
 
-/// Buffer sizes for receiving one message.
+/// The sizes of the buffers that a guest supplies to `recvmsg` or `recvmmsg` for one socket message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BufferSizes {
-    /// Size of the address buffer; `None` for NULL.
+    /// Size of the guest's buffer for the sender's address (`msg_namelen`); `None` if `msg_name` is NULL.
     pub name: Option<usize>,
     /// Size of the ancillary data buffer.
     pub control: usize,
-    /// Size of the data buffer.
+    /// Total size of the guest's buffers for the socket message's data (`msg_iov`).
     pub data: usize,
 }
 
 /// Parameters of a `recvmsg` or `recvmmsg` request.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct ReceiveRequest {
-    /// Buffer sizes for each message.
+    /// The sizes of the guest's receive buffers, with one entry per socket message to receive.
     pub buffers: Vec<BufferSizes>,
     /// The ids by which the node will refer to descriptors that the deputy receives with the messages
     /// (`SCM_RIGHTS`).
@@ -113,7 +114,7 @@ pub struct Object {
     pub handle: u64,
     /// Whether home received only a dummy memfd, which represents a kernel object that stayed on the node.
     pub is_placeholder: bool,
-    /// Open-file flags.
+    /// The access mode and status flags (`O_*`) of the received descriptor.
     pub flags: u32,
     /// The file is seekable.
     pub seekable: bool,
@@ -123,20 +124,21 @@ pub struct Object {
     pub size: u64,
     /// The file is a terminal, subject to job control.
     pub terminal: bool,
-    /// The location of a directory or `O_PATH` descriptor, if it has a path.
+    /// The file's path, device and inode number at home. Set only for a directory or `O_PATH` descriptor that
+    /// has a path.
     pub location: Option<FileLocation>,
 }
 
-/// A message that was received.
+/// A socket message that a deputy received for its guest with `recvmsg` or `recvmmsg`.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Incoming<'a> {
-    /// Full length of the source address, which may exceed the buffer size.
+    /// Full length of the sender's socket address, even if it does not fit in the guest's `msg_name` buffer.
     pub name_length: u32,
-    /// The source address, truncated to the buffer size.
+    /// The sender's socket address, truncated to fit the guest's `msg_name` buffer.
     pub name: &'a [u8],
     /// Ancillary data.
     pub control: &'a [u8],
-    /// Message data, truncated to the buffer size.
+    /// The socket message's data, truncated to fit the guest's receive buffers.
     pub data: &'a [u8],
     /// `MSG_*` flags of the received message.
     pub flags: u32,
@@ -175,8 +177,8 @@ struct ReceiveRequestHeader {
 struct ObjectHead {
     handle: U64,
     flags: U32,
-    /// Flags of the received descriptor. 1: seekable; 2: a dummy memfd that stands for a descriptor kept on
-    /// the node; 4: terminal; 8: has a path.
+    /// Bit flags that describe a descriptor received with `SCM_RIGHTS`. 1: it is seekable; 2: it is a dummy
+    /// memfd that stands for a descriptor on the node; 4: it is a terminal; 8: it has a path.
     kind: U32,
     offset: I64,
     size: U64,
@@ -189,8 +191,8 @@ struct ObjectHead {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct PassedHead {
-    /// Type of the passed descriptor. 0: an object open at home; 1: a file to reopen by path; 2: an object on
-    /// the node.
+    /// How the `SCM_RIGHTS` descriptor is identified. 0: by its handle at home; 1: by a path that home
+    /// reopens; 2: by the id under which the node holds it.
     kind: U32,
     /// Identifies the passed object: its handle if it is open at home, or its id if it is on the node.
     number: U64,
@@ -247,7 +249,8 @@ pub fn encode_outgoing(messages: &[Outgoing<'_>], objects: &[PassedDescriptor]) 
     bytes
 }
 
-/// Decodes outgoing messages. Enforces this module's limits and rejects trailing bytes.
+/// Decodes the socket messages and `SCM_RIGHTS` descriptors that a guest is sending. Fails if they exceed
+/// this module's size or count limits, or are followed by extra bytes.
 pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<PassedDescriptor>), WireError> {
     let (head, mut rest) = wire::split::<SendHead>(bytes, "message")?;
     let count = bounded(head.objects.get(), OBJECTS_MAX)?;
@@ -290,7 +293,7 @@ pub fn decode_outgoing(bytes: &[u8]) -> Result<(Vec<Outgoing<'_>>, Vec<PassedDes
     }
 }
 
-/// Encodes a receive request.
+/// Encodes the parameters of a guest's `recvmsg` or `recvmmsg` call, for forwarding to home.
 pub fn encode_receive_request(wanted: &ReceiveRequest) -> Vec<u8> {
     let (seconds, nanoseconds) = wanted.timeout.unwrap_or_default();
     let head = ReceiveRequestHeader {
@@ -315,7 +318,8 @@ pub fn encode_receive_request(wanted: &ReceiveRequest) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a receive request, enforcing this module's limits.
+/// Decodes the parameters of a guest's forwarded `recvmsg` or `recvmmsg` call. Fails if they exceed this
+/// module's size or count limits.
 pub fn decode_receive_request(bytes: &[u8]) -> Result<ReceiveRequest, WireError> {
     let (head, rest) = wire::split::<ReceiveRequestHeader>(bytes, "message")?;
     let (handles, mut rest) = decode_handles(rest, head.handles.get())?;
@@ -397,9 +401,9 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
     bytes
 }
 
-/// Decodes the socket messages and descriptors that a deputy received for its guest. Fails if there are more
-/// or larger messages than the node asked for in `wanted`, or if a descriptor's handle is repeated or was not
-/// offered in `wanted`.
+/// Decodes the socket messages and descriptors that a deputy received for its guest in response to the node's
+/// request `wanted`. Fails if the messages exceed the requested count or sizes, or unless each new descriptor
+/// has a distinct handle from `wanted.handles`.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
     wanted: &ReceiveRequest,

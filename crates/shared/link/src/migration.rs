@@ -65,8 +65,8 @@ impl From<std::io::Error> for Refusal {
 /// A step in swapping a [stopped](crate::control::Node::depart) guest's memory out to home's disk and back.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum SwapStep {
-    /// Begin saving: from now on, [`pages`](crate::control::Node::pages) sends the part of the guest's memory
-    /// that the node can then free.
+    /// Start swapping the guest out to home's disk. Later calls to [`pages`](crate::control::Node::pages)
+    /// send home the pages that the node will free.
     Save,
     /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate, as if
     /// that memory had been pre-copied.
@@ -81,20 +81,19 @@ pub const CHUNK_BYTES_MAX: usize = 256 << 10;
 /// Maximum size of a memory frame: one chunk plus the addresses of its pages.
 pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 
-/// Maximum number of memory chunks in flight.
+/// Maximum number of chunks of a migrating guest's memory that may be in flight between home and a node.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
-/// The node's state for a moving guest's connection to a mailbox, one of afield's named message queues.
+/// The node's state for a moving guest's connection to an `afield mail` message queue.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
-    /// The mailbox endpoint, as `NAME/ROLE`.
+    /// The name of the `afield mail` mailbox and this connection's role in it, as `NAME/ROLE`.
     pub endpoint: String,
-    /// Number of messages that the guest has written to this mailbox connection. `read` counts those that it
-    /// has read.
+    /// Number of messages that the guest has written to this `afield mail` connection.
     pub written: u64,
     pub read: u64,
-    /// Whether the socket is blocking. `receive_timeout` is its `SO_RCVTIMEO`.
+    /// Whether the guest's socket for this `afield mail` connection is in blocking mode.
     pub is_blocking: bool,
     pub receive_timeout: Option<Duration>,
 }
@@ -102,8 +101,9 @@ pub struct MailConnection {
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
-    /// The guest's pid, descriptors, umask and resource limits. Home fills in the working directory and the
-    /// user and group ids; the program, arguments and environment are part of the memory.
+    /// The moving guest's pid, descriptors, umask and resource limits, to which home adds the working
+    /// directory and the user and group ids. The program, arguments and environment are omitted, because they
+    /// are transferred with the guest's memory.
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
@@ -116,8 +116,8 @@ pub struct MovedGuest {
     ///   [`Node::shared`](crate::control::Node::shared).
     /// * To the target node: the guests that move with this one and were created there before it.
     pub sharers: Vec<u32>,
-    /// Descriptors of files on which the guest may hold record locks. Closing such a descriptor releases the
-    /// locks.
+    /// The guest's descriptors for files on which it may hold POSIX record locks. They are tracked because
+    /// closing one of them releases the locks on its file.
     pub locked: Vec<u32>,
     /// The parts of the guest's `SIGCHLD` disposition that matter to home's kernel: whether it is ignored,
     /// and its flags.

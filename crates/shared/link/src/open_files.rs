@@ -13,8 +13,8 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
-/// Age below which a process is assumed to be about to call `execve` or close its inherited descriptors. If
-/// two processes share an open file and either is this young, the resulting refusal to move counts as
+/// Age below which a process is expected to call `execve` or close its inherited descriptors soon. If a move
+/// is refused because such a process shares an open file with another process, the refusal is marked
 /// temporary.
 const YOUNG_SECONDS: u64 = 2;
 
@@ -104,8 +104,8 @@ pub fn refuse(row: Row, number: u32, link: &[u8]) -> Refusal {
 /// its threads on this machine.
 pub type Other = (u32, i32);
 
-/// Builds the error for a process that cannot be moved because it shares an open file with another. The error
-/// is temporary if either has just been forked.
+/// Builds the error for a process that cannot be moved because it shares an open file with another process.
+/// The error is marked temporary if either process has just been forked.
 pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -> Refusal {
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
@@ -139,12 +139,12 @@ pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// Returns the interest list with which to recreate a moving process's epoll instance. `sharer` finds another
-/// process that has the instance open.
+/// Returns the interest list with which to recreate a moving process's epoll instance. The callback `sharer`
+/// finds another process that has the instance open.
 ///
-/// Forked children, such as the workers of a pool, often inherit an epoll descriptor that they never use. So
-/// a shared instance does not prevent a move if it has `FD_CLOEXEC`. Each process then takes the entries for
-/// the files that it has open.
+/// Sharing the instance does not prevent a move if its descriptor has `FD_CLOEXEC`, because forked children,
+/// such as pool workers, often inherit one that they never use. The list then covers only the files that the
+/// moving process has open.
 pub fn epoll_registrations(
     (tid, epoll): (i32, u32),
     sharer: impl FnOnce() -> Option<Other>,

@@ -14,8 +14,8 @@ pub struct PiggybackFrames {
     pub changes: Vec<u8>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame, which reports mailbox messages that
-    /// guests read without going through home.
+    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame, which tells home about `afield mail`
+    /// messages that guests have read directly from each other.
     pub passed: Vec<u8>,
 }
 
@@ -37,20 +37,24 @@ impl PiggybackFrames {
 pub trait Piggyback: Send + Sync + fmt::Debug {
     /// Adds to `news` the updates, such as cache invalidations, that must precede the frame being sent.
     ///
-    /// If that frame carries file contents, `about` is the file's inode id. The hook must not invalidate
-    /// earlier parts of that file merely because more of it is being sent.
+    /// If that frame carries file contents, `about` is the file's inode id. Sending one part of a file must
+    /// not by itself invalidate the parts already sent.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 
-/// Callback invoked right after a frame has been given its place in the sending order. Any bytes it appends
-/// are sent in an [`Invalidate`](crate::frame::Kind::Invalidate) frame that follows immediately.
+/// Callback that supplies cache invalidations to send immediately after a frame. It runs as soon as that
+/// frame's position in the sending order is fixed, and appends the payload of an
+/// [`Invalidate`](crate::frame::Kind::Invalidate) frame to its argument.
 pub type Trailer<'a> = dyn FnMut(&mut Vec<u8>) + 'a;
 
-/// The inputs for generating the cache invalidations that are sent just before and after a reply frame.
+/// Context for sending one of home's replies to a node. It is used to generate the cache invalidations that
+/// go just before and after the reply's frame.
 pub struct ReplyContext<'a> {
-    /// The file whose contents the frame carries, passed to [`Piggyback::piggyback`].
+    /// If the frame being sent carries a file's contents, that file's inode id. The id is passed to
+    /// [`Piggyback::piggyback`].
     pub file: Option<u64>,
-    /// Callback that produces the cache invalidations to send immediately after this reply.
+    /// Callback that produces the cache invalidations to send to the node immediately after the frame being
+    /// written.
     pub trailer: &'a mut Trailer<'a>,
 }
 
@@ -72,7 +76,7 @@ impl FrameHooks<'_> {
         news
     }
 
-    /// Returns the invalidation payload to send after the frame, if any.
+    /// Collects the encoded cache invalidations, if any, that must immediately follow the frame being sent.
     pub fn after(&mut self) -> Option<Vec<u8>> {
         let mut payload = Vec::new();
         (self.answer.as_mut()?.trailer)(&mut payload);

@@ -26,17 +26,18 @@ pub const RECORDS_MAX: usize = 3;
 /// negative entry.
 pub const ENTRIES_WATCHED: u32 = 1;
 
-/// Flag: the file has no capabilities (`security.capability`).
+/// Inode flag: the file has no `security.capability` extended attribute.
 pub const NO_CAPABILITIES: u32 = 2;
 
-/// Flag: the directory is empty, and home sends an invalidation when an entry appears.
+/// Inode flag: the directory is empty. The node may cache this fact, because home sends an invalidation when
+/// an entry is created.
 pub const EMPTY: u32 = 4;
 
-/// Flag: the birth time is known.
+/// Inode flag: the file's creation time (`stx_btime`) is known.
 pub const HAS_BIRTH_TIME: u32 = 8;
 
-/// Inode flag: this directory passed the write permission check in the node's FUSE request. Home invalidates
-/// the node's cached result if the permission changes.
+/// Inode flag: the process that made the FUSE request has write permission on this directory. The node may
+/// cache this fact, because home sends an invalidation if the permission changes.
 pub const WRITABLE: u32 = 16;
 /// Inode flag: this directory's file system has ample free space. If [`EMPTY`] is also set, home knows no
 /// reason why creating a file there would fail, so the node may [report success without waiting for
@@ -52,7 +53,7 @@ pub struct PostOpAttributes {
     /// Any of [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`] and
     /// [`DEFERRABLE`].
     pub flags: u32,
-    /// Nanoseconds of `birth`, or zero.
+    /// The nanoseconds part of the file's creation time, or zero if that time is unknown.
     pub birth_nanoseconds: u32,
     /// Birth time in seconds, or zero if unknown.
     pub birth: i64,

@@ -69,7 +69,7 @@ pub struct Preamble {
 /// The node's reply to a preamble.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// The connection is accepted; the encrypted stream follows.
+    /// The node accepts home's connection. The TLS handshake comes next.
     Accepted,
     /// The connection is refused permanently, for the given reason.
     Refused(String),
@@ -83,7 +83,7 @@ pub enum PreambleError {
     /// The connection ended or failed.
     #[error("{0}")]
     Io(io::Error),
-    /// The exchange timed out.
+    /// The connection's initial exchange of protocol version and session id timed out.
     #[error("timed out waiting for its preamble")]
     Timeout,
     /// The peer did not send a valid afield preamble or reply.
@@ -164,7 +164,7 @@ impl Answer {
         bytes
     }
 
-    /// Writes the encoded reply to `stream`.
+    /// Encodes the node's reply to home's first message on a connection, and writes the reply to `stream`.
     pub fn write(&self, stream: &mut impl Write) -> io::Result<()> {
         stream.write_all(&self.encode())
     }

@@ -58,7 +58,7 @@ pub enum PrefetchedRequest<'a> {
         /// The permissions to check (`R_OK`, `X_OK`).
         mask: u32,
     },
-    /// A `statx` request. Trailing zeros are omitted from the reply body.
+    /// A FUSE `statx` request. Home omits trailing zero bytes from the prefetched reply.
     Status {
         /// The inode id of the file or directory.
         inode: u64,
@@ -87,12 +87,13 @@ pub enum Item<'a> {
         /// The body of the prefetched FUSE reply, or a positive errno.
         result: Result<&'a [u8], i32>,
     },
-    /// A complete directory listing; the kernel may assume that no other names exist.
+    /// A complete directory listing that home sends in advance. The node's kernel may assume that the
+    /// directory has no other entries.
     Listing {
         /// The directory's inode id.
         inode: u64,
-        /// Whether the listing also carries the inode id and attributes of each cacheable entry, which
-        /// increments that inode's FUSE lookup count. Otherwise it has only names.
+        /// Whether the directory listing carries the inode id and attributes of each cacheable entry, rather
+        /// than only names. If so, it increments the FUSE lookup count of each of those inodes.
         full: bool,
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],

@@ -18,8 +18,8 @@ pub enum Kind {
     /// An `eventfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor, `value` is the count, and the
     /// flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty, sealable memfd. `ObjectSpec::ends[0]` identifies its descriptor, and the memfd's name is
-    /// sent after the `ObjectSpec`.
+    /// An empty memfd that allows sealing. `ObjectSpec::ends[0]` is the handle for its descriptor, and its
+    /// name follows the `ObjectSpec` on the wire.
     Memory = 3,
     /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and a [`Pair`] with their state
     /// is sent after the `ObjectSpec`.
@@ -74,7 +74,8 @@ pub type Pair = [PairEnd; 2];
 /// The state of one end of a socket pair.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PairEnd {
-    /// Unread data: a single chunk for a stream socket, otherwise one per message, possibly empty.
+    /// The unread data queued on this socket: one element for `SOCK_STREAM`, otherwise one per message. A
+    /// message may be empty.
     pub unread: Vec<Vec<u8>>,
     /// Directions that are shut down: [`SHUT_READING`], [`SHUT_WRITING`].
     pub shut: u8,
@@ -124,7 +125,7 @@ pub const NAME_BYTES_MAX: usize = 249;
 /// and its length prefixes must fit in one frame.
 pub const CONTENTS_BYTES_MAX: usize = PAYLOAD_BYTES_MAX / 2;
 
-/// Appends a length-prefixed chunk of a pipe's buffered data.
+/// Appends `piece`, a part of a pipe's unread data, to `payload` with a length prefix.
 pub fn encode_piece(payload: &mut Vec<u8>, piece: &[u8]) {
     payload.extend_from_slice(&(piece.len() as u32).to_le_bytes());
     payload.extend_from_slice(piece);

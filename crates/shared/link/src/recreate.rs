@@ -54,8 +54,8 @@ pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<Create
 pub struct RecreatedObjects(HashMap<u64, CreatedEnds>);
 
 impl RecreatedObjects {
-    /// Takes the descriptor for one end of a pipe, socket pair or similar object. The first call for an
-    /// object creates it from the description in `making`.
+    /// Takes the descriptor for one end of a recreated pipe, socket pair or similar kernel object. If
+    /// `making` is not empty, the object is first created from that encoded description.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {

@@ -1,8 +1,8 @@
 //! Decides which shared file mappings force a process to run at home when its job is spread over several
 //! machines (`afield run --spread`).
 
-/// The kind of object that a guest is about to map with `MAP_SHARED`. When the node reports the `mmap` call
-/// to home, it sends this value in place of the address argument.
+/// The kind of object that a guest is about to map with `MAP_SHARED`. The node sends this value to home in
+/// the address argument of the reported `mmap` call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.

@@ -22,7 +22,7 @@ use crate::stream::{LinkError, Reader};
 pub enum Next<T> {
     /// Read the next frame.
     More,
-    /// Let another thread read the link, and return this work item to the caller.
+    /// Return this value to the caller of `next`, and let another thread read the link meanwhile.
     Leave(T),
     /// Stop reading, in all threads.
     Stop,
@@ -64,8 +64,8 @@ impl SharedReader {
         })
     }
 
-    /// Waits for frames and passes them to `each`, in link order, until it returns `Leave`. Returns `None`
-    /// once reading has stopped.
+    /// Reads frames from the link and passes them to `each` in order. Returns `Some(value)` as soon as `each`
+    /// returns `Leave(value)`, or `None` once reading has stopped for all threads.
     pub fn next<T>(&self, mut each: impl FnMut(Result<Frame, LinkError>) -> Next<T>) -> Option<T> {
         // A thread returning from other work has consumed no wakeup: new arrivals woke other threads.
         let mut signalled = false;

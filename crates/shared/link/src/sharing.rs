@@ -27,15 +27,16 @@ pub struct Sharers {
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MemoryFile {
     pub id: ObjectId,
-    /// The argument of `memfd_create`.
+    /// The name to pass to `memfd_create` when the shared memory is recreated.
     pub name: Vec<u8>,
     /// The access mode and status flags (`O_*`) of the open file.
     pub flags: u32,
     pub offset: u64,
-    /// The memfd's size, mode and seals. Set in only one descriptor of each memfd.
+    /// The memfd's size, mode and seals. If several descriptors refer to the same memfd, this is `Some` for
+    /// only one of them.
     pub attributes: Option<Attributes>,
-    /// Pid and descriptor number through which to reopen the memfd, if a process restored earlier already has
-    /// it. Set by the target of the migration.
+    /// If a process restored earlier already has this memfd open, its pid and descriptor number. The target
+    /// machine sets this field and reopens the memfd through that descriptor.
     pub origin: Option<(u32, u32)>,
 }
 
@@ -63,8 +64,8 @@ pub struct Attributes {
     pub seals: u32,
 }
 
-/// A migrating process's descriptors of shared memory and mapped files. They can be captured only once all
-/// processes that share them are stopped.
+/// The descriptors that a migrating process has open for shared memory and mapped files. They can be captured
+/// only after every process that shares those objects has stopped.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct SharedDescriptors {
     pub descriptors: Vec<Descriptor>,
@@ -72,7 +73,8 @@ pub struct SharedDescriptors {
 }
 
 impl SharedDescriptors {
-    /// Adds these descriptors and their close-on-exec flags to the migrating guest's state.
+    /// Adds these descriptors of shared memory and mapped files, with their close-on-exec flags, to the saved
+    /// state of a migrating guest.
     pub fn add_to(self, guest: &mut MovedGuest) {
         guest.closed_on_execve.extend(self.closed_on_execve);
         guest.spawn.descriptors.extend(self.descriptors);

@@ -73,7 +73,7 @@ impl From<CarrierError> for LinkError {
     }
 }
 
-/// Data replies larger than this may be overtaken by later frames.
+/// Payload size above which a data frame is sent as bulk data, so that later frames may overtake it.
 const BULK_BYTES: usize = 16 << 10;
 
 /// The transport of a link.
@@ -148,9 +148,11 @@ impl Reader {
         }
     }
 
-    /// Returns the next frame, or `None` if no part of it has arrived. May block for the rest of a partial
-    /// frame. With `trusts`, an earlier short read is taken to mean that the socket is empty, which is safe
-    /// if the caller is notified of all later arrivals.
+    /// Returns the next frame, or `None` if none has begun to arrive. May block for the rest of a partly
+    /// received frame.
+    ///
+    /// If `trusts` is set and the previous read from a socketpair was short, the socket is assumed to be
+    /// still empty and is not read. This is safe only if the caller is woken whenever new data arrives.
     pub fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         match &mut self.half {
             Half::Direct(direct) => direct.read_frame_now(trusts),
@@ -188,9 +190,9 @@ impl Reader {
 #[derive(Debug)]
 struct Direct {
     socket: UnixStream,
-    /// The read buffer.
+    /// Buffer for bytes read from the socket, before they are parsed into frames.
     buffer: Box<[u8]>,
-    /// The unconsumed part of `buffer`.
+    /// The part of `buffer` that has been read from the socket but not yet parsed into frames.
     range: std::ops::Range<usize>,
     /// The last read was short, so the socket was empty at that time.
     drained: bool,
@@ -210,9 +212,11 @@ impl Direct {
         Ok(Frame { kind, id, payload })
     }
 
-    /// Returns the next frame, or `None` if no part of it has arrived. Blocks for the rest of a partial
-    /// frame. With `trusts`, an earlier short read is taken to mean that the socket is empty, which is safe
-    /// if the caller is notified of all later arrivals.
+    /// Returns the next frame, or `None` if none has begun to arrive. Blocks for the rest of a partly
+    /// received frame.
+    ///
+    /// If `trusts` is set and the previous read was short, the socket is assumed to be still empty and is not
+    /// read. This is safe only if the caller is woken whenever new data arrives.
     fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         if self.range.is_empty() {
             if std::mem::take(&mut self.drained) && trusts {
@@ -228,7 +232,7 @@ impl Direct {
         self.read_frame().map(Some)
     }
 
-    /// Records that `count` bytes were read into the buffer.
+    /// Records that a read from the socket has stored `count` bytes at the start of `self.buffer`.
     fn hold(&mut self, count: usize) {
         mark(Stage::Arrived);
         self.range = 0..count;
@@ -300,13 +304,12 @@ struct WriterShared {
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Coalescer>,
-    /// The id of the last frame written ([`NO_ID`] if it had none), or 0 once the peer has replied to that
-    /// frame. On a socketpair link, 0 shows that the peer has read every frame written.
+    /// The id of the last frame written, or [`NO_ID`] if it had none. Reset to 0 when the peer replies to
+    /// that frame, because on a socketpair the peer has then read all frames.
     last: AtomicU64,
 }
 
-/// Placeholder for the id of the last frame written to a link, used when that frame has no id and so gets no
-/// reply.
+/// Sentinel value meaning that the last frame written to a link had no id, so the peer will not reply to it.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -328,9 +331,11 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a data frame for the process identified by `stream`, immediately followed by any cache
-    /// invalidation from `answer`. If the frame is large, later frames may overtake it. Bandwidth for large
-    /// frames is shared evenly between processes.
+    /// Writes a frame of data for one process, immediately followed by any cache invalidations that the
+    /// callback in `answer` produces.
+    ///
+    /// Later frames may overtake a large data frame. `stream` identifies the process, so that the bandwidth
+    /// for large frames can be shared evenly between processes.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -342,8 +347,8 @@ impl Writer {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame that later frames cannot overtake, whatever its size, immediately followed by any cache
-    /// invalidation from `answer`.
+    /// Writes a frame, immediately followed by any cache invalidations that the callback in `answer`
+    /// produces. Later frames cannot overtake this frame, even if it is large.
     pub fn write_frame_then<'a>(
         &'a self,
         kind: Kind,
@@ -485,8 +490,8 @@ impl Writer {
             .compare_exchange(id, 0, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Returns true if the peer's [replies](Self::answered) show that it has consumed all frames written.
-    /// Always false between machines.
+    /// Returns true if the peer has [replied](Self::answered) to the last frame written, and so has read all
+    /// frames. Always returns false for a link between two machines.
     pub fn is_quiet(&self) -> bool {
         // Check the held frame first: `last` is updated before a frame stops being held.
         !self.shared.held.has_frame() && self.shared.last.load(Ordering::SeqCst) == 0
@@ -541,8 +546,8 @@ impl Writer {
     }
 }
 
-/// Returns the ordering class of a data frame. Later frames may overtake it only if its payload is larger
-/// than `BULK_BYTES`.
+/// Returns whether later frames may overtake a data frame whose payload consists of `parts`. They may only if
+/// the payload is larger than `BULK_BYTES`.
 fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     match length > BULK_BYTES {
@@ -677,8 +682,8 @@ pub(crate) mod tests {
         assert!(matches!(reader.read_frame(), Err(LinkError::Closed)));
     }
 
-    /// A test hook that makes the link send the stored bytes once, as a cache invalidation message ahead of
-    /// the next frame.
+    /// A test source of cache invalidations. The link takes the stored bytes and sends them once, as an
+    /// invalidation message before its next frame.
     #[derive(Debug, Default)]
     struct TestPiggyback(Mutex<Vec<u8>>);
 

@@ -1,8 +1,10 @@
-//! State updates for sockets and pipes that use read-ahead and write-behind: the payload of a
-//! [`Streams`](crate::frame::Kind::Streams) frame. Home sends pending updates before any other message.
+//! The payload of a [`Streams`](crate::frame::Kind::Streams) frame, in which home updates a node on the state
+//! of sockets and pipes that use read-ahead and write-behind. Home sends pending updates before any other
+//! message.
 //!
-//! A payload is a sequence of records, each a [`Head`] followed by newly received data. A record is valid
-//! until the next one, or until the node sends a request on that stream.
+//! The payload is a sequence of records, each a [`Head`] followed by newly received data. A record is valid
+//! until the next record for the same socket or pipe, or until the node sends a request on that socket or
+//! pipe.
 
 use afield_abi::syscalls::nr;
 use zerocopy::little_endian::{U32, U64};
@@ -25,7 +27,8 @@ pub const WRITE_BYTES_MAX: usize = 64 << 10;
 pub const FULL_STATE: u32 = 1;
 /// Flag: the socket or pipe at home has received data that has not yet been sent to the node.
 pub const MORE: u32 = 2;
-/// Flag: the node must discard its cached state of the socket or pipe and ask home.
+/// Flag: the node must discard its cached state of the socket or pipe, and forward the guest's accesses to
+/// home.
 pub const UNKNOWN: u32 = 4;
 
 /// Header of a record in which home sends a node the state and read-ahead data of a socket or pipe.
@@ -34,8 +37,8 @@ pub const UNKNOWN: u32 = 4;
 pub struct Head {
     /// The handle that identifies the socket or pipe at home.
     pub handle: U64,
-    /// Frame id of the latest request on this socket or pipe that home has received from the node. The node
-    /// ignores this update if it has sent a later request.
+    /// Frame id of the node's latest request for this socket or pipe, as seen by home when it built this
+    /// update. If the node has sent a later request, it ignores the update as stale.
     pub after: U64,
     /// Limit on the cumulative [`cost`] of the writes to this socket or pipe that the node may send without
     /// waiting for home's reply. With the [`OUTPUT`] flag, the limit applies to the bytes written instead.
@@ -45,8 +48,8 @@ pub struct Head {
     /// Any combination of the flags [`FULL_STATE`], [`MORE`], [`UNKNOWN`], [`EVENT`], [`WITHHELD`],
     /// [`DIRECT`], [`WRITES_PENDING`] and [`OUTPUT`].
     pub flags: U32,
-    /// Length of the read-ahead data after this header. The data continues where the stream's previous data
-    /// ended.
+    /// Number of read-ahead bytes after this header. They continue the data that home sent earlier for the
+    /// same socket or pipe.
     pub length: U32,
 }
 
@@ -57,19 +60,22 @@ pub const EVENT: u32 = 8;
 /// in flight to the node.
 pub const WITHHELD: u32 = 16;
 
-/// Flag: the node is on home's machine and reads the socket directly, so this update carries a byte count
-/// instead of socket data. The count is the bytes unread at the last [`FULL_STATE`] update plus those
-/// received since; the node must not read more.
+/// Flag: this update from home carries a byte count instead of socket data, because the node is on home's
+/// machine and reads the socket directly.
+///
+/// The count limits how much the node may read. It is the number of bytes unread at the last [`FULL_STATE`]
+/// update, plus those received since.
 pub const DIRECT: u32 = 32;
 
 /// Flag: some of the guest's earlier writes have not reached home's kernel. A node on home's machine must not
 /// write to the socket directly, which would overtake them.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: this update is for an output pipe, terminal or file that the job inherited from home. It only grants
-/// write credit; for anything but writing, the node must ask home.
+/// Flag: this update from home is for a pipe, terminal or file that the job inherited for output. It only
+/// sets how much the node may write without waiting; for any other access, the node must ask home.
 ///
-/// If the node has no state for the pipe or terminal yet, the update's data is its `fstat` result.
+/// If the node has no state for the pipe or terminal yet, the update's data is the `fstat` result of that
+/// pipe or terminal.
 pub const OUTPUT: u32 = 512;
 
 /// Sentinel by which a node on home's machine reports that it can no longer read a socket directly, so home
@@ -81,8 +87,8 @@ pub const NOT_DIRECT: u64 = u64::MAX;
 pub struct StreamUpdate<'a> {
     /// The header, which identifies the socket or pipe and gives its readiness and write credit.
     pub head: Head,
-    /// Data read ahead from the socket or pipe. With the `DIRECT` or `OUTPUT` flag, it holds what that flag
-    /// describes instead.
+    /// Data that home has read ahead from the socket or pipe. If the header has the `DIRECT` flag, this field
+    /// holds a byte count instead; with `OUTPUT`, it may hold an `fstat` result.
     pub data: &'a [u8],
 }
 
@@ -100,12 +106,13 @@ impl StreamUpdate<'_> {
 /// kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The socket or pipe operation does not wait for the guest's buffered writes. Waiting could deadlock,
-    /// because the other end may not accept those writes until the guest has read.
+    /// The operation on the socket or pipe may overtake the guest's buffered writes. Waiting for those writes
+    /// could deadlock, because the peer may accept them only after the guest has read the peer's data.
     Unordered,
-    /// The operation runs only after earlier writes to the socket or pipe have reached home's kernel.
+    /// The operation on the socket or pipe must wait until the guest's buffered writes to it have reached
+    /// home's kernel.
     After,
-    /// The operation shuts down the socket's sending side, so no writes follow it.
+    /// The guest is shutting down the socket's sending side, so no further writes follow.
     End,
 }
 

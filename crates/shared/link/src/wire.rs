@@ -26,7 +26,7 @@ pub enum WireError {
     /// The payload is truncated, invalid, or has trailing bytes.
     #[error("malformed {0} from the peer")]
     Malformed(&'static str),
-    /// A control message failed to serialize or deserialize.
+    /// A control message between home and a node could not be serialized or deserialized.
     #[error("unreadable control message from the peer: {0}")]
     Control(#[from] postcard::Error),
 }
@@ -67,15 +67,15 @@ pub struct Hello {
     pub boottime_ns: u64,
     /// An id by which the node tells this home apart from other homes of the same user.
     pub home: u64,
-    /// A counter that increases each time home's afield daemon is restarted. The node kills any guests left
-    /// from this home's earlier epochs.
+    /// A counter that increases each time home's afield daemon restarts. The node kills any guests that this
+    /// home started under a lower value.
     pub epoch: u64,
     /// Up to [`MOUNT_POINTS_MAX`] of home's mount points below `/`, each listed before those beneath it. A
     /// final entry describes `/` itself.
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
-    /// The node's devices that the session's job needs.
+    /// The devices on the node, such as GPUs, that home requests for this session's job.
     pub devices: crate::devices::DeviceRequest,
 }
 
@@ -84,8 +84,8 @@ pub struct Hello {
 pub struct MountPoint {
     /// Absolute path of the mount point, which may be a directory or a file. Contains no symbolic links.
     pub path: Vec<u8>,
-    /// Index of the mounted file system among home's file systems, where 0 is the root. If home has too many,
-    /// the excess ones all get the index [`FILE_SYSTEMS_MAX`].
+    /// Index of the mounted file system among home's file systems; the root file system is 0. Indexes are
+    /// capped at [`FILE_SYSTEMS_MAX`], so all further file systems share that value.
     pub file_system: u32,
     /// The device number at home (`st_dev`).
     pub device: u64,
@@ -125,8 +125,8 @@ pub struct Welcome {
     /// The node caches file contents, and wants home to append chunk hashes or inline data to open replies;
     /// see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// How many of home's file systems appear to guests as separate devices; these are the first ones in
-    /// home's mount list. At least 1, for the root.
+    /// Number of home's file systems that the node presents to guests as separate devices, counted from the
+    /// start of home's mount list. It is at least 1, because the root file system is always included.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -147,27 +147,30 @@ pub fn presentable(text: &str) -> String {
 /// The object behind an inherited descriptor, which determines what the guest gets on the node.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Inherited {
-    /// An open file that the deputy holds, identified by its handle, with open-file `flags`. If `stream` is
-    /// set, it has no offset (a pipe, socket or terminal). Otherwise it is a regular file with the given
-    /// current `size` and `offset`, and the offset is shared with home.
+    /// A file that the deputy holds open with the status flags `flags`, and that the node refers to by
+    /// `handle`.
+    ///
+    /// If `stream` is set, the file is a pipe, socket or terminal and has no offset. Otherwise it is a
+    /// regular file with the given current `size` and `offset`, and the guest shares the offset with
+    /// processes at home.
     Handle {
         handle: u64,
         flags: u32,
         stream: bool,
         offset: i64,
         size: u64,
-        /// The object is a terminal, subject to job control.
+        /// Whether the open file is a terminal, so that job control applies to it.
         terminal: bool,
-        /// The object is a device. Only a device can be a terminal.
+        /// Whether the open file is a device. Always true for a terminal.
         device: bool,
     },
     /// A device that the node provides locally: `null`, `zero`, `full`, `random` or `urandom`.
     Device { name: String, flags: u32 },
     /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
-    /// A file at home that a [migrating](crate::migration) guest has open. The migration's source sets `node`
-    /// to the file's inode ID in home's file server, and home adds `path` and `inode`. The target opens
-    /// `path` if it still leads to `inode`.
+    /// One of home's files, held open by a [migrating](crate::migration) guest. The source machine sets the
+    /// field `node` to the file's ID in home's file server, and home fills in `path` and the inode number
+    /// `inode`. The target machine reopens the file by `path` if that path still names the same inode.
     File {
         node: u64,
         path: Vec<u8>,
@@ -175,19 +178,24 @@ pub enum Inherited {
         flags: u32,
         offset: i64,
     },
-    /// A duplicate of the lower-numbered descriptor `number`.
+    /// A duplicate of the same process's descriptor `number`, which is lower than this descriptor's own
+    /// number.
     Duplicate { number: u32 },
-    /// An object in the node's kernel, such as a pipe, that only the migrating guest holds. `spec` is an
-    /// [`ObjectSpec`](crate::promotion::ObjectSpec) for recreating it, followed by its contents. The two ends
-    /// of a pipe or socket pair share the id `object`, and the second has an empty `spec`.
+    /// A pipe or similar object in the node's kernel, held only by the migrating guest. `spec` holds an
+    /// [`ObjectSpec`](crate::promotion::ObjectSpec) for recreating the object, followed by the object's
+    /// contents.
+    ///
+    /// Both ends of a pipe or socket pair have the same id in `object`, and `spec` is empty for the second
+    /// end.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Epoll {
         flags: u32,
         watched: Vec<(u32, u32, u64)>,
     },
-    /// A `/proc` file that a migrating process has open. The target opens `/proc` itself as a placeholder,
-    /// which the restored process replaces with the file named in its checkpoint image.
+    /// A file under `/proc` that a migrating process has open. The target machine first opens the `/proc`
+    /// directory as a placeholder. The restored process then replaces that descriptor with the file named in
+    /// its checkpoint image.
     Proc,
     /// The socket on which a migrating guest's new process, created early for pre-copy, later receives the
     /// guest's descriptors. The target node adds this entry itself; home never sends it.
@@ -247,8 +255,8 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// If set, `stat` in the guest reports home's device numbers, except for those that this list maps to
-    /// other numbers. If `None`, it may report the node's.
+    /// Selects the device numbers that `stat` reports in the guest. With `Some`, they are home's numbers,
+    /// apart from the listed overrides. With `None`, they may be the node's.
     pub devices: Option<DeviceNumbers>,
     /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,
@@ -377,11 +385,11 @@ pub const NODE_HANDLE: u64 = 1 << 59;
 pub struct BufferHeader {
     /// Index of the system call argument, 0 to 5.
     pub argument: u8,
-    /// How the system call uses the buffer. 1: reads it; 2: writes it; 3: both.
+    /// Whether the forwarded system call reads this buffer (1), writes it (2), or does both (3).
     pub direction: u8,
     /// Reserved; must be zero.
     pub reserved: [u8; 2],
-    /// Buffer length in bytes.
+    /// Length in bytes of the buffer that the system call argument points to.
     pub length: U32,
 }
 
@@ -398,57 +406,78 @@ pub struct CallReply {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum HandleOp {
-    /// Read up to `size` bytes; at the shared offset if `offset` is -1. Reply: count, bytes.
+    /// Read up to `size` bytes from the deputy's open file, at `offset` or, if that is -1, at the current
+    /// file position. Reply: the byte count and the bytes read.
     Read = 1,
-    /// Write the data; at the shared offset if `offset` is -1. `size` 1 marks writeback from a mapping, which
-    /// does not write past the end of the file. Reply: count.
+    /// Write the request's data to the deputy's open file, at `offset` or, if that is -1, at the current file
+    /// position. If `size` is 1, the data is writeback from a memory mapping and must not extend the file.
+    /// Reply: the number of bytes written.
     Write = 2,
-    /// Non-blocking `poll` for the events in `argument`. If `size` is 1 and none is ready, one
-    /// [`ready`](crate::control::Node::ready) notification follows later; see also [`reply_flags::READY`]. Reply:
-    /// ready events.
+    /// Poll the deputy's open file for the events in `argument`, without blocking. Reply: the events that are
+    /// ready.
+    ///
+    /// If none is ready and `size` is 1, home later sends one [`ready`](crate::control::Node::ready)
+    /// notification; see also [`reply_flags::READY`].
     Poll = 3,
-    /// `ioctl` with command `argument` and a buffer of `size` bytes, initialized from the data. If `size` is
-    /// 0, the integer in `offset` is passed instead. Reply: result, the buffer after the call.
+    /// Call `ioctl` with command `argument` on the deputy's open file. The third `ioctl` argument is a buffer
+    /// of `size` bytes filled from the request's data or, if `size` is 0, the integer in `offset`.
+    ///
+    /// Reply: the return value and that buffer's final contents.
     Ioctl = 4,
-    /// `lseek` to `offset` with whence `argument`. Reply: position.
+    /// Call `lseek` on the deputy's open file, with `offset` as the offset and `argument` as `whence`. Reply:
+    /// the new file position.
     Seek = 5,
     /// `fstat`. Reply: 0, the kernel's `struct stat` (144 bytes).
     Stat = 6,
-    /// Close the deputy's descriptor, because the guest closed its last descriptor for the object. No reply.
+    /// Close the deputy's descriptor for an open file, because the guest has closed its last descriptor for
+    /// that file. Home does not reply.
     Close = 7,
-    /// `fcntl(F_SETFL)` with `argument`; `offset` is the number of the guest's descriptor. Reply: 0.
+    /// Set the status flags of the deputy's open file to `argument` with `fcntl(F_SETFL)`. `offset` holds the
+    /// guest's descriptor number, which is needed for `O_ASYNC` signals. Reply: 0.
     SetFlags = 8,
     /// `fcntl(F_GETFL)`. Reply: flags.
     GetFlags = 9,
-    /// `fsync` (`argument` 0) or `fdatasync` (1). Reply: 0.
+    /// Flush the deputy's open file, with `fsync` if `argument` is 0 or `fdatasync` if it is 1. Reply: 0.
     Sync = 10,
-    /// Apply the `fuse_setattr_in` in the data to the open file. Reply: 0.
+    /// Change the attributes of the deputy's open file. The request's data is a `fuse_setattr_in` with the
+    /// new values. Reply: 0.
     SetAttributes = 11,
-    /// `fallocate` with mode `argument`, `offset` and a length in the data (8 bytes). Reply: 0.
+    /// Call `fallocate` on the deputy's open file, with mode `argument`, starting at `offset`. The request's
+    /// data is the 8-byte length. Reply: 0.
     Allocate = 12,
-    /// Open the file service's inode `handle` with flags `argument`, and seek to `offset` unless it is
-    /// negative. Used for FIFOs, devices and files that will be passed to another process. Reply: a new
-    /// handle, and one byte that is 1 for a terminal or 2 for a regular file.
+    /// Make the deputy open a FIFO, a device, or a file that will be passed to another process. `handle` is
+    /// the inode ID in home's file server, `argument` holds the open flags, and `offset` is the initial
+    /// position unless negative.
+    ///
+    /// Reply: the handle of the new open file, and one byte that is 1 for a terminal or 2 for a regular file.
     Open = 13,
     /// Read the `/proc/PID/fd` symlink of the deputy's open file. Reply: the link target's length, and the
     /// target.
     Name = 14,
-    /// Test (`argument` 0), set (1), or wait for and set (2) the lock in the data, a `fuse_lk_in`. Reply: 0
-    /// and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
+    /// Test or set a lock on the deputy's open file. The request's data describes the lock as a `fuse_lk_in`.
+    /// `argument` is 0 to test the lock, 1 to set it without blocking, or 2 to block until it is set.
+    ///
+    /// Reply: 0 and, for a test, the conflicting lock (`fuse_file_lock`, 24 bytes).
     Lock = 15,
-    /// `sendmsg`, or `sendmmsg` if `size` is 1, with flags `argument`. The data holds `Outgoing` messages.
-    /// Reply: bytes sent, or the number of messages sent and a 4-byte length for each.
+    /// Call `sendmsg` on the deputy's socket, or `sendmmsg` if `size` is 1, with flags `argument`. The
+    /// request's data holds each message as an `Outgoing`.
+    ///
+    /// Reply: for `sendmsg`, the number of bytes sent; for `sendmmsg`, the number of messages sent and a
+    /// 4-byte length for each.
     Send = 16,
-    /// `recvmsg` or `recvmmsg` with flags `argument`. The data is a receive request with a `BufferSizes` per
-    /// message. Reply: bytes received or number of messages, and the `Incoming` messages.
+    /// Call `recvmsg` or `recvmmsg` with flags `argument` on the deputy's socket. The request's data includes
+    /// one `BufferSizes` for each message to receive. Reply: the number of bytes or messages received, and
+    /// each message as an `Incoming`.
     Receive = 17,
     /// Make home's agent daemon duplicate the deputy's descriptor, so that one guest can pass the open file
     /// to another. The agent keeps the duplicate until the node calls
     /// [`released`](crate::control::Home::released). Reply: 0.
     Share = 18,
-    /// `fcntl` with command `argument`, for I/O signal ownership, seals or pipe capacity. Its parameter is
-    /// the integer in `offset`, or a buffer of `size` bytes initialized from the data. Reply: result, the
-    /// buffer after the call.
+    /// Call `fcntl` with command `argument` on the deputy's open file, to get or set I/O signal ownership,
+    /// seals or pipe capacity. The third `fcntl` argument is the integer in `offset`, or a buffer of `size`
+    /// bytes filled from the request's data.
+    ///
+    /// Reply: the return value and that buffer's final contents.
     Control = 19,
     /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
     /// its lower half; the data holds the BPF instructions. Reply: 0.
@@ -456,22 +485,25 @@ pub enum HandleOp {
     /// `getsockopt(SO_PEERPIDFD)`. `argument` is the handle by which the node will refer to the resulting
     /// pidfd. Reply: 0.
     PeerProcess = 21,
-    /// Report that the guest consumed `argument` bytes of a stream's read-ahead data
-    /// ([`streams`](crate::streams)). No reply.
+    /// Tell home that the guest has consumed `argument` bytes of the data read ahead from a socket or pipe
+    /// (see [`streams`](crate::streams)). Home does not reply.
     Consume = 22,
-    /// Write the data to a socket or pipe, within the byte allowance that home has granted the node for
-    /// asynchronous writes. No reply.
+    /// Write the request's data to the deputy's socket or pipe asynchronously; home does not reply. The node
+    /// must stay within the byte limit that home has granted for such writes.
     Append = 23,
-    /// Create a kernel object, such as a pipe or memfd, at home. The data (a
-    /// [`ObjectSpec`](crate::promotion::ObjectSpec)) gives its parameters and the handles to assign. Reply: 0.
+    /// Create a kernel object, such as a pipe or memfd, at home. The request's data is an
+    /// [`ObjectSpec`](crate::promotion::ObjectSpec) with the object's parameters and the handles by which the
+    /// node will refer to it. Reply: 0.
     Make = 24,
-    /// Finalize a memfd created by `Make` once its contents are written: set its mode and seals (upper and
-    /// lower half of `argument`), its `offset` and its open-file `flags`. Reply: 0.
+    /// Finish setting up a memfd that `Make` created at home, after its contents have been written. The upper
+    /// half of `argument` gives its mode, the lower half its seals, `offset` its file position, and `flags`
+    /// its status flags. Reply: 0.
     Seal = 25,
-    /// Reopen a file that the deputy has open, with the open flags in `offset`. The node will refer to the
-    /// new descriptor by the id in `argument`. Reply: 0.
+    /// Make the deputy open one of its open files a second time. The `offset` field holds the open flags, and
+    /// `argument` the handle by which the node will refer to the new descriptor. Reply: 0.
     Reopen = 26,
-    /// `fstatfs`. Reply: 0, a `fuse_statfs_out` with type and mount flags.
+    /// Call `fstatfs` on the deputy's open file. Reply: 0, and a `fuse_statfs_out` that also carries the file
+    /// system type and mount flags.
     FileSystem = 27,
 }
 
@@ -522,7 +554,7 @@ impl HandleOp {
 pub struct HandleHeader {
     /// The calling guest's pid at home.
     pub pid: U32,
-    /// The operation, a [`HandleOp`].
+    /// The [`HandleOp`] to perform on the deputy's open file.
     pub op: U32,
     /// Identifies the deputy's open file on which to operate.
     pub handle: U64,
@@ -530,13 +562,16 @@ pub struct HandleHeader {
     pub offset: I64,
     /// A parameter whose meaning depends on `op`, such as an `ioctl` command or the events to poll for.
     pub argument: U64,
-    /// Maximum size of the reply's data.
+    /// Maximum number of data bytes that home may return in its reply to this file operation.
     pub size: U32,
-    /// Flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the signal flags in [`tty_signals`].
+    /// The status flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the [`tty_signals`] bits,
+    /// which say whether the guest blocks or ignores `SIGTTIN` and `SIGTTOU`.
     pub flags: U32,
-    /// Offset of the data buffer in the [memory](crate::sys) that home shares with a node on the same
-    /// machine, if `area_length` is not 0. Applies to reads and writes, and to sending or receiving a single
-    /// message, which then has no inline data.
+    /// Offset of this file operation's data in the [memory](crate::sys) that home shares with a node on the
+    /// same machine. Valid only if `area_length` is not 0.
+    ///
+    /// Reads, writes, and sends or receives of a single message can use that memory instead of carrying their
+    /// data in the frame.
     pub area_offset: U32,
     /// Length of the operation's data buffer in the memory that home shares with a node on the same machine;
     /// 0 if that memory is not used.
@@ -546,9 +581,9 @@ pub struct HandleHeader {
 /// Bits of [`HandleHeader::flags`], above all open-file flags, for terminal operations. They carry the signal
 /// state that home's kernel needs to decide whether a background process may use its terminal.
 pub mod tty_signals {
-    /// The caller blocks or ignores `SIGTTIN`.
+    /// The guest that is accessing the terminal blocks or ignores `SIGTTIN`.
     pub const SIGTTIN_MASKED: u32 = 1 << 30;
-    /// The caller blocks or ignores `SIGTTOU`.
+    /// The guest that is accessing the terminal blocks or ignores `SIGTTOU`.
     pub const SIGTTOU_MASKED: u32 = 1 << 31;
 }
 
@@ -566,10 +601,12 @@ pub struct HandleReply {
     /// The events (`POLL*`) that the deputy's descriptor is ready for. Valid only if [`reply_flags::READY`]
     /// is set.
     pub ready: U32,
-    /// Flags from [`reply_flags`].
+    /// Flags from [`reply_flags`] that accompany the result, such as whether the node must raise `SIGPIPE` in
+    /// the guest.
     pub notes: U32,
-    /// Wrapping sequence number of the deputy's poll that produced `ready`. It tells the node which poll
-    /// result is the newest, since replies and readiness notifications can overtake each other.
+    /// Sequence number of the poll result in `ready`; it wraps around. The node uses it to identify the
+    /// deputy's newest poll result, because home's replies and readiness notifications can arrive out of
+    /// order.
     pub poll_sequence: U32,
 }
 
@@ -577,21 +614,22 @@ pub struct HandleReply {
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct DirectMessage {
-    /// Identifies the guest's mailbox connection on which the message was read.
+    /// Identifies the `afield mail` socket from which the guest read the message.
     pub end: U64,
-    /// The message length in bytes.
+    /// Length in bytes of the `afield mail` message that the guest read.
     pub bytes: U32,
 }
 
 /// Flags that accompany the result in a [`HandleReply`].
 pub mod reply_flags {
-    /// The reply's `ready` field holds the poll events of the deputy's open file after the operation. If a
-    /// further [`WATCHED`] event occurs later, home notifies the node by calling
-    /// [`ready`](crate::control::Node::ready).
+    /// Flag: the `ready` field of home's reply is valid and holds the current poll events of the deputy's
+    /// open file. If another [`WATCHED`] event occurs later, home notifies the node with the
+    /// [`ready`](crate::control::Node::ready) RPC.
     pub const READY: u32 = 1;
     /// The deputy's write raised `SIGPIPE` at home, so the node must raise it in the guest.
     pub const PIPE_SIGNAL: u32 = 2;
-    /// The descriptor has a timeout, so the interrupted call must fail with `EINTR` instead of restarting.
+    /// The guest's system call was interrupted on a socket that has a timeout, so the call must fail with
+    /// `EINTR` instead of restarting.
     pub const NO_RESTART: u32 = 4;
     /// The deputy's system call raised `SIGXFSZ` at home, so the node must raise it in the guest.
     pub const SIZE_SIGNAL: u32 = 8;
@@ -618,15 +656,15 @@ where
 /// A decoded memory argument of a forwarded call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Buffer<'a> {
-    /// Index of the system call argument.
+    /// Index of the system call argument that points to this buffer.
     pub argument: u8,
-    /// The call reads the buffer.
+    /// True if the system call reads this buffer, so the node must send its contents to home.
     pub input: bool,
     /// True if the system call writes to the buffer, so home must return its contents.
     pub output: bool,
     /// Buffer length in bytes.
     pub length: usize,
-    /// The input data; empty for an output-only buffer.
+    /// The bytes that the system call reads from this buffer; empty if the call only writes to the buffer.
     pub data: &'a [u8],
 }
 
@@ -669,7 +707,8 @@ pub fn decode_buffers(count: u32, mut rest: &[u8]) -> Result<Vec<Buffer<'_>>, Wi
     if rest.is_empty() { Ok(buffers) } else { Err(WHAT) }
 }
 
-/// Appends one buffer in the form that [`decode_buffers`] reads.
+/// Appends one memory argument of a forwarded system call to `payload`, in the format that [`decode_buffers`]
+/// reads.
 pub fn encode_buffer(payload: &mut Vec<u8>, buffer: &Buffer<'_>) {
     let header = BufferHeader {
         argument: buffer.argument,

@@ -41,7 +41,7 @@ pub fn write(model: &Model) -> TokenStream {
 
         #(#documentation)*
         #visibility trait #trait_name {
-            /// A fatal server error that ends the connection.
+            /// The type of fatal error that an RPC handler can return. Such an error ends the connection.
             type Fault;
             #(#methods)*
         }

@@ -15,7 +15,7 @@ use crate::{Address, CallError, Settings, Time, Transmit, Transport};
 /// Identifies a call within one client. Never reused.
 pub type CallId = u64;
 
-/// The completion of a call.
+/// Reports that one of the client's RPCs has completed or failed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
     /// The call that completed.
@@ -53,7 +53,7 @@ struct Server {
     next_notice: u64,
     /// Outstanding requests, by sequence number.
     open: BTreeMap<u64, CallId>,
-    /// When the next keepalive is due.
+    /// The time at which the client must send its next keepalive to this server.
     keepalive_due: Option<Time>,
     /// The time until which the client prefers other servers, because this one was slow to answer a call.
     suspect: Option<Time>,
@@ -71,7 +71,8 @@ enum State {
     },
     /// The server has granted the client a session with this id, so calls can be sent.
     Bound(Binding),
-    /// The server is unresponsive. It is retried after this time, or earlier if there is no alternative.
+    /// The server has stopped responding. The client tries it again after the given time, or earlier if no
+    /// other server is usable.
     Silent(Time),
     /// The server refused the client's request for a session.
     Refused(BindError),
@@ -300,7 +301,8 @@ impl Client {
         self.interface.operation(operation).ok_or(CallError::Rejected)
     }
 
-    /// Returns an error if no server can ever accept a call.
+    /// Returns the error with which all RPCs must fail if the client has no servers or every server has
+    /// refused it a session.
     fn permanent_error(&self) -> Option<CallError> {
         let mut why = None;
         for server in &self.servers {
@@ -657,7 +659,7 @@ impl Client {
         self.assign(now, id);
     }
 
-    /// Fails a call locally and cancels it on the server.
+    /// Fails the RPC `id` with the error `why`, and asks the server to cancel it.
     fn abort(&mut self, id: CallId, why: CallError) {
         self.send_cancel(id);
         self.finish(id, Err(why));

@@ -32,9 +32,9 @@ pub trait Connection: Send + Sync + 'static {
 /// Callback that receives a call's result, on the thread that reads the connection.
 pub type Continuation = Box<dyn FnOnce(Result<Vec<u8>, CallError>) + Send>;
 
-/// The backend that generated client stubs make their calls through.
+/// Sends RPCs on behalf of the generated client stubs.
 pub trait Caller: Clone {
-    /// Starts a call. `then` is invoked once, with the result.
+    /// Starts an RPC without waiting for it. The callback `then` is invoked once, with the RPC's result.
     fn begin(&self, operation: u16, arguments: Vec<u8>, then: Continuation) -> Result<CallId, CallError>;
 
     /// Sends a call that has no reply.
@@ -53,7 +53,8 @@ pub enum ReceiveError {
     /// The message cannot be decoded.
     #[error("unreadable RPC message")]
     Garbled,
-    /// The message violates the protocol.
+    /// The peer's RPC message violates the protocol, for example by repeating a request or naming an unknown
+    /// interface or operation.
     #[error("duplicate request, wrong interface or unknown operation")]
     Violation,
 }
@@ -61,13 +62,13 @@ pub enum ReceiveError {
 /// Error from a generated server stub.
 #[derive(Debug, Error)]
 pub enum DispatchError<F> {
-    /// The operation is unknown, or its arguments cannot be decoded.
+    /// The RPC request has an unknown operation number or arguments that cannot be decoded.
     #[error("operation {operation}: unreadable arguments")]
     Arguments {
-        /// The operation number.
+        /// The operation number in the rejected RPC request.
         operation: u16,
     },
-    /// A fatal error returned by the server implementation.
+    /// The server's handler for the RPC returned a fatal error.
     #[error("{0}")]
     Fault(F),
     /// The result could not be sent.
@@ -302,8 +303,8 @@ impl Inner {
         ended
     }
 
-    /// Dequeues the outgoing messages for the peer's interface `import`. All of them were queued by the
-    /// calling thread, which holds the endpoint's lock.
+    /// Dequeues the RPC messages that are waiting to be sent to the peer's interface with index `import`.
+    /// They are all the calling thread's own, because that thread holds the endpoint's lock.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()
@@ -476,7 +477,7 @@ impl<T: DeserializeOwned, C: Caller> Pending<T, C> {
         }
     }
 
-    /// Blocks for at most `limit`. Returns `Err(self)` if the result has not arrived by then.
+    /// Waits up to `limit` for the RPC's result. Returns `Err(self)` if the result has not arrived by then.
     pub fn wait_for(mut self, limit: Duration) -> Result<Result<T, CallError>, Self> {
         let deadline = Instant::now() + limit;
         loop {
@@ -511,7 +512,7 @@ impl<T, C: Caller> Drop for Pending<T, C> {
 pub struct Execution {
     /// Index of the requested RPC interface among those that this side serves.
     pub interface: usize,
-    /// The operation number.
+    /// The index of the requested operation within its RPC interface.
     pub operation: u16,
     arguments: Vec<u8>,
     answer: Option<RawAnswer>,
@@ -584,7 +585,8 @@ impl Drop for RawAnswer {
     }
 }
 
-/// A handle for sending an operation's result. Dropping it unused fails the call.
+/// The handle through which a server sends an RPC's result to the client. Dropping the handle without sending
+/// a result fails the RPC.
 #[derive(Debug)]
 pub struct Answer<T> {
     raw: RawAnswer,
@@ -592,7 +594,7 @@ pub struct Answer<T> {
 }
 
 impl<T: Serialize> Answer<T> {
-    /// Sends the result.
+    /// Sends the RPC's result to the client.
     pub fn send(mut self, result: &T) -> Result<(), CallError> {
         let bytes = stub::encode(result)?;
         match self.raw.completer.take() {
@@ -601,7 +603,7 @@ impl<T: Serialize> Answer<T> {
         }
     }
 
-    /// Returns true if the caller has cancelled the call.
+    /// Returns true if the client has cancelled this RPC.
     pub fn is_cancelled(&self) -> bool {
         self.raw.cancelled.load(Ordering::Acquire)
     }

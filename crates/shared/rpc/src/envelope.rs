@@ -12,11 +12,12 @@ pub type Binding = u64;
 /// An RPC message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Envelope<'a> {
-    /// A client's request to use an interface.
+    /// A client's request to open a session for one of the server's RPC interfaces.
     Bind {
         /// The client's identity.
         client: u64,
-        /// The client's incarnation number, which supersedes all earlier ones.
+        /// The client's incarnation number, which increases each time the client restarts. A new incarnation
+        /// supersedes all earlier ones.
         epoch: u64,
         /// The interface name.
         name: &'a str,
@@ -27,7 +28,7 @@ pub enum Envelope<'a> {
     Bound {
         /// The client's incarnation number, copied from the bind request.
         epoch: u64,
-        /// The interface name from the bind request.
+        /// The name of the RPC interface, copied from the client's `Bind` message.
         name: &'a str,
         /// The session id that the server granted, or its reason for refusing.
         outcome: Result<Binding, BindError>,
@@ -41,7 +42,7 @@ pub enum Envelope<'a> {
         /// The client has finished with all requests below this sequence number, so the server may discard
         /// its cached replies to them.
         floor: u64,
-        /// The operation number.
+        /// The index of the operation to call within the session's RPC interface.
         operation: u16,
         /// The marshalled arguments.
         #[serde(with = "serde_bytes")]
@@ -53,7 +54,7 @@ pub enum Envelope<'a> {
         binding: Binding,
         /// Sequence number assigned by the client, independent of request numbers.
         number: u64,
-        /// The operation number.
+        /// The index of the operation to call within the session's RPC interface.
         operation: u16,
         /// The marshalled arguments.
         #[serde(with = "serde_bytes")]
@@ -61,11 +62,11 @@ pub enum Envelope<'a> {
     },
     /// The reply to a request.
     Reply {
-        /// The client's session id, copied from the request.
+        /// The client's session id, copied from the RPC request that this reply answers.
         binding: Binding,
-        /// The request's sequence number.
+        /// The sequence number of the RPC request that this reply answers.
         number: u64,
-        /// The marshalled result, or the reason for refusal.
+        /// The RPC's marshalled result, or the reason why the server refused to execute the RPC.
         #[serde(borrow, serialize_with = "serialize_outcome")]
         outcome: Result<&'a [u8], Refusal>,
     },
@@ -73,7 +74,7 @@ pub enum Envelope<'a> {
     Cancel {
         /// The session id under which the cancelled request was sent.
         binding: Binding,
-        /// The request's sequence number.
+        /// The sequence number of the RPC request that this reply answers.
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.
@@ -99,7 +100,7 @@ fn serialize_outcome<S: Serializer>(
 pub enum Refusal {
     /// The request's session id is unknown to the server or has expired.
     UnknownBinding,
-    /// The server has no capacity for the request.
+    /// The RPC server is too busy to accept another request.
     Busy,
     /// The operation is unknown, or its arguments cannot be decoded.
     Rejected,

@@ -8,11 +8,11 @@ use thiserror::Error;
 /// How many times an operation may be executed for one call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Semantics {
-    /// Executed once or not at all; a lost request is not retransmitted.
+    /// The server executes the RPC once or not at all, because the client does not retransmit a lost request.
     Maybe,
-    /// Executed one or more times, so the operation must be idempotent.
+    /// The server may execute a call more than once, so the RPC operation must be idempotent.
     AtLeastOnce,
-    /// Executed exactly once if the call succeeds, otherwise at most once.
+    /// The server never executes the RPC twice. If the RPC succeeds, it was executed exactly once.
     AtMostOnce,
 }
 

@@ -75,7 +75,7 @@ pub type Time = Duration;
 /// A peer's transport address.
 pub type Address = u64;
 
-/// An outgoing message.
+/// An RPC message that a client or server has queued for sending, with its destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
     /// The destination address.
@@ -87,15 +87,15 @@ pub struct Transmit {
 /// The reason a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CallError {
-    /// No reply arrived in time. The call may have been executed.
+    /// The RPC timed out before its reply arrived. The server may still have executed it.
     #[error("{operation}: no answer within {} ms", limit.as_millis())]
     TimedOut {
         /// The operation's name.
         operation: &'static str,
-        /// The operation's timeout.
+        /// The timeout that the RPC exceeded.
         limit: Duration,
     },
-    /// The server that received the call is gone or has restarted. The call may have been executed.
+    /// The server disappeared or restarted while the RPC was outstanding. It may have executed the RPC first.
     #[error("the server was lost during the call")]
     ServerLost,
     /// The caller cancelled the call, which may have been executed.
@@ -110,17 +110,17 @@ pub enum CallError {
     /// The server is at capacity. The call was not executed.
     #[error("the server has too many calls")]
     Busy,
-    /// The server did not understand the call and did not execute it, or its handler dropped the `Answer`
-    /// without replying.
+    /// Either the server did not understand the RPC and did not execute it, or the RPC's handler dropped its
+    /// `Answer` without sending a result.
     #[error("the server did not understand the call")]
     Rejected,
-    /// The result cannot be decoded.
+    /// The RPC's result cannot be decoded.
     #[error("the result of the call is garbled")]
     Garbled,
-    /// The arguments cannot be serialized.
+    /// The RPC's arguments cannot be serialized.
     #[error("the arguments of the call cannot be marshalled")]
     Unmarshallable,
-    /// The arguments exceed the transport's maximum message size.
+    /// The RPC's arguments exceed the transport's maximum message size.
     #[error("the arguments of the call are too large ({0} bytes)")]
     TooLarge(usize),
     /// The connection failed or was closed.
@@ -148,7 +148,7 @@ pub struct Settings {
 /// The delivery guarantees of a transport.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Transport {
-    /// Each message arrives exactly once and in order, unless the connection ends.
+    /// The transport delivers each RPC message exactly once and in order, unless the connection ends.
     Ordered,
     /// Messages may be lost, duplicated or reordered.
     Datagram {

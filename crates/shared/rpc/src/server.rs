@@ -32,7 +32,8 @@ pub enum Event {
         client: u64,
         /// Index of the requested RPC interface in the list passed to `Server::new`.
         interface: usize,
-        /// The operation number, already validated.
+        /// The index of the requested operation within its RPC interface. The server has already checked that
+        /// the index is valid.
         operation: u16,
         /// The marshalled arguments.
         arguments: Vec<u8>,
@@ -48,11 +49,11 @@ pub enum Event {
 #[derive(Debug)]
 enum Entry {
     Executing(Semantics),
-    /// Still executing, but cancelled by the client.
+    /// The client has cancelled the RPC, but the server is still executing it.
     Cancelled(Semantics),
-    /// Completed; holds the encoded reply for retransmission.
+    /// The RPC has completed. The server keeps this encoded reply in case the client retransmits the request.
     Cached(Vec<u8>),
-    /// Completed, with no cached reply.
+    /// The RPC has completed, and the server holds no copy of the reply for retransmission.
     Done,
 }
 
@@ -66,8 +67,8 @@ struct BindingState {
     /// Number of requests in this client session that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Sequence numbers of the client's recent one-way calls, for detecting duplicates. On an ordered
-    /// transport, the `requests` field does the same for calls that have a reply.
+    /// Sequence numbers of the client's recent RPCs that have no reply, for detecting duplicates. On an
+    /// ordered transport, the `requests` field detects duplicates of the other RPCs.
     notices: Window,
     requests: Window,
     expires: Option<Time>,

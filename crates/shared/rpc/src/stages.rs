@@ -13,23 +13,23 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Stage {
-    /// The arguments or result have been marshalled.
+    /// The client has marshalled the RPC's arguments, or the server has marshalled its result.
     Marshalled,
     /// The RPC message, with its header and sequence number, has been built around the marshalled data.
     Enveloped,
-    /// The message has been encrypted, if the link uses encryption.
+    /// The outgoing RPC message has been encrypted. This stage applies only to encrypted links.
     Encrypted,
-    /// The message has been passed to the kernel.
+    /// The outgoing RPC message has been passed to the kernel for sending.
     Sent,
     /// The RPC message's bytes have been read from the socket, but not yet decrypted.
     Arrived,
     /// The data has been decrypted, if the link uses encryption.
     Decrypted,
-    /// The message has been routed to the RPC endpoint.
+    /// The incoming RPC message has been passed from the link to the RPC endpoint.
     Dispatched,
-    /// The operation starts executing.
+    /// The server starts executing the RPC's handler.
     Begun,
-    /// The operation has finished executing.
+    /// The server has finished executing the RPC's handler.
     Executed,
 }
 
@@ -62,7 +62,8 @@ pub fn time_ns(stage: Stage) -> u64 {
     TIMES[stage as usize].load(Ordering::Relaxed)
 }
 
-/// Returns the time between two stages, or 0 if `to` has not been reached since `from`.
+/// Returns the nanoseconds that an RPC took from stage `from` to stage `to`, or 0 if the timestamp of `to` is
+/// the older one.
 pub fn between_ns(from: Stage, to: Stage) -> u64 {
     time_ns(to).saturating_sub(time_ns(from))
 }
@@ -73,15 +74,15 @@ pub fn between_ns(from: Stage, to: Stage) -> u64 {
 pub struct ServerTimings {
     /// Time to decrypt the request; 0 without encryption.
     pub decrypt: u64,
-    /// Time to route the request to the RPC endpoint.
+    /// Nanoseconds that the server took to pass the incoming request from the link to its RPC endpoint.
     pub dispatch: u64,
     /// Nanoseconds from the request's arrival at the RPC endpoint until its handler starts.
     pub begin: u64,
-    /// Time to execute the operation.
+    /// Nanoseconds that the server spent in the RPC's handler.
     pub execute: u64,
     /// Time to marshal the result.
     pub marshal: u64,
-    /// Time to build the reply message around the marshalled result.
+    /// Nanoseconds that the server took to wrap the RPC's marshalled result in a reply message.
     pub envelope: u64,
     /// Time to encrypt the reply; 0 without encryption.
     pub encrypt: u64,
@@ -132,8 +133,8 @@ impl ServerTimings {
     }
 }
 
-/// Returns when the latest incoming RPC message was decrypted or, on an unencrypted link, read from the
-/// socket.
+/// Returns the time at which the latest incoming RPC message was decrypted or, on an unencrypted link, read
+/// from the socket.
 pub fn stage_before_dispatch() -> u64 {
     time_ns(Stage::Decrypted).max(time_ns(Stage::Arrived))
 }

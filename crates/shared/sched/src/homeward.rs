@@ -13,15 +13,15 @@ use serde::{Deserialize, Serialize};
 /// CPU time: on a busy machine, processes also wait for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// Seconds subtracted from a job's accumulated wait for home, per second in which the job is not
-/// latency-bound. The job migrates home once that total reaches the cost of migrating.
+/// Rate at which a job's accumulated round-trip wait decays while the job is not latency-bound, in seconds
+/// per second. A job migrates home once its accumulated wait reaches the cost of migrating.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
 const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 
-/// How much a cache-miss round trip counts towards migrating a job home, relative to an unavoidable round
-/// trip. Misses count less because a program has many at startup and none later.
+/// Weight of a round trip caused by a cache miss when deciding whether to migrate a job home; other round
+/// trips have weight 1. Misses count less because a program has many at startup and none later.
 const MISS_WEIGHT: f64 = 0.5;
 
 /// Base number of round trips assumed when estimating the cost of migrating a job home. Each process adds
@@ -35,7 +35,7 @@ const TIME_MIN: Duration = Duration::from_millis(50);
 /// Cumulative counters of all of a job's processes on their node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct JobCounters {
-    /// Round trips for operations that only home can perform.
+    /// Number of round trips that the job made for work that only home can do, as opposed to cache misses.
     pub home_trips: u64,
     /// Round trips for cache misses and revalidations on the node.
     pub miss_trips: u64,
@@ -58,12 +58,12 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Returns how long a job waited for home while running on a node for `time`, if the job would have run
-    /// better at home.
+    /// Returns how long a job waited for home during a run of length `time` on a node, or `None` if the job
+    /// would not have run better at home.
     ///
-    /// For that, the wait must be a large part of `time`, at least twice the job's CPU time, and at least the
-    /// cost of a migration. Waits for cache misses do not count, since the node's cache will be warm next
-    /// time.
+    /// Home counts as better if the wait is a large part of `time`, at least twice the job's CPU time, and at
+    /// least the cost of a migration. Waits for cache misses do not count, since the node's cache will be
+    /// warm next time.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
@@ -91,20 +91,20 @@ pub struct MigrationSize {
 pub struct Loss {
     /// Number of round trips that the job waited for.
     pub trips: u64,
-    /// The period over which the round trips were counted.
+    /// Length of the period over which the job's round trips to home were counted.
     pub time: Duration,
 }
 
 /// Tracks one job on a node to decide when it should migrate home.
 #[derive(Debug, Clone)]
 pub struct ReturnPolicy {
-    /// When the job was last sampled, and its round-trip counts and CPU time then.
+    /// The time at which the job was last sampled, and the round-trip counts and CPU time in that sample.
     last: (Duration, JobCounters),
-    /// When the current measurement of the job's waiting for home began, and the job's round-trip counts and
-    /// CPU time then.
+    /// The time from which the job's waits for home are being added up, and the job's round-trip counts and
+    /// CPU time at that moment.
     since: (Duration, JobCounters),
-    /// Seconds that the job has spent waiting for round trips to home, counted from `since`. The job migrates
-    /// home when this reaches the cost of migrating.
+    /// Seconds that the job has lost to round trips to home since the time in `since`. The job migrates home
+    /// once this loss reaches the estimated cost of migrating.
     lost: f64,
     returns: u32,
 }
@@ -132,8 +132,8 @@ impl ReturnPolicy {
         self.reset(now, done);
     }
 
-    /// Restarts the count of time that the job has lost to round trips, because none of its processes can
-    /// migrate home at present.
+    /// Resets to zero the time that the job has lost to round trips. Called when the job should migrate home
+    /// but none of its processes can do so at present.
     pub fn stayed(&mut self, now: Duration, done: JobCounters) {
         self.reset(now, done);
     }

@@ -7,20 +7,20 @@ use std::collections::HashMap;
 use crate::FormatError;
 use crate::program::Key;
 
-/// Magic prefix of the stored table.
+/// Magic prefix of the file that records which nodes cache which input files.
 const FORMAT: &[u8] = b"afield inputs 1\n";
 
 /// Maximum number of files in each of the two maps, `recent` and `older`, that record which nodes cache a
 /// file.
 const GENERATION_FILES: usize = 8192;
 
-/// Number of nodes remembered for one file.
+/// Maximum number of nodes that are recorded as caching any one file.
 const HOLDERS_MAX: usize = 8;
 
 /// The files that a program is expected to read and write, identified by hashes of their absolute paths.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileUse {
-    /// Each input with its size in bytes.
+    /// The path hash and size in bytes of each file that the program is expected to read.
     inputs: Vec<(u64, u64)>,
     outputs: Vec<u64>,
 }
@@ -64,7 +64,7 @@ impl FileHolders {
         Ok(Self { recent, older })
     }
 
-    /// Serializes the table for later jobs.
+    /// Serializes the table of which nodes cache which files, so that later jobs can load it.
     pub fn encode(&self) -> Vec<u8> {
         // Serializing numbers to memory cannot fail.
         postcard::to_extend(&(&self.recent, &self.older), FORMAT.to_vec()).unwrap_or_default()

@@ -66,11 +66,11 @@ pub struct Placement {
     pub ticket: Ticket,
     /// The chosen machine.
     pub site: Site,
-    /// The reason for the choice, for display to the user.
+    /// Why the planner chose this machine, for display to the user.
     pub why: PlacementReason,
 }
 
-/// The reason for a placement.
+/// Why the planner chose a particular machine for a program.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum PlacementReason {
     /// The user pinned the program to home or to nodes.
@@ -79,12 +79,13 @@ pub enum PlacementReason {
     Shares,
     /// No node exists or has free capacity.
     NoCapacity,
-    /// Home has less free memory than the program needed in earlier runs.
+    /// The program goes to a node because home has less free memory than the program needed in earlier runs.
     Memory,
-    /// The program stays at home because only from there can the programs that it spawns be distributed to
-    /// nodes.
+    /// The program stays at home because it spawns other programs, and afield can distribute those to nodes
+    /// only from home.
     Executes,
-    /// The choice was based on expected completion times.
+    /// The planner chose the machine by comparing the program's expected run times at home and on the best
+    /// node.
     Soonest {
         /// The expected run time at home.
         home: Duration,
@@ -144,8 +145,9 @@ const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 /// The load that a program with no recorded runs is at first assumed to put on home, in thousandths of a CPU.
 const UNKNOWN_SHARE: u32 = 500;
 
-/// CPU utilization at which home counts as saturated. A program there is then assumed to need a whole CPU if
-/// it uses at least [`COMPUTING_SHARE`] of one, after correcting for contention.
+/// Fraction of home's CPU capacity that must be in demand for home to count as saturated. While home is
+/// saturated, a program that uses at least [`COMPUTING_SHARE`] of a CPU, corrected for contention, is assumed
+/// to need a whole CPU.
 const SATURATION: f64 = 0.9;
 
 /// Minimum fraction of a CPU that a program must use to count as CPU-bound while home's CPUs are saturated.
@@ -158,8 +160,9 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Minimum number of extra compilers per CPU that a fully busy node is given when home is also full.
-/// Compilers that spend more of their time waiting for home are allowed more, up to one extra per CPU.
+/// Lower bound on a node's overcommit limit: the number of extra compilers per CPU that the node may run when
+/// both it and home are full. The limit rises, up to one per CPU, for compilers that spend more time waiting
+/// for home.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
 /// Bonus for a node that caches all of a program's input files, as a fraction of the program's compute time.
@@ -192,8 +195,8 @@ struct Machine {
     /// trips.
     start_seconds: Option<f64>,
 
-    /// Since when the machine has had enough idle CPU for another program; `None` if it did not at the last
-    /// check.
+    /// The time since which the machine has had enough idle CPU for another program. `None` if the machine
+    /// had too little at the last check.
     free_since: Option<Duration>,
 }
 
@@ -209,14 +212,14 @@ struct TrackedProgram {
     executes: bool,
     /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// This process's CPU time when the planner last used it to raise the CPU estimate for future runs of the
-    /// program. The estimate is next raised when the process has used twice as much.
+    /// The CPU time that this run had used when the planner last raised the program's expected CPU time. The
+    /// planner raises that estimate again only after the run has used twice as much.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,
     /// Number of times the program has migrated.
     moves: u32,
-    /// CPU time used before the last migration, scaled to home's speed.
+    /// CPU time that the program used before its last migration, scaled to the speed of home's CPU.
     carried: Duration,
     came_from: Option<Site>,
     /// The earliest time at which the program may migrate.
@@ -224,8 +227,9 @@ struct TrackedProgram {
     family: trees::Family,
     /// The resource usage of the descendants that ran with the program on its node.
     remote_descendants: RunUsage,
-    /// The CPU time that the program and its descendants had used on the node at the last sample, and the
-    /// program's age then. `None` unless a duplicate of the program may be started if it is slow.
+    /// The program's last measured progress on its node: its CPU time including descendants, and how long it
+    /// had been running. Used to decide whether to start a second copy of a slow program; `None` if no copy
+    /// may be started.
     repeatable: Option<(Duration, Duration)>,
 }
 

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// Maximum number of rounds, including the first.
+/// Maximum number of pre-copy rounds in one migration, including the first round.
 const ROUNDS_MAX: u32 = 16;
 
 /// Limit on total pre-copy traffic, as a multiple of the first round's bytes. No round starts beyond it.

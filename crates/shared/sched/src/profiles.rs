@@ -12,8 +12,8 @@ use crate::{CpuMatch, Program};
 /// empty profile under its own key, which leaves the file format unchanged.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
-/// Name of the profile flag for programs that share memory or IPC objects. The flag is stored per program
-/// name, options and first operand, so one Python script does not set it for all others.
+/// Name of the flag that marks a program as sharing memory or IPC objects with other processes. The flag is
+/// keyed by program name, options and first operand, so marking one Python script does not mark all others.
 const SHARES: &str = "shares";
 
 /// Name of the profile entry that counts a program's completed runs at home. There is one such entry per
@@ -77,11 +77,11 @@ pub struct Estimate {
     pub memory: u64,
     /// Expected number of round trips to home when run on a node.
     pub waits: f64,
-    /// Expected bytes exchanged with home.
+    /// Number of bytes that the program is expected to exchange with home if it runs on a node.
     pub bytes: f64,
     /// Number of past runs behind the estimate, or 0 for an unknown program.
     pub runs: u32,
-    /// Whether the program spawns other programs, as build tools do.
+    /// Whether the program is expected to spawn other programs, as a build tool does.
     pub executes: bool,
 }
 
@@ -96,7 +96,7 @@ pub struct ProgramSummary {
     pub home_runs: u32,
     /// Number of runs that ended on a node.
     pub node_runs: u32,
-    /// Expected CPU time of the next run.
+    /// Expected CPU time of the program's next run.
     pub cpu: Duration,
     /// Expected memory use in bytes.
     pub memory: u64,
@@ -133,10 +133,10 @@ struct Profile {
 /// An error while decoding stored scheduling data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum FormatError {
-    /// The data has another format version or is of a different type.
+    /// The stored scheduling data has another format version, or is not the expected kind of file.
     #[error("not in this version's format")]
     Version,
-    /// The data is truncated or corrupt.
+    /// The stored scheduling data is truncated or corrupt.
     #[error("damaged")]
     Damaged,
 }
@@ -183,8 +183,8 @@ impl Profiles {
         stored
     }
 
-    /// Merges in the profiles for which `other` has more runs. Used when two jobs save their profiles to the
-    /// same file.
+    /// Copies each program profile from `other`, unless this table's own profile covers at least as many
+    /// runs. Merging is needed when two jobs save their profiles to the same file.
     pub fn merge(&mut self, other: Self) {
         for (key, theirs) in other.by_key {
             match self.by_key.get(&key) {
@@ -292,7 +292,8 @@ impl Profiles {
         self.learn_usage(program, run);
     }
 
-    /// Updates a program's averages with a completed run, without counting it among the runs at home.
+    /// Adds a completed run to a program's average resource usage. Does not update the counter of the
+    /// program's runs at home.
     pub(crate) fn learn_usage(&mut self, program: &Program, run: &RunUsage) {
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);

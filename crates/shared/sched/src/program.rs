@@ -26,8 +26,8 @@ pub(crate) const LEVELS: usize = 3;
 pub struct Program {
     name: String,
     keys: [u64; LEVELS],
-    /// Hash of the program's name, options and first operand. The operand's digits are ignored, because in
-    /// worker processes they are pids and descriptor numbers.
+    /// Hash of the program's name, options and first operand. Digits in the operand are ignored, because
+    /// worker processes are often passed pids and descriptor numbers, which vary between runs.
     pattern: u64,
     /// How closely a node's CPU must match home's, judging by the program's arguments.
     pub(crate) cpu: CpuMatch,
@@ -35,7 +35,8 @@ pub struct Program {
     pub is_compiler: bool,
     /// The files that the command line names.
     pub files: FileUse,
-    /// Whether the program's profile includes the resource usage of its descendants.
+    /// Whether the program is treated like a compiler driver, whose recorded resource usage includes that of
+    /// its descendants.
     pub(crate) is_driver: bool,
 }
 

@@ -10,7 +10,7 @@ use crate::Random;
 /// Maximum number of nodes asked for their load in one round.
 const QUERIES_MAX: usize = 16;
 
-/// Age of a load report at which the node may be asked again.
+/// Minimum time after a node's load report before home asks that node for a new one.
 const REPORT_AGE_MIN: Duration = Duration::from_secs(1);
 
 /// Initial back-off for an unreachable node. Doubles with each failure.
@@ -21,7 +21,8 @@ const RETRY_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Default)]
 struct Node {
-    /// The earliest time for the next load query. `Duration::MAX` while one is pending.
+    /// The earliest time at which home may next ask this node for its load. `Duration::MAX` while home is
+    /// waiting for the node's answer.
     due: Duration,
     failures: u32,
     failed_at: Duration,

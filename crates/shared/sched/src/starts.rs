@@ -14,7 +14,8 @@ const FORMAT: &[u8] = b"afield starts 1\n";
 /// Maximum number of jobs recorded as running better at home than on a node. The oldest are evicted.
 const STARTS_MAX: usize = 1024;
 
-/// Records how long a command waited for home when it last ran on a given node.
+/// A command that should start at home instead of on `node`, and how long its last run on that node waited
+/// for home.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Start {
     key: u64,
@@ -26,7 +27,8 @@ struct Start {
 /// for home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HomeStarts {
-    /// The jobs that should start at home rather than on the requested node, oldest first.
+    /// One entry for each command and node for which the command should start at home instead, oldest entry
+    /// first.
     all: Vec<Start>,
 }
 
@@ -58,8 +60,8 @@ impl HomeStarts {
         found.map(|start| start.lost)
     }
 
-    /// Records that `program` spent the time `lost` waiting for home when it ran on `node`, so it should
-    /// start at home instead.
+    /// Records that `program` should start at home the next time it is directed to `node`. `lost` is how long
+    /// its last run on that node waited for home.
     pub fn note(&mut self, program: &Program, node: &str, lost: Duration) {
         self.forget(program, node);
         if self.all.len() >= STARTS_MAX {

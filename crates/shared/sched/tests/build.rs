@@ -159,7 +159,8 @@ impl Build {
         }
     }
 
-    /// Runs the build and returns its duration relative to the ideal in which no machine is ever idle.
+    /// Simulates the build. Returns the ratio of its duration to that of an ideal build, in which no machine
+    /// is ever idle.
     fn run(&mut self, seed: u64, shares: bool) -> f64 {
         let mut random = Random::new(seed);
         let mut sizes: Vec<f64> = (0..FILES).map(|_| 0.9 + 0.2 * random.fraction()).collect();
@@ -199,8 +200,8 @@ impl Build {
     }
 }
 
-/// Returns the mean ratio of actual to ideal duration over many builds, each preceded by a build that trains
-/// the planner.
+/// Simulates many builds and returns the mean ratio of their duration to the ideal duration. Before each one,
+/// an unmeasured build trains the planner.
 fn mean(shares: bool) -> f64 {
     const SEEDS: u64 = 20;
     let ratios = (0..SEEDS).map(|seed| {

@@ -22,7 +22,7 @@ struct Machine {
 struct Job {
     arrives: f64,
     left: f64,
-    /// CPU time on the current machine, reset by a migration.
+    /// CPU time that the simulated job has used since it arrived on its current machine.
     used: f64,
     at: Option<(usize, Ticket)>,
     /// The target machine and arrival time of a migration in progress.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use afield_sched::{Load, NodeId, Pins, Planner, Profiles, Program, Random, RunUsage, Sampler, Site, Ticket};
 
-/// The true state of a simulated machine.
+/// A simulated machine's actual capacity and load, as opposed to the planner's estimates of them.
 struct Machine {
     cpus: u32,
     speed: f64,
@@ -25,7 +25,7 @@ impl Machine {
     }
 }
 
-/// A simulated program, with its kind and true resource needs.
+/// A simulated run of a program, with the CPU time and round trips that it actually needs.
 #[derive(Clone, Copy)]
 struct Job {
     kind: usize,
@@ -42,7 +42,7 @@ enum What {
         job: usize,
         ticket: usize,
     },
-    /// Nodes are queried for their load.
+    /// The simulated home asks nodes for their load.
     Look,
     /// The external load on machines changes.
     Others,

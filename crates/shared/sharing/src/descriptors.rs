@@ -132,8 +132,8 @@ impl Survey {
         pages.leave_out(&sent);
     }
 
-    /// Returns the pid and descriptor number through which a migration reads the shared memfd `id`. The pid
-    /// is the first in `order` that has the memfd open.
+    /// Chooses the descriptor through which a migration reads the contents of the shared memfd `id`. Returns
+    /// the first pid in `order` that has the memfd open, and that process's descriptor number.
     fn sender(&self, order: &[u32], id: ObjectId) -> Option<(u32, u32)> {
         self.first(order, |file| file.object.is_memory && file.object.id == id)
     }

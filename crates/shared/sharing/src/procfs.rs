@@ -62,8 +62,8 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns whether this mapping forces all processes that map the same object to migrate together.
-    /// Read-only mappings of ordinary files, such as font caches, do not.
+    /// Returns whether all processes that map this file or shared memory must migrate together because of
+    /// this mapping. False for a read-only mapping of an ordinary file, such as a font cache.
     pub(crate) fn binds(&self) -> bool {
         self.is_writable || self.object.is_ipc()
     }

@@ -12,14 +12,14 @@ use super::order::{Event, INITIAL};
 enum Meaning {
     Send(u64),
     Receive(u64),
-    /// Writes this value to the named register (a tracked piece of file state), unless the result is an
-    /// error.
+    /// The worker sets the named piece of file state, such as a size or mode, to this value. The write counts
+    /// only if the worker reports no error.
     Write(String, u64),
-    /// Reads the named register (a tracked piece of file state); its value is the second word of the worker's
+    /// The worker reads the named piece of file state. The value read is the second word of the worker's
     /// reply.
     Word(String),
-    /// Reads the first two 8-byte values of the test file `c`. The consistency check treats this as two
-    /// independent reads.
+    /// The worker reads the first two 8-byte values of the test file `c`. The consistency check treats them
+    /// as two independent reads.
     Parts,
     Size,
     Mode,
@@ -27,7 +27,8 @@ enum Meaning {
     Remove(String),
     /// Checks with `lstat` whether a file name exists.
     Exists(String),
-    /// Lists the directory. The result shows, for every tracked file name, whether it exists.
+    /// The worker lists the test directory. The consistency check uses the listing to tell whether each
+    /// tracked file name exists.
     List,
     Nothing,
 }

@@ -29,8 +29,8 @@ const STEPS: usize = 60;
 /// Number of working directory names that successive test runs use in rotation, so that paths are reused.
 const DIRECTORIES: u64 = 3;
 
-/// Workers at home and on both nodes that cover every way of receiving commands: FIFO, poll, socket and
-/// signal.
+/// The machine and command channel of each worker process. The list covers home and both nodes, and every
+/// kind of channel: FIFO, poll, socket and signal.
 const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Poll),

@@ -59,7 +59,8 @@ fn mapped(random: &mut Random) -> String {
     }
 }
 
-/// Returns a random operation. With `maps`, files may stay mapped while others change them.
+/// Returns a random file operation as a command for a worker process. If `maps` is set, the command may leave
+/// a file mapped while other workers change that file.
 pub fn operation(random: &mut Random, maps: bool) -> String {
     if maps && random.below(2) == 0 {
         return mapped(random);

@@ -9,15 +9,16 @@ use std::collections::HashMap;
 /// An event in a process's history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The message with this number was sent.
+    /// The process sent the message with this number to another test process.
     Send(u64),
-    /// The message with this number was received.
+    /// The process received the message with this number from another test process.
     Receive(u64),
     /// This value was successfully written to the named register (a tracked piece of file state).
     Write(String, u64),
     /// This value was read from the named register (a tracked piece of file state).
     Read(String, u64),
-    /// Several registers (tracked pieces of file state) were read, each at some time during the operation.
+    /// The process read several named pieces of file state and got these values. The reads belong to one file
+    /// operation but need not be simultaneous.
     ReadMany(Vec<(String, u64)>),
     /// An operation that neither reads nor writes any tracked file state.
     Other,

@@ -22,7 +22,7 @@ pub enum Site {
     Tcp,
 }
 
-/// How a worker receives commands.
+/// The channel through which the test tells a worker process which file operations to perform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Channel {
     /// The worker reads its commands from a FIFO.

@@ -6,7 +6,7 @@ use super::{assign, differential};
 
 struct Workload {
     tools: &'static [&'static str],
-    /// Creates the files that exist before the job.
+    /// Shell script that creates the job's initial files.
     setup: String,
     job: String,
     /// Shell script that prints the job's result and removes the files whose contents are not reproducible.

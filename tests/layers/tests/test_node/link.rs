@@ -172,7 +172,8 @@ impl TestNode {
         }
     }
 
-    /// Looks up each component of an absolute path.
+    /// Resolves an absolute path by sending home one FUSE lookup per component. Returns the inode ID of the
+    /// last component.
     pub fn walk(&mut self, path: impl AsRef<Path>) -> Reply<u64> {
         path.as_ref()
             .iter()

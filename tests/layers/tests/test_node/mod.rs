@@ -139,7 +139,8 @@ impl Scene {
         self.node.operate(HandleOp::Open, inode, flags as u64, -1, &[])
     }
 
-    /// Calls `bind` or `connect` on a new stream socket.
+    /// Makes the mock node ask home to create a `SOCK_STREAM` socket and then `bind` or `connect` it to
+    /// `address`. `call` is the system call number.
     fn attach(&mut self, call: u32, address: &[u8]) -> Reply<u64> {
         let socket = self
             .node
@@ -552,8 +553,8 @@ fn a_deputy_that_starts_again_does_not_execute_the_program() {
     scene.finish(7);
 }
 
-/// A retried job keeps its node's access restrictions even if it never started there, because the node could
-/// have modified the program's file before disconnecting.
+/// A job that is retried after a restricted node disconnects keeps that node's file access restrictions. This
+/// holds even if the job never started on the node, because the node could have modified the program's file.
 #[test]
 fn a_job_that_the_node_never_started_keeps_the_grant() {
     let mut scene = Scene::before_start(true, &["--retry=1", "cat", "link/file"]);

@@ -11,9 +11,9 @@ use afield_link::wire::{Descriptor, Inherited};
 
 use super::Scene;
 
-/// Runs `afield move PID home` while the mock node claims that its guest has the checkpoint `image` and has
-/// `file` open. Returns whether the target got as far as creating the process and requesting its memory. The
-/// migration always fails, because the mock node sends malformed memory.
+/// Runs `afield move PID home` against a mock node, which sends `image` as its guest's checkpoint and `file`
+/// as an open descriptor. Returns whether home got as far as creating the process and requesting its memory.
+/// The migration always fails, because the mock node sends malformed memory.
 fn arrives(scene: &mut Scene, image: &Image, file: Inherited) -> bool {
     let (node, mut is_created) = (&mut scene.node, false);
     let mut spawn = node.spawn.clone().unwrap();

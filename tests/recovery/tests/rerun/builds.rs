@@ -28,9 +28,9 @@ for c in a b c .; do
 done
 rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; echo '[workspace]' >> Cargo.toml"#;
 
-/// Repeats `build` while injecting node failures, until enough programs have been hit. Each round runs the
-/// programs in one element of `sent` on nodes. `files` are the outputs to compare with a native build,
-/// relative to the project.
+/// Repeats the command `build` while making nodes fail, until enough programs have been lost with their node.
+/// Each element of `sent` names the programs that one repetition runs on nodes. The output `files`, given
+/// relative to the project, must match those of a native build.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
     // The Rust toolchain is in the home directory of the user who runs the tests.
     let user = !build.contains("cargo") && rustix::process::geteuid().is_root();

@@ -11,13 +11,15 @@ use afield_proto::place::{Place, Shell};
 use crate::Slots;
 use crate::session::SessionError;
 
-/// Maximum interval between checks of whether a node has become idle.
+/// Maximum interval at which home checks for idle nodes among those that it started with a command such as
+/// `srun`.
 const IDLE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
 /// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
 #[derive(Debug, Default)]
 pub struct Instances {
-    /// Number of reservations per node, held by starting jobs and by `--spread` jobs.
+    /// For each node, the number of reservations that keep it from being shut down as idle. Jobs hold one
+    /// while they start, and `--spread` jobs while they run.
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
@@ -27,7 +29,8 @@ pub struct Instances {
     allocating: Mutex<Vec<Shell>>,
 }
 
-/// Keeps a node reserved for a job that is starting on it or may need it at any time.
+/// A guard that keeps a node from being shut down as idle while a job is starting there or may need the node
+/// at any time.
 #[derive(Debug)]
 pub struct Reservation<'a> {
     instances: &'a Instances,
@@ -145,7 +148,7 @@ impl Instances {
     }
 }
 
-/// Returns the process count of each live command-launched node.
+/// Returns the number of guests on each connected node that home started with a command such as `srun`.
 fn processes(slots: &Slots) -> HashMap<Shell, usize> {
     let mut counts = HashMap::new();
     for ((place, _), slot) in &*lock(slots) {

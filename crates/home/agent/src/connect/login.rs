@@ -117,7 +117,8 @@ fn suggests_gone(place: &Place, why: &str) -> bool {
     }
 }
 
-/// The login command that carries a session's connection. It is terminated on drop.
+/// The ssh process or launch command through which home is connected to a node. Dropping this terminates the
+/// process.
 struct Running {
     events: Sender<Event>,
     pid: Mutex<Option<u32>>,
@@ -157,8 +158,8 @@ impl Running {
         })
     }
 
-    /// Waits until the login command provides a shell on the node. A configured command, which may sit in a
-    /// batch queue, has no time limit as long as clients wait for it.
+    /// Waits until ssh or the configured launch command provides a shell on the node. A launch command may
+    /// sit in a batch queue, so it has no time limit as long as a client is waiting for the node.
     fn await_shell(&self, copying: &mut Bootstrap, waiters: Option<&Waiters>) -> Result<(), Refusal> {
         let deadline = Some(Instant::now() + LOGIN_TIME_MAX);
         match (waiters, &self.command) {

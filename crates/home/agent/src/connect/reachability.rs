@@ -40,7 +40,8 @@ pub struct Reachability {
     is_long: AtomicBool,
     /// The last time data arrived from the node before it became unreachable.
     last_received: Mutex<Option<Instant>>,
-    /// Signals sent in the last few seconds, which the node may not have received.
+    /// The signals that home forwarded to guests in the last few seconds. Home handles them itself if the
+    /// node turns out to be unreachable, since they may not have arrived.
     signals: Mutex<VecDeque<(Instant, Weak<DeputyEntry>, i32)>>,
 }
 

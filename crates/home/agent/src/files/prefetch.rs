@@ -21,15 +21,17 @@ const OPENED_MAX: usize = 16;
 /// has fully cached.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramTracker {
-    /// The running program, if known.
+    /// The program that the guest is running, if home knows it.
     now: Option<Program>,
-    /// The first file opened for execution since the last completed `execve`.
+    /// The program that the guest is about to run: the first file that the node has opened for execution
+    /// since the guest's last completed `execve`.
     opened: Option<Program>,
     count: usize,
 }
 
 impl ProgramTracker {
-    /// Records a file opened for execution. The first is the program; later ones are its interpreters.
+    /// Records that the node opened a file for the guest's `execve`. The first such file is the new program;
+    /// later ones are its interpreters.
     fn open(&mut self, program: &Program) {
         self.count += 1;
         if self.count > OPENED_MAX {
@@ -52,8 +54,8 @@ impl ProgramTracker {
     }
 }
 
-/// Predicts a guest's next FUSE requests from the current `request`, and sends their replies to the node in
-/// advance. Called before `reply` is sent.
+/// Predicts a guest's next FUSE requests from its current `request`, and sends the node replies to the
+/// predicted requests in advance. Called before home sends `reply`, the reply to the current request.
 pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let deputy = session.deputy(requester_pid(request));
     let program = session.files.executed(request, reply);

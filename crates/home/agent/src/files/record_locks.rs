@@ -33,7 +33,8 @@ pub enum PendingLock {
         unique: u64,
         test: bool,
     },
-    /// A deputy is releasing a record lock. The node expects no reply.
+    /// A deputy is releasing a POSIX record lock for its guest. The node expects no reply to this unlock
+    /// request.
     Unlock(Arc<DeputyEntry>),
     /// A deputy is releasing all its record locks on a file that the guest closed. The stored reply to the
     /// FUSE flush request is sent afterwards.
@@ -41,7 +42,7 @@ pub enum PendingLock {
         deputy: Arc<DeputyEntry>,
         reply: Vec<u8>,
     },
-    /// An agent thread is waiting for the lock.
+    /// A thread of home's daemon is waiting to acquire the file lock.
     Thread(Arc<WaitingThread>),
 }
 
@@ -55,7 +56,7 @@ impl PendingLock {
         }
     }
 
-    /// Interrupts the request if an agent thread is waiting for the lock.
+    /// Interrupts the thread of home's daemon that is blocked on this file lock request, if there is one.
     pub fn interrupt(&self) {
         if let Self::Thread(thread) = self {
             thread.flag.interrupt(0);
@@ -74,8 +75,8 @@ pub struct WaitingThread {
 }
 
 impl WaitingThread {
-    /// Interrupts the lock wait. A signal that arrives between the flag check and the blocking call is lost,
-    /// so it is resent until the wait ends.
+    /// Interrupts the thread's wait for a file lock by sending it a signal. The signal is repeated until the
+    /// wait ends, because one that arrives just before the thread blocks is lost.
     fn interrupt(self: &Arc<Self>) {
         let thread = Arc::clone(self);
         let insist = move || {
@@ -333,7 +334,8 @@ pub(crate) fn finish_unlock(session: &Session, id: u64) -> Result<(), SessionErr
     }
 }
 
-/// Completes a pending lock request whose deputy has exited.
+/// Completes a node's pending file lock or unlock request after the deputy executing it has exited. A lock
+/// request fails with `errno`.
 pub(crate) fn finish_waiting(
     session: &Session,
     id: u64,

@@ -15,10 +15,11 @@ use afield_home_sys::thread::lock;
 /// unlocked. A limit is needed because a stopped deputy releases its lock only when it continues.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 
-/// Unlock requests that deputies have not handled yet.
+/// Tracks the POSIX record locks that guests have unlocked but their deputies have yet to release.
 #[derive(Debug, Default)]
 pub(crate) struct Unlocks {
-    /// Maps each unlock request's frame id to the deputy's pid.
+    /// Maps the id of each pending request to release a record lock to the pid of the deputy that holds the
+    /// lock.
     pending: Mutex<HashMap<u64, u32>>,
     count: AtomicUsize,
     changed: Condvar,

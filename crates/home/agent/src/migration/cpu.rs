@@ -51,8 +51,8 @@ pub(crate) fn make_portable(spawn: &mut afield_link::wire::Spawn, node: &Cpu) {
     }
 }
 
-/// Recent `SIGILL` faults by pid and address, each with the union of the features of the CPUs on which it
-/// occurred.
+/// The instructions that recently raised `SIGILL`, by pid and address. Each entry holds the combined features
+/// of all CPUs that failed to execute the instruction.
 #[derive(Debug, Default)]
 pub(crate) struct Faults(Mutex<VecDeque<((u32, u64), Features)>>);
 
@@ -182,8 +182,8 @@ impl Agent {
         })
     }
 
-    /// Moves a process to a machine that has some of the `missing` features: home if possible, else the
-    /// connected node that has the most.
+    /// Migrates process `pid` to a machine whose CPU has some of the `missing` features. Tries home first,
+    /// then the connected node with the most of those features.
     fn move_to_features(self: &Arc<Self>, pid: u32, missing: Features) -> Result<(), String> {
         let count = |cpu: &Cpu| (cpu.features & missing).names().count();
         let mut result = Err("no connected machine has these features".to_owned());

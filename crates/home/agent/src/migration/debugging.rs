@@ -40,7 +40,8 @@ fn detach_stopped(traced: i32) -> io::Result<()> {
     Ok(())
 }
 
-/// Injects calls into `tracer` that attach to `traced` and resume it, discarding the stop signals.
+/// Injects system calls into the thread `tracer` so that it attaches to process `traced` with ptrace and
+/// resumes that process. The tracee's stop signals are discarded.
 fn attach(tracer: i32, traced: i32) -> io::Result<()> {
     let failed = |error: afield_image::Error| io::Error::other(error.to_string());
     let (before, blocked) = (ptrace::registers(tracer)?, ptrace::blocked(tracer)?);

@@ -93,7 +93,8 @@ pub(super) trait Target {
     ) -> Result<(), String>;
     /// Performs the remaining restore steps that can fail, once the process's memory has been copied.
     fn complete(&mut self, pid: u32) -> Result<(), Refusal>;
-    /// Makes a final check before the migration is committed. An error leaves all processes at the source.
+    /// Makes the target machine's final check before a migration becomes irreversible. After an error, all
+    /// processes stay on the source machine.
     fn confirm(&mut self, _: &mut Watcher<'_>) -> Result<(), String> {
         Ok(())
     }
@@ -104,7 +105,8 @@ pub(super) trait Target {
     }
     /// Resumes the migrated processes on the target machine.
     fn run(&mut self, pids: &[u32]);
-    /// Adds the target's details to the report of a process's migration, and logs it.
+    /// Completes the report of a process's migration with details about the target machine, and logs the
+    /// migration.
     fn record(&mut self, _pid: u32, _: &mut Moved) {}
     /// Called when the migration has failed and will not be retried, before the processes resume at the
     /// source.
@@ -174,8 +176,8 @@ pub(super) struct Driver<'a, 'b> {
 }
 
 impl<'a> Driver<'a, '_> {
-    /// Performs the migration, and rolls it back on failure. The caller must have marked the process as
-    /// migrating in `movers`.
+    /// Migrates the process from `source` to `target`, and rolls the migration back on failure. The caller
+    /// must have registered the process in `movers`, the table of active migrations.
     pub(super) fn run(
         &mut self,
         source: &mut impl Source,

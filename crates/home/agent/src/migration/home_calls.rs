@@ -39,7 +39,8 @@ const CAP_IPC_LOCK: u64 = 1 << 14;
 /// Capability mask for `CAP_SYS_ADMIN`.
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
-/// If a system call requires migrating the guest home, returns the errno with which it fails on a node.
+/// For a system call that only works at home, returns the errno that the guest gets if it stays on its node.
+/// Returns `None` for any other call.
 pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
     let arguments = header.arguments.map(|argument| argument.get());
     match syscalls::row(header.number.get())?.class(&arguments) {
@@ -53,13 +54,13 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
     }
 }
 
-/// The other process involved in a `ptrace` call.
+/// The process at the other end of a guest's `ptrace` call: the guest's tracer or its tracee.
 #[derive(Debug, Clone, Copy)]
 enum PtracePeer {
     /// The pid of the process that will trace the caller of `PTRACE_TRACEME`, and the id of the tracing
     /// thread (`None` for the main thread).
     Tracer(u32, Option<u32>),
-    /// The process that the caller wants to trace.
+    /// The pid of the process that the guest wants to trace with `ptrace`.
     Traced(u32),
 }
 
@@ -104,7 +105,8 @@ fn may_succeed_at_home(pid: u32, header: &CallHeader) -> bool {
     }
 }
 
-/// Makes a debugger's thread attach to the program it started. Kills the program on failure.
+/// Makes the debugger thread `tracer` attach with ptrace to `traced`, a program that the debugger started.
+/// Kills the program on failure.
 fn attach_tracer(pid: u32, tracer: Option<&ThreadId>, traced: Option<&ThreadId>) {
     let (Some(tracer), Some(traced)) = (tracer, traced) else {
         return;
@@ -238,8 +240,8 @@ fn bring(
     }
 }
 
-/// Fails a guest's system call that only works at home, when the guest is not migrating there. Notifies
-/// the user, except for memory locking, which the node may still perform.
+/// Fails a system call with `errno` because the call only works at home and the guest is staying on its node.
+/// Notifies the user unless the call locks memory, which the node may still do itself.
 fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
     if !LOCKING.contains(&number) {
         session.unsupported(pid, number, errno)?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use afield_home_sys::thread::lock;
 use afield_link::migration::Refusal;
 
-/// Maximum time to wait for another migration to release a process that shares memory with the one being
-/// moved.
+/// Maximum time that a migration waits for another migration to finish, when both must move the same process
+/// because of shared memory.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The pids of the processes that are migrating, used to allow only one migration per process at a time.
@@ -22,8 +22,8 @@ pub(crate) struct ActiveMigrations {
 }
 
 impl ActiveMigrations {
-    /// Marks a process as migrating until the result is dropped. If it is already migrating, blocks if
-    /// `waits` is set and fails otherwise.
+    /// Marks process `pid` as migrating until the returned guard is dropped. If the process is already
+    /// migrating, waits for that migration to end if `waits` is set, and fails otherwise.
     pub(super) fn begin(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let mut pids = lock(&self.pids);
         while pids.contains_key(&pid) {
@@ -35,9 +35,9 @@ impl ActiveMigrations {
         Ok(self.mark(&mut pids, pid))
     }
 
-    /// Marks `pid` as migrating along with a process that it shares memory with. If another migration has
-    /// marked `pid`, waits for that one if `waits` is set, and fails otherwise. The wait has a timeout,
-    /// because the two migrations could deadlock.
+    /// Marks process `pid` as migrating because it shares memory with a migrating process. If `pid` is
+    /// already part of another migration, waits for that migration if `waits` is set, and fails otherwise.
+    /// The wait has a timeout, because the two migrations could deadlock.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self
@@ -60,8 +60,8 @@ impl ActiveMigrations {
         }
     }
 
-    /// Clears the "migration in progress" state of all processes for which the thread `owner` has set it.
-    /// Those processes were lost with their node and will be recreated.
+    /// Removes all of thread `owner`'s entries from the table of migrating processes. Used when those
+    /// processes were lost with their node and will be recreated.
     pub(super) fn revoke(&self, owner: ThreadId) {
         lock(&self.pids).retain(|_, other| *other != owner);
         self.changed.notify_all();

@@ -15,7 +15,8 @@ use afield_rpc::endpoint::{Pending, Remote};
 use super::flatten_reply;
 use crate::session::{Session, SessionError};
 
-/// Number of memory chunks sent per acknowledgement request.
+/// Number of chunks of a migrating process's memory that home sends to a node before asking for an
+/// acknowledgement.
 const GROUP: usize = 8;
 
 /// Memory chunks received from a node and not yet consumed, by pid.
@@ -23,7 +24,8 @@ const GROUP: usize = 8;
 pub(crate) struct ReceivedChunks(Mutex<HashMap<u32, VecDeque<Vec<u8>>>>);
 
 impl ReceivedChunks {
-    /// Queues a received memory chunk, or discards it if the migration was aborted.
+    /// Queues a chunk of the memory of migrating process `pid`, received from its node. Discards the chunk if
+    /// the migration was aborted.
     pub(crate) fn push(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let mut memories = lock(&self.0);
         let wanted = u32::try_from(pid).ok().and_then(|pid| memories.get_mut(&pid));
@@ -104,7 +106,7 @@ impl Drop for MemoryReader<'_> {
 pub(super) struct MemoryWriter<'a> {
     session: &'a Session,
     pid: u32,
-    /// Number of chunks sent since the last acknowledgement request.
+    /// Number of memory chunks sent to the node since home last asked it for an acknowledgement.
     unacknowledged: usize,
     pending: VecDeque<Answer<()>>,
 }

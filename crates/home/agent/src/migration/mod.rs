@@ -55,7 +55,7 @@ pub(super) use guest::deputy::BufferedMessages;
 pub(super) use home::{BeforeResume, FailedCall};
 pub(super) use retry::RetryPolicy;
 
-/// The name that stands for home in a [`Moved`].
+/// The machine name used for home in a migration report ([`Moved`]).
 pub(crate) const HOME: &str = "home";
 
 /// Maximum number of migrations in a process's history.
@@ -73,9 +73,9 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest migrates home because its job mostly waits for round trips to home. Holds the measured round
-    /// trips, and a supervisor process to send the job's later CPU-bound programs back to the node (`None` if
-    /// the job already has a supervisor).
+    /// The guest migrates home because its job mostly waits for round trips to home. The first field holds
+    /// the measured round trips. The second is the helper process that will start the job's later CPU-bound
+    /// programs on the node, or `None` if the job already has such a helper.
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
@@ -238,8 +238,9 @@ impl Agent {
             .unwrap_or_default()
     }
 
-    /// Returns the file-system layers and restrictions that a process will have after moving to a node.
-    /// `environment` is that of the requesting client.
+    /// Returns the isolation settings (`--hide`, `--scratch` and so on) that process `pid` will have after
+    /// migrating to the node `place`. `environment` holds the environment variables of the command that asked
+    /// for the migration.
     pub(crate) fn view_after_move(&self, pid: u32, place: &Place, environment: &[Vec<u8>]) -> View {
         let view = self.view_of(pid);
         let of_spread_job = self
@@ -290,7 +291,8 @@ impl DeputyEntry {
     }
 }
 
-/// Flattens a node's RPC result into a value or a printable error.
+/// Unwraps the reply to an RPC to `node`. Both a failure of the RPC and an error returned by the node become
+/// a message that is safe to print.
 pub(crate) fn flatten_reply<T>(
     node: &str,
     result: Result<Result<T, String>, CallError>,

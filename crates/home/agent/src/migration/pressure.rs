@@ -1,4 +1,5 @@
-//! Takes guests from a node that is short of memory: to a node with free memory, else home, else to disk.
+//! Evicts guests from a node that is short of memory. A guest migrates to another node if one has enough free
+//! memory, or else home; as a last resort it is swapped out to home's disk.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -79,7 +80,8 @@ pub(crate) fn evict(session: &Arc<Session>, pid: u32, bytes: u64, answer: Answer
     });
 }
 
-/// Continues a guest that is frozen to disk as soon as a machine has enough memory.
+/// Waits until some machine has enough memory for a guest that is swapped out to home's disk, then resumes
+/// the guest there.
 fn await_memory(agent: &Arc<Agent>, session: &Session, deputy: &Arc<DeputyEntry>) {
     for polls in POLLS_PER_SEARCH.chain(std::iter::repeat(POLLS_PER_SEARCH.end)) {
         let is_interrupted = (0..polls).any(|_| {

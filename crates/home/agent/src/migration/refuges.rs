@@ -17,11 +17,11 @@ use crate::session::Session;
 /// Maximum time to wait for the other nodes' load reports.
 const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of nodes tried for one guest.
+/// Maximum number of destination nodes that home tries for a guest that must leave its node.
 const ATTEMPTS_MAX: usize = 3;
 
-/// A candidate destination for guests that must leave their node. Its free CPUs and memory already account
-/// for the guests assigned to it.
+/// A node that could take over guests from another node. `free_cpus` and `free_bytes` exclude the capacity
+/// already assigned to such guests.
 struct Refuge {
     place: Place,
     name: String,
@@ -70,7 +70,8 @@ impl<'a> Refuges<'a> {
         }
     }
 
-    /// Moves a guest of `bytes` to the least busy node that has enough memory, and returns that node's name.
+    /// Migrates guest `pid`, which uses `bytes` of memory, to the least busy node with enough free memory.
+    /// Returns that node's name.
     pub(super) fn move_to_node(&self, pid: u32, bytes: u64, retry: fn() -> RetryPolicy) -> Option<String> {
         let mut tried = Vec::new();
         while tried.len() < ATTEMPTS_MAX {

@@ -141,9 +141,9 @@ impl Aliases {
         }
     }
 
-    /// Returns the inode number that the target node must see for a file. It differs from home's if the node
-    /// does not mount that file system separately. A directory must keep its number, because programs that
-    /// walk trees compare it.
+    /// Returns the inode number that `file` must have on a migration's target node. The number differs from
+    /// home's if the node has no separate mount for the file's file system. A directory must keep its number,
+    /// because programs that walk trees compare inode numbers.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         if let Some(shown) = self.target.files.shown_as(file) {
             return Ok(shown.inode);

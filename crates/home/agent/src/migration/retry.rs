@@ -45,12 +45,13 @@ impl RetryPolicy {
         Self::new(TIME_MAX)
     }
 
-    /// Returns the retry policy for each process when migrating several, which has a shorter time limit.
+    /// Returns the retry policy applied to each process when several are migrated. Its time limit is shorter
+    /// than that for migrating a single process.
     pub(crate) fn for_each() -> Self {
         Self::new(TIME_EACH)
     }
 
-    /// Returns a policy that makes one attempt and never retries.
+    /// Returns a policy that attempts a migration once and never retries.
     pub(crate) fn none() -> Self {
         Self::new(Duration::ZERO)
     }
@@ -70,8 +71,8 @@ impl RetryPolicy {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
-    /// Sleeps before the next attempt. Fails if the refusal is permanent, the deadline has passed or
-    /// `watcher` aborts the migration.
+    /// Sleeps before retrying a refused migration. Fails if `refusal` is permanent, the retry deadline has
+    /// passed, or the progress callback `watcher` aborts the migration.
     pub(crate) fn wait(&mut self, refusal: Refusal, watcher: &mut Watcher<'_>) -> Result<(), Refusal> {
         if !refusal.is_temporary || self.time.is_zero() {
             return Err(refusal);

@@ -24,7 +24,7 @@ struct Process {
 }
 
 impl Process {
-    /// Returns whether `pid` still refers to this process.
+    /// Returns whether the recorded process still exists as `pid`. Compares start times to detect pid reuse.
     fn is_there(&self, pid: u32) -> bool {
         self.started.is_some() && self.started == start_time(pid)
     }
@@ -61,7 +61,8 @@ impl Returned {
         }
     }
 
-    /// Returns the statistics of a process that is still running at home.
+    /// Returns the `afield explain` statistics of process `pid`, if it has migrated home and still runs
+    /// there.
     pub fn explain(&self, pid: u32) -> Option<Explained> {
         let all = lock(&self.0);
         let process = all.get(&pid).filter(|process| process.is_there(pid))?;
@@ -87,8 +88,8 @@ impl Returned {
     }
 }
 
-/// Guard for the statistics of processes that are about to migrate home. Dropping it removes the entries of
-/// those that have not arrived.
+/// A guard for the `afield explain` statistics saved for processes about to migrate home. Dropping the guard
+/// discards the statistics of each process that has not arrived.
 #[derive(Debug)]
 pub struct Expected<'a> {
     returned: &'a Returned,

@@ -24,7 +24,7 @@ use crate::process::deputies::DeputyEntry;
 /// node that is short of memory.
 #[derive(Debug, Default)]
 pub struct SwapState {
-    /// The guest's memory, while it is frozen to disk.
+    /// The file at home that holds the guest's memory while the guest is swapped out.
     pub file: Option<Arc<SwapFile>>,
     /// True while home handles the node's request to migrate or swap out this guest because the node is short
     /// of memory.
@@ -39,7 +39,8 @@ pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
     lock(&deputy.status).swap.file.clone()
 }
 
-/// Stops a guest and moves its memory to disk, unless it is there already. Returns the size of that memory.
+/// Stops guest `pid` and swaps its memory out to a file at home, unless the guest is already swapped out.
+/// Returns the size of that memory in bytes.
 pub(crate) fn swap_out(agent: &Agent, pid: u32) -> Result<u64, String> {
     let _reserved = agent.movers.begin(pid, true)?;
     let (deputy, session) = agent.find_guest(pid).ok_or("it has ended")?;
@@ -100,8 +101,8 @@ pub(crate) fn resume(agent: &Arc<Agent>, pid: u32, force: bool) -> Result<Option
     Ok(Some(session.name.clone()))
 }
 
-/// Checks that a process at home can be frozen to disk. Fails if it is sandboxed, or shares its address space
-/// with another process.
+/// Checks that a process running at home can be swapped out to a file. Fails if the process is sandboxed, or
+/// shares its address space with another process.
 pub(crate) fn check_native(agent: &Agent, pid: u32) -> Result<(), String> {
     refuse_foreign(pid, agent.supervisor_above(pid).is_some())?;
     afield_sharing::check_address_space(pid as i32, group::all_pids().map(|pid| (pid, pid as i32)))?;

@@ -28,19 +28,19 @@ use crate::session::Session;
 /// Maximum number of guests that leave a node at the same time.
 const PARALLEL_MAX: usize = 8;
 
-/// Maximum time for which a process that has migrated home stays paused, so that the other migrations off its
-/// node get home's CPUs.
+/// Maximum time for which a process stays paused after being evacuated from a node to home. The pause leaves
+/// home's CPUs free for migrating the node's other guests.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// The id in the requests that pause and resume all guests of a node being evacuated. Requests that freeze a
 /// job use ids from 1 up.
 const PAUSE_ID: u64 = 0;
 
-/// Maximum number of passes over the guests that remain on a node being evacuated. The first pass never
-/// waits, so guests that can leave do so at once.
+/// Maximum number of passes in which home tries to migrate the remaining guests off a node being evacuated.
+/// The first pass does not wait for a guest that cannot migrate yet, so that the others leave at once.
 const ROUNDS_MAX: usize = 3;
 
-/// A callback that reads the configured nodes on demand.
+/// A callback that reads the configuration and returns the address and name of each known node.
 #[derive(Clone)]
 pub struct KnownNodes(pub Arc<dyn Fn() -> Vec<(Place, String)> + Send + Sync>);
 
@@ -55,7 +55,7 @@ impl fmt::Debug for KnownNodes {
 struct Outcome {
     /// Number of migrated processes, by destination.
     moved: BTreeMap<String, u32>,
-    /// Pids of the processes that could not migrate, with the reason.
+    /// The pid of each process that could not migrate off the node, with the reason for the failure.
     stay: Vec<(u32, String)>,
 }
 
@@ -83,7 +83,8 @@ impl Outcome {
     }
 }
 
-/// Migrates all guests off the node in the background, and replies with the number that remain.
+/// Starts migrating all guests off a node in the background. When done, sends the node the number of guests
+/// that remain there, through `answer`.
 pub(crate) fn begin(session: &Arc<Session>, answer: Answer<u32>) {
     let agent = session.agent.get().and_then(Weak::upgrade);
     let work = {
@@ -121,10 +122,12 @@ pub(crate) fn begin(session: &Arc<Session>, answer: Answer<u32>) {
     }
 }
 
-/// The pid of a guest, with the machine that it has moved to or the reason why it has not.
+/// The outcome of trying to migrate one guest: its pid, and either the destination's name or the reason for
+/// the failure.
 type Attempt = (u32, Result<String, String>);
 
-/// Tries once to move each guest of a session. Guests that share memory move together.
+/// Makes one pass over the guests of a node being evacuated, and tries to migrate each. Guests that share
+/// memory migrate together.
 fn move_all<'a>(
     scope: &'a Scope<'a, '_>,
     session: &Session,
@@ -268,7 +271,8 @@ impl Agent {
         }
     }
 
-    /// Prints a line on a job's terminal and, unless the job has come home, on its standard error.
+    /// Prints `text` on a job's terminal. Also prints it on the job's standard error, unless the job has
+    /// migrated home.
     pub(crate) fn notify_job(&self, job: u32, text: &str) {
         self.notify_stderr(job, text);
         let of = |session: &Arc<Session>| Some((session.deputy(job)?, Arc::clone(session)));

@@ -39,8 +39,9 @@ impl JailedJob {
         UnixListener::bind(path)
     }
 
-    /// Returns whether the sandboxed process `pid` may make `request`: it may only run a program on one of
-    /// its job's nodes. Overwrites the fields that it must not choose, such as the access rules.
+    /// Returns whether home's daemon accepts `request` from the sandboxed process `pid`. The process may only
+    /// ask to run a program on one of its job's nodes. Overwrites the fields of `request` that the process
+    /// must not choose, such as the access rules.
     pub(crate) fn admit(&self, pid: u32, request: &mut Request) -> bool {
         let Request::Run(run) = request else {
             return false;
@@ -56,8 +57,8 @@ impl JailedJob {
     }
 }
 
-/// Accepts connections from the processes of a job that is sandboxed at home, until the job's supervisor
-/// closes `connection`.
+/// Accepts connections to home's daemon from a `--spread` job's sandboxed processes at home. Returns when the
+/// process that schedules the job closes `connection`.
 pub(super) fn accept(
     agent: &Arc<Agent>,
     supervisor: &Arc<Supervisor>,
@@ -79,8 +80,8 @@ pub(super) fn accept(
     }
 }
 
-/// Returns the sandbox at home in which a deputy runs. There is one only if its `--spread` job uses an
-/// untrusted node.
+/// Returns the sandbox that confines `deputy` at home. Returns `None` unless the deputy belongs to a
+/// `--spread` job that uses an untrusted node.
 pub(crate) fn jail_of(deputy: &DeputyEntry) -> Option<&Jail> {
     Some(&deputy.job_record.supervisor.as_ref()?.jailed.as_ref()?.jail)
 }

@@ -16,13 +16,13 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// A query for a node's load that fails after at least this time is assumed to have timed out, for example in
-/// connecting. It is repeated if the client's deadline allows.
+/// Minimum time that a failed query for a node's load must have taken to count as a timeout, for example in
+/// connecting. Home repeats such a query if the client's deadline allows.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {
-    /// Queries the given nodes, opening sessions as needed. A node that does not reply within `time_max` is
-    /// reported as unreachable.
+    /// Queries the state and load of `nodes`, connecting to them as needed. A node that does not reply within
+    /// `time_max` is reported as unreachable.
     pub(crate) fn ask_nodes(
         self: &Arc<Self>,
         nodes: Vec<(Place, String)>,
@@ -123,7 +123,7 @@ impl Agent {
     }
 }
 
-/// Counts the processes of some sessions by program name.
+/// Counts the guests on the given node connections by program name, most frequent name first.
 fn commands(sessions: &[Arc<Session>]) -> Vec<(String, u32)> {
     let mut counts: Vec<(String, u32)> = Vec::new();
     for process in sessions.iter().flat_map(|session| session.processes()) {

@@ -33,15 +33,15 @@ use crate::{Agent, listener};
 /// Polling interval while waiting for a new session's first round-trip time.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A connection to the supervisor of a job that migrates home: the process that sends the job's later
-/// CPU-bound programs back to the node.
+/// A connection to the helper process that starts a job's CPU-bound programs on a node after the job itself
+/// has migrated home.
 #[derive(Debug)]
 pub(crate) struct ReturnSupervisor {
     /// The supervisor's pid.
     pid: u32,
     channel: UnixStream,
-    /// A random value that, passed as an argument, exempts a system call from afield's seccomp filters that
-    /// intercept `execve`.
+    /// A random value that bypasses the seccomp filters with which afield intercepts `execve`. The filters
+    /// allow a system call that has this value as an argument.
     pass: u64,
 }
 
@@ -130,7 +130,8 @@ fn is_far(session: &Session) -> bool {
 }
 
 impl ReturnSupervisor {
-    /// Wraps the channel to a supervisor that is the parent of the job's first process.
+    /// Wraps the socket to a job's supervisor, the process that chooses where the job's programs run. Used if
+    /// the job was started as that supervisor's child.
     pub(crate) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
         Self {
             pid: parent.pid,
@@ -139,8 +140,8 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Makes this supervisor intercept the `execve` calls of a process being restored at home, so that it can
-    /// send new programs to the node. On failure, those programs stay at home.
+    /// Installs a seccomp filter in a process being restored at home, so that the job's supervisor process
+    /// can intercept `execve` and start new programs on the node. On failure, those programs run at home.
     pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {

@@ -30,8 +30,8 @@ use crate::session::Session;
 use crate::stats::explain::Job;
 use crate::{Agent, listener};
 
-/// Shortest interval between checks of whether a job should migrate home. It applies while the job seems to
-/// spend most of its time on round trips.
+/// Minimum interval between checks of whether a job should migrate home. Home checks this often while the job
+/// seems to spend most of its time on round trips to home.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum interval between checks of whether a job should migrate home. It is reached while the job is
@@ -42,7 +42,8 @@ const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// on busy machines, the scheduling delay of this many wakeups is subtracted from the ping time.
 const WAKES: u32 = 4;
 
-/// Assumed link throughput in bytes per second, until a higher rate is observed.
+/// The throughput between home and a node, in bytes per second, that home assumes until it measures a higher
+/// one.
 const RATE_MIN: f64 = 12.5e6;
 
 /// Fraction of a CPU above which a guest counts as CPU-bound.
@@ -52,13 +53,13 @@ const COMPUTING_PART: f64 = 0.5;
 /// Short-lived children usually exit meanwhile.
 const SHORT_TRIPS: u32 = 16;
 
-/// How long a job is monitored before the lowest round-trip time measured is trusted as the network's
-/// latency. Earlier samples may be inflated by busy machines.
+/// How long home monitors a job before taking the lowest measured round-trip time to its node as the
+/// network's latency. Until then, all measurements may have been inflated by busy CPUs.
 const SURE_AFTER: Duration = Duration::from_secs(1);
 
-/// Number of forks after which a guest is expected to keep forking, like a shell, and so migrates home if its
-/// job mostly waits for home. One fork is not enough: many programs start a single helper, for example to
-/// compress their output.
+/// Number of forks after which home expects a guest to keep forking, like a shell. Such a guest migrates home
+/// if its job mostly waits for round trips. One fork is not enough: many programs start a single helper, for
+/// example to compress their output.
 const FORKS_MIN: u32 = 2;
 
 /// A job that is watched in case it would finish sooner at home, with the node that its user chose for it.
@@ -114,7 +115,7 @@ impl Agent {
 /// Running totals of a job's round trips to home since its start. They never decrease.
 #[derive(Debug, Default)]
 struct Trips {
-    /// The job's round-trip counters as read in the previous sample.
+    /// The previous reading of the job's counts of round trips to home, used to compute their increase.
     last: JobCounters,
     home: u64,
     misses: u64,
@@ -144,15 +145,17 @@ struct JobMonitor<'a> {
     sent: MonitoredJob,
     began: Instant,
     homeward: ReturnPolicy,
-    /// When the node was last asked for its guests' CPU times, measured from `began`, and the times that it
-    /// reported, by pid.
+    /// The time of the last query for the guests' CPU usage, relative to `began`, and the CPU time that the
+    /// node reported for each pid.
     uses: (Duration, HashMap<u32, Duration>),
     trips: Trips,
     /// Highest throughput observed on the link, in bytes per second.
     rate: f64,
-    /// Time of the last link sample, and the total bytes transferred by then.
+    /// The time at which the traffic between home and the node was last sampled, and the total bytes
+    /// transferred by then. Used to compute the throughput.
     carried: (Duration, u64),
-    /// Smoothed scheduling delay of this thread after a sleep.
+    /// A moving average of how late the job's monitoring thread wakes from a sleep. Used to subtract
+    /// scheduling delays from measured round-trip times.
     wakeup_delay: Duration,
     /// Highest round-trip time to the node observed, used to estimate how long the job waited for home. The
     /// last sample would be unreliable, since it depends on the load at that moment.
@@ -305,8 +308,9 @@ impl<'a> JobMonitor<'a> {
         })
     }
 
-    /// Queries the node for the resource usage of `guests`, and adds their CPU time to `done`. Returns their
-    /// total resident memory in bytes, and the pids of those that were CPU-bound since the last query.
+    /// Queries the node for the resource usage of `guests`, and adds their CPU time to the job's counters in
+    /// `done`. Returns the guests' total resident memory in bytes, and the pids of the guests that were
+    /// CPU-bound since the last query.
     fn sample_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut JobCounters) -> (u64, Vec<u32>) {
         // If the query fails, the next sample retries it.
         let mut uses = self.session.node.uses().unwrap_or_default();
@@ -325,7 +329,7 @@ impl<'a> JobMonitor<'a> {
         (resident.fold(0, u64::saturating_add), computing)
     }
 
-    /// Migrates the given processes of the job home.
+    /// Migrates `guests` home because their job spends most of its time on round trips to home.
     fn bring(
         &mut self,
         mut guests: Vec<Arc<DeputyEntry>>,

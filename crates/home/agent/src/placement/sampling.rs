@@ -18,7 +18,7 @@ use crate::connect::reachability;
 use crate::listener::STACK_BYTES;
 use crate::session::Session;
 
-/// A spread job's pending request to connect to one of its nodes.
+/// A pending attempt by home's daemon to connect to a node on behalf of a `--spread` job.
 struct NodeRequest {
     supervisor: Arc<Supervisor>,
     index: usize,
@@ -34,7 +34,8 @@ impl Requester for NodeRequest {
     }
 }
 
-/// Connects to `nodes` and reports their load to the supervisor of a spread job, until it disconnects.
+/// Connects to `nodes` and keeps reporting their load to `supervisor`, the process that schedules a
+/// `--spread` job. Returns when that process disconnects.
 pub(super) fn run(
     agent: &Arc<Agent>,
     supervisor: &Arc<Supervisor>,

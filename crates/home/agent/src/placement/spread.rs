@@ -50,8 +50,9 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Returns the access rules for the job's guests on the node `place`. Fails if the node's restrictions do
-    /// not also apply to the job's processes at home.
+    /// Returns the access rules for a `--spread` job's guests on the node `place`. Fails if that node has
+    /// restricted access to home but the job's processes at home are not sandboxed with the same
+    /// restrictions.
     pub(super) fn view_on(&self, place: &Place) -> Result<&View, String> {
         let at_home = self
             .jailed
@@ -64,7 +65,8 @@ impl Supervisor {
         view.ok_or_else(|| "it is restricted in the agent's configuration, but was not in this job's; use the same file, or run `afield agent stop`".to_owned())
     }
 
-    /// Sends the supervisor a message without blocking.
+    /// Sends `message` to the process that schedules this `--spread` job, without blocking. Drops the message
+    /// if too much data is already queued.
     pub(crate) fn send(&self, message: &ToSupervisor) -> Result<(), ChannelError> {
         let mut outgoing = lock(&self.outgoing);
         if outgoing.pending_bytes() > PENDING_MAX {
@@ -79,7 +81,7 @@ impl Supervisor {
         )
     }
 
-    /// Reports an exiting program's resource usage to the supervisor.
+    /// Reports an exiting program's resource usage to the process that schedules its `--spread` job.
     pub fn report_usage(&self, deputy: &DeputyEntry, usage: &Usage, children: &Usage) {
         let job = &deputy.job_record;
         let (of_descendants, _) = job.exited_totals();
@@ -130,7 +132,7 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
-    /// Notifies the supervisor that a program has migrated home.
+    /// Notifies the process that schedules this `--spread` job that program `pid` has migrated home.
     pub fn report_returned(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::Returned(pid));
     }
@@ -140,7 +142,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Node { index, state });
     }
 
-    /// Reports the CPU time so far of each program that this `--spread` job runs on the session's node.
+    /// Reports to the process that schedules this `--spread` job how much CPU time each of the job's programs
+    /// has used so far on the node of `session`.
     pub(super) fn report_progress(&self, session: &Session) {
         events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
@@ -178,7 +181,8 @@ impl Supervisor {
         crate::listener::has_gone(&self.socket)
     }
 
-    /// Sends queued messages and sleeps for `time`. Returns `false` if the supervisor disconnects.
+    /// Sends queued messages to the process that schedules this `--spread` job, then sleeps for `time`.
+    /// Returns `false` if that process disconnects.
     pub(super) fn wait(&self, time: Duration) -> bool {
         let _ = lock(&self.outgoing).flush(self.socket.as_fd());
         let mut polls = [PollFd::new(&self.socket, PollFlags::RDHUP)];
@@ -295,8 +299,8 @@ impl Agent {
         lock(&self.state).supervisors.get(&pid).cloned()
     }
 
-    /// Returns the supervisor that decides where the programs executed by process `pid` at home run, if there
-    /// is one.
+    /// Returns the supervisor of process `pid` at home, if it has one. The supervisor is the process that
+    /// chooses a machine for each program that `pid` executes.
     pub(crate) fn supervisor_above(&self, pid: u32) -> Option<Arc<Supervisor>> {
         let (supervisors, guarded) = {
             let state = lock(&self.state);

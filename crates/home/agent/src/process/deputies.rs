@@ -29,7 +29,7 @@ use crate::stats::explain::Job;
 /// flight.
 const PENDING_BYTES_MAX: usize = 64 << 20;
 
-/// The agent's record of a deputy, for a job's first process or one of its descendants.
+/// The record that home's daemon keeps for each deputy.
 #[derive(Debug)]
 pub struct DeputyEntry {
     /// Pid of the deputy, which is also the guest's pid.
@@ -40,7 +40,8 @@ pub struct DeputyEntry {
     pub job_record: Arc<Job>,
     /// Pid of the parent process, if that is a deputy.
     pub parent: Option<u32>,
-    /// Pid of the deputy that forked this one, as its child or sibling.
+    /// Pid of the deputy that forked this deputy. The former may be the latter's sibling rather than its
+    /// parent.
     pub forked_by: Option<u32>,
     /// Start or fork time, in milliseconds since the Unix epoch.
     started_ms: AtomicU64,
@@ -87,7 +88,7 @@ pub struct EntryStatus {
     pub spares: Owner,
     /// Number of children that the program has forked.
     pub fork_count: u32,
-    /// The guest has executed its program.
+    /// Whether the guest has got past the `execve` that starts its program on the node.
     pub started: bool,
     /// The guest has dumped core, and the deputy is doing the same.
     pub dumps: bool,
@@ -98,11 +99,12 @@ pub struct EntryStatus {
     pub awaits_first_exec: bool,
     /// Why the deputy is leaving its session, if the guest has exited or migrated home.
     pub departure: Option<crate::stats::events::Departure>,
-    /// The deputy was created for a fork that was cancelled.
+    /// Whether the deputy was created for a `fork` that was then cancelled. Such a deputy is omitted from
+    /// process listings.
     pub hidden: bool,
-    /// The deputy was asked to stop itself and has not yet reported that it continued.
+    /// Whether the deputy was asked to enter a job-control stop and has not yet reported being continued.
     pub stopping: bool,
-    /// The deputy was found to have been stopped by another process.
+    /// Whether home's daemon has found the deputy stopped by another process, for example with `SIGSTOP`.
     pub held: bool,
     /// The deputy is in a job-control stop, but runs under ptrace to take part in a migration.
     pub runs_while_stopped: bool,
@@ -119,8 +121,8 @@ pub struct EntryStatus {
     /// During a migration, the files on which the deputy holds record locks, identified by the source node's
     /// FUSE inode number and the access mode.
     pub source_lock_files: HashSet<(u64, u32)>,
-    /// Guards that keep the guest's working directory reachable in home's file server. At startup they also
-    /// cover the directories above it.
+    /// References that keep the guest's working directory reachable through home's file server. At the
+    /// guest's start, the directory's ancestors are referenced too.
     pub directory: Vec<WorkingDirectoryPin>,
     /// The directory of the guest's latest `chdir`, which the deputy may not have entered yet. Set only for a
     /// guest with isolation settings such as `--hide`, whose relative paths home's daemon resolves.
@@ -131,7 +133,7 @@ pub struct EntryStatus {
     /// Signals from the terminal that were already forwarded to the guest, because another deputy in the
     /// process group reported them first. When this deputy reports one of them, it is not forwarded again.
     pub early_signals: HashSet<i32>,
-    /// The deputy has been sent the memory area shared with the node.
+    /// Whether home's daemon has already sent this deputy the memory region that home shares with the node.
     pub has_area: bool,
     /// Ids of the open files passed between guests for which this deputy already has a descriptor. Home's
     /// daemon does not send it these files again.
@@ -142,19 +144,19 @@ pub struct EntryStatus {
     pub ended_children: HashMap<u32, Usage>,
     /// Unsupported system calls already reported to the job's user.
     pub reported_calls: HashSet<u32>,
-    /// Notices from the node already shown to the job's user.
+    /// The node's messages that the job's user has already seen, kept so that each is shown only once.
     pub shown_notices: HashSet<String>,
     /// Whether the guest stays on its node instead of migrating home automatically, even for a system call
     /// that only works at home.
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// Set while home handles a node's report that the node lacks CPU features that the guest needs. Holds
-    /// the id of the connection to that node, so that repeated reports are ignored.
+    /// The id of the connection on which a node reported lacking CPU features that this guest needs. Set
+    /// while home handles the report, so that repeated reports are ignored.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
-    /// Whether the guest's memory is on home's disk.
+    /// Tracks whether the guest's memory is swapped out to a file at home.
     pub swap: crate::migration::swap::SwapState,
     /// The guest's most recent migrations, oldest first, and the total number of migrations.
     pub moves: (VecDeque<Moved>, u32),
@@ -176,7 +178,7 @@ impl EntryStatus {
 }
 
 impl DeputyEntry {
-    /// Returns the guest's total number of migrations and the most recent ones.
+    /// Returns how many times the guest has migrated, and the reports of its most recent migrations.
     pub fn moves(&self) -> (u32, Vec<Moved>) {
         let (last, count) = &lock(&self.status).moves;
         (*count, last.iter().cloned().collect())
@@ -209,7 +211,8 @@ impl DeputyEntry {
         }
     }
 
-    /// Creates the entry for a deputy that `maker` has forked for a current or future child.
+    /// Creates the record for the new deputy `pid`, which the deputy `maker` has forked to serve a guest's
+    /// current or future child.
     pub fn of_child(maker: &Self, pid: u32, parent: Option<u32>, channel: OwnedFd) -> Self {
         let job = Arc::clone(&maker.job_record);
         Self {
@@ -229,13 +232,13 @@ impl DeputyEntry {
         self.started_ms.store(now_ms(), Ordering::Relaxed);
     }
 
-    /// Returns the number of the session that reads the deputy's channel. It changes only while
-    /// [`incoming`](Self::incoming) is locked.
+    /// Returns the id of the node connection whose event loop reads this deputy's messages. The id changes
+    /// only while [`incoming`](Self::incoming) is locked.
     pub fn listener(&self) -> u64 {
         self.listener.load(Ordering::Acquire)
     }
 
-    /// Assigns the deputy's channel to another session.
+    /// Records that the event loop of the node connection with id `session` now reads this deputy's messages.
     pub fn set_listener(&self, session: u64) {
         self.listener.store(session, Ordering::Release);
     }
@@ -342,8 +345,8 @@ impl DeputyEntry {
         lock(&self.status).ending || is_ready(&self.channel, PollFlags::empty())
     }
 
-    /// Stores the eventfd that the deputy increments before dequeuing signals. It stays nonzero until they
-    /// are forwarded to the node.
+    /// Stores the eventfd that the deputy increments before dequeuing signals for its guest. The eventfd
+    /// stays nonzero until home's daemon has forwarded those signals to the node.
     pub fn set_announced(&self, count: Option<OwnedFd>) {
         let _ = count.map(|count| self.announced.set(count));
     }
@@ -352,7 +355,8 @@ impl DeputyEntry {
         let _ = epoll.map(|epoll| self.watching.set(epoll));
     }
 
-    /// Records that the events dequeued by the deputy have been forwarded to the node.
+    /// Records that home's daemon has forwarded to the node the signals and readiness events that the deputy
+    /// dequeued for its guest.
     pub fn events_forwarded(&self) {
         if let Some(count) = self.announced.get() {
             let _ = rustix::io::read(count, &mut [0; 8]);
@@ -407,7 +411,8 @@ impl DeputyEntry {
         lock(&self.tally).add(Cause::HomeCall, operation, bytes);
     }
 
-    /// Adds the size of a reply to the round-trip statistics of `operation`.
+    /// Adds `bytes`, the size of home's reply to a forwarded call, to the guest's statistics for calls of the
+    /// kind `operation`.
     pub fn count_answer(&self, operation: Operation, bytes: usize) {
         lock(&self.tally).add_answer(Cause::HomeCall, operation, bytes);
     }
@@ -442,7 +447,7 @@ fn is_ready(file: &OwnedFd, wanted: PollFlags) -> bool {
 /// An error sending a frame to a deputy.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// The channel failed for a local reason, not because the deputy exited.
+    /// Writing to the deputy's socket failed for a reason other than the deputy's exit.
     #[error(transparent)]
     Channel(ChannelError),
     /// The queue of frames for the deputy exceeds what a well-behaved node can have in flight.

@@ -18,19 +18,20 @@ use tracing::warn;
 /// Maximum total time to wait for deputies to exit or start, however busy the machine is.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Log text for a timeout while waiting for deputies. Tests search for it.
+/// Part of the warning that is logged when a deputy takes too long to exit or start. Tests search the log for
+/// this text.
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
 /// While home waits for deputies to exit or start, the interval at which it checks whether they are stopped.
 /// It does not wait for a stopped deputy.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Tracks deputies that have yet to exit or start although their guests already have. The node's next request
-/// is delayed until they catch up.
+/// Tracks deputies that lag behind their guests: the guest has exited or started, but the deputy has not yet.
+/// Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Set if the node's requests may have to wait for a deputy to exit or start. If it is clear, they skip
-    /// that check.
+    /// Whether any deputy may still have to exit or start to catch up with its guest. While this is `false`,
+    /// home serves the node's requests without checking for such deputies.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -69,7 +70,7 @@ impl Exiting {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Records that the deputy `parent` is about to be asked to reap `pid`.
+    /// Records that home's daemon is about to ask the deputy `parent` to reap its child `pid`.
     pub fn expect_reap(&self, parent: u32, pid: u32) {
         lock(&self.pending).awaited.insert(pid, parent);
         self.any.store(true, Ordering::Release);
@@ -88,7 +89,8 @@ impl Exiting {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Records that a pre-forked deputy has received all the state that the child inherits.
+    /// Records that deputy `pid`, which was forked in advance, has received all the state that its new guest
+    /// inherits from the parent process.
     pub fn activated(&self, pid: u32) {
         if lock(&self.pending).settling.remove(&pid).is_some() {
             self.changed.notify_all();
@@ -104,7 +106,8 @@ impl Exiting {
         self.changed.notify_all();
     }
 
-    /// Blocks until all pending deputy exits, reaps and startups have completed or timed out.
+    /// Waits, with a timeout, until deputies have caught up with their guests: each deputy must have exited,
+    /// been reaped or started if its guest has.
     pub fn settle(&self) {
         if !self.any.swap(false, Ordering::Acquire) {
             return;

@@ -36,8 +36,8 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// A guest has queried a parent pid, resource limit or host name whose changes home cannot detect, so the
-    /// node must not cache it.
+    /// Whether a guest has queried a parent pid, resource limit or host name that home cannot watch for
+    /// changes. If so, the node must not cache the result.
     unwatchable: bool,
     /// The open `/proc` files for the host and domain name, each with the contents last read, to detect
     /// changes. Used only for guests in the agent's UTS namespace.

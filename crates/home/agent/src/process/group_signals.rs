@@ -16,7 +16,8 @@ use crate::session::{Session, SessionError};
 /// `SI_KERNEL`, the `si_code` of signals sent by the kernel.
 const BY_THE_KERNEL: i32 = 0x80;
 
-/// Terminal signals that kill most programs and that no later signal cancels.
+/// The signals from a terminal that kill most programs. Unlike a pending stop signal, they cannot be
+/// cancelled by a later signal.
 const FATAL: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGHUP];
 
 /// Forwards a signal received by a deputy to its guest.

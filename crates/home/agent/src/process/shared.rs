@@ -32,7 +32,8 @@ const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub struct SharedObjects {
     objects: Mutex<HashMap<u64, OwnedFd>>,
-    /// The threads that wait for a deputy's descriptor, by request id.
+    /// The pending requests in which home's daemon asks a deputy for a duplicate descriptor. Maps each
+    /// request id to a channel to the waiting thread.
     fetches: Mutex<HashMap<u64, Sender<Option<OwnedFd>>>>,
 }
 
@@ -65,8 +66,8 @@ impl SharedObjects {
     }
 }
 
-/// Asks a deputy for a duplicate of the descriptor `handle`, which its guest is about to pass to another
-/// guest.
+/// Asks `deputy` to send home's daemon a duplicate of the descriptor with id `handle`, because the deputy's
+/// guest is about to pass that descriptor to another guest.
 pub(crate) fn share(
     session: &Session,
     deputy: &Arc<DeputyEntry>,
@@ -91,7 +92,8 @@ pub(crate) fn share(
     session.send_message(deputy, id, &ToDeputy::Share { handle }, None)
 }
 
-/// Stores the duplicate descriptor that a deputy has sent for sharing.
+/// Handles a deputy's reply to a request for one of its descriptors. Hands the duplicate to the thread
+/// waiting for it, or stores it for other guests' deputies.
 pub(crate) fn store(
     session: &Session,
     deputy: &Arc<DeputyEntry>,

@@ -28,12 +28,12 @@ use super::deputies::DeputyEntry;
 use crate::session::requests::changes_rights;
 use crate::session::{Session, SessionError};
 
-/// Minimum round-trip time to a node at which home forks deputies in advance for guests' future children. On
-/// a faster link, a round trip per `fork` costs less than deputies that may go unused.
+/// Home forks deputies in advance for guests' future children only if the round-trip time to the node is at
+/// least this long. On a faster link, a round trip per `fork` costs less than deputies that may go unused.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
-/// Number of latency samples required before pre-forking, since the first ones are inflated on a busy
-/// machine.
+/// Number of round trips to a node that home must measure before deciding to fork deputies in advance.
+/// Several are needed because the first measurements are inflated on a busy machine.
 const ROUND_TRIPS_MIN: u64 = 10;
 
 /// Initial number of pre-forked deputies per guest.
@@ -63,7 +63,8 @@ pub struct Spares {
 #[derive(Debug)]
 struct Spare {
     deputy: Arc<DeputyEntry>,
-    /// Sequence number. The node uses a parent's pre-forked deputies in this order.
+    /// The sequence number of this deputy among those forked in advance. The node assigns such deputies to a
+    /// guest's new children in this order.
     number: u64,
     /// Time at which the deputy was pre-forked, or at which home last asked the node to give it up.
     since: Instant,
@@ -75,17 +76,20 @@ pub struct Owner {
     /// A generation counter, incremented whenever this process's pre-forked deputies are terminated. A deputy
     /// that was requested in an earlier generation is not used.
     round: u64,
-    /// Number of pre-forked deputies requested but not yet created.
+    /// Number of deputies that this process's deputy has been asked to fork in advance and has not yet
+    /// created.
     asked: u32,
-    /// Target number of pre-forked deputies; 0 before the first fork.
+    /// Number of deputies to keep forked in advance for this guest's future children; 0 before the guest's
+    /// first fork.
     window: u32,
-    /// Time of the last fork that needed a round trip to home.
+    /// The time at which the guest last forked with no deputy ready for the child, and so needed a round trip
+    /// to home.
     asked_last: Option<Instant>,
-    /// Whether all of this process's pre-forked deputies, rather than only the first, pre-fork a deputy for a
-    /// grandchild. Set once a child or sibling of this process has forked with no pre-forked deputy
-    /// available.
+    /// Whether every deputy forked in advance for this process's children also forks one for a grandchild;
+    /// otherwise only the first does. Set once a child or sibling of this process has forked with no deputy
+    /// ready.
     deep: bool,
-    /// Pre-forking is disabled for this process.
+    /// Whether home must not fork deputies in advance for this process's future children.
     never: bool,
 }
 
@@ -119,8 +123,8 @@ fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
     std::iter::successors(Some(pid), parent).count() - 1
 }
 
-/// Records a fork for which no pre-forked deputy was available. Returns `false` if the guest forks too
-/// rarely to need any.
+/// Records that a guest forked with no deputy ready for the child. Returns `false` if the guest forks too
+/// rarely to justify forking deputies in advance.
 pub(crate) fn record_miss(session: &Session, owner: &DeputyEntry) -> bool {
     let (is_first, is_frequent) = {
         let status = &mut *lock(&owner.status);
@@ -136,7 +140,8 @@ pub(crate) fn record_miss(session: &Session, owner: &DeputyEntry) -> bool {
     is_frequent
 }
 
-/// Requests pre-forked deputies for a guest that has forked, if its node has high latency.
+/// After a guest has forked, asks its deputy `owner` to fork deputies in advance for further children. Does
+/// so only if the latency to the node is high.
 pub(crate) fn request(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
     let link = session.writer.status();
     let is_far = link.is_some_and(|link| {
@@ -149,7 +154,8 @@ pub(crate) fn request(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(),
     }
 }
 
-/// Asks `owner` to pre-fork deputies for its guest's future children, even if the link's latency is low.
+/// Asks the deputy `owner` to fork deputies in advance for its guest's future children, even if the latency
+/// to the node is low.
 pub(crate) fn prepare(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
     order_forks(session, &lock(&session.guests.spares.by_pid), owner)
 }
@@ -233,7 +239,8 @@ pub(crate) fn created(
     order_forks(session, &spares, owner)
 }
 
-/// Activates a pre-forked deputy whose pid the node has used for a fork.
+/// Puts deputy `pid`, which was forked in advance, into service. Called after the node has given that pid to
+/// a new child of guest `parent`.
 pub(crate) fn activate(session: &Session, parent: u32, pid: u32) -> Result<(), SessionError> {
     let spare = {
         let mut spares = lock(&session.guests.spares.by_pid);
@@ -346,7 +353,8 @@ pub(crate) fn terminate_for_operation(
     }
 }
 
-/// Forgets the pre-forked children of a deputy that is exiting or has exited. They exit on their own.
+/// Removes the records of the unused deputies that deputy `pid` forked in advance, because `pid` is exiting
+/// or has exited. The unused deputies exit on their own.
 pub(crate) fn forget_owner(session: &Session, pid: u32) -> Result<(), SessionError> {
     forget(session, &mut lock(&session.guests.spares.by_pid), pid)
 }
@@ -380,7 +388,8 @@ pub(crate) fn recall_idle(session: &Session) -> Result<(), SessionError> {
     recall(session, IDLE_MAX)
 }
 
-/// Asks the node to give up the pre-forked deputies of guests that have used none for `idle`.
+/// Asks the node to give up the deputies forked in advance for a guest's future children, for each guest that
+/// has used none of them for the duration `idle`.
 fn recall(session: &Session, idle: Duration) -> Result<(), SessionError> {
     let mut spares = lock(&session.guests.spares.by_pid);
     let mut owners: HashMap<u32, bool> = HashMap::new();

@@ -23,7 +23,8 @@ use super::{Session, SessionError};
 use crate::placement::jailed::jail_of;
 use crate::process::deputies::DeputyEntry;
 
-/// Maximum number of paths in one request. Each takes a descriptor in the agent and in the deputy.
+/// Maximum number of paths in one request from a node to a deputy. The number is limited because each path
+/// takes a descriptor both in home's daemon and in the deputy.
 const PATHS_MAX: usize = 256;
 
 /// Returns whether a session's forwarded calls need access checks (as with `--hide`) or path translation (as
@@ -33,7 +34,8 @@ fn is_filtered(session: &Session) -> bool {
     view.confines() || !view.encrypt.is_empty() || view.private_tmp.is_some()
 }
 
-/// Sends a deputy the access restrictions of its session, unless it already has them.
+/// Sends `deputy` the access restrictions, such as `--hide`, that apply to guests on this node connection.
+/// Does nothing if they were already sent.
 pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), SessionError> {
     if is_filtered(session) {
         // The lock keeps another thread's request from overtaking the message.
@@ -161,7 +163,7 @@ fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Resu
 }
 
 /// Checks that a guest may open the FUSE inode `inode` with `flags`. Returns an `O_PATH` descriptor through
-/// which its deputy can do so, or an errno.
+/// which the guest's deputy can open the file, or an errno.
 pub(super) fn open(
     session: &Session,
     deputy: &DeputyEntry,
@@ -201,7 +203,8 @@ fn files<'a>(session: &'a Session, deputy: &DeputyEntry) -> Files<'a> {
     }
 }
 
-/// Returns whether `pid` is a guest, on any node, of the same job as `caller`, or is in the same jail.
+/// Returns whether `pid` is a guest, on any node, in the same job as `caller`. If `caller` is sandboxed at
+/// home, returns whether `pid` is in the same sandbox instead.
 fn is_in_job(session: &Session, caller: &DeputyEntry, pid: u32) -> bool {
     if let Some(jail) = jail_of(caller) {
         return jail.contains(pid);

@@ -31,7 +31,7 @@ thread_local! {
     static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
 }
 
-/// The denials that a job's user has been shown.
+/// The denied accesses already reported to a job's user, kept so that each is reported only once.
 #[derive(Debug, Default)]
 pub struct ShownDenials(Mutex<HashSet<Denial>>);
 
@@ -63,8 +63,9 @@ impl Confinement {
         }
     }
 
-    /// Records the owning session and its current `Arc` strong count, as the baseline for detecting that it
-    /// is unused. Call once the session's threads have started.
+    /// Associates these access rules with the node connection `session`, and records its `Arc` strong count.
+    /// A higher count later means that the connection is in use, so call this after the connection's own
+    /// threads have started.
     pub(crate) fn attach(&self, session: &Arc<Session>) {
         session.files.set_owner(Arc::<Session>::downgrade(session));
         let _ = self
@@ -85,8 +86,8 @@ impl Confinement {
     }
 }
 
-/// Runs `serve` for a request of guest `pid`. If the node's restrictions deny the request, tells the job's
-/// user once.
+/// Calls `serve` to handle a request from guest `pid`. If the access limits configured for the guest's node
+/// deny the request, notifies the user, once per job and denied access.
 pub(super) fn reporting<T>(
     session: &Session,
     pid: u32,

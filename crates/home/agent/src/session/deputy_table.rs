@@ -30,12 +30,13 @@ impl DeputyTable {
         registered.or_else(|| lock(&self.arriving).get(&pid).cloned())
     }
 
-    /// Whether `entry` itself is registered, as opposed to another deputy with its pid.
+    /// Returns whether the deputy `entry` is in this table. A different deputy with the same pid does not
+    /// count.
     pub fn contains(&self, entry: &Arc<DeputyEntry>) -> bool {
         self.lock().contains(entry)
     }
 
-    /// A snapshot of the registered deputies.
+    /// Returns the deputies whose guests currently run on this node.
     pub fn all(&self) -> Vec<Arc<DeputyEntry>> {
         self.lock().iter().cloned().collect()
     }
@@ -71,7 +72,8 @@ impl LockedDeputies<'_> {
         self.0.get(&pid)
     }
 
-    /// Whether `entry` itself is registered, as opposed to another deputy with its pid.
+    /// Returns whether the deputy `entry` is in this table. A different deputy with the same pid does not
+    /// count.
     pub fn contains(&self, entry: &Arc<DeputyEntry>) -> bool {
         self.get(entry.pid).is_some_and(|other| Arc::ptr_eq(other, entry))
     }

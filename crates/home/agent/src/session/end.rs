@@ -15,7 +15,8 @@ pub struct EndReason {
     pub stopped: bool,
 }
 
-/// Keeps the first reason for which a session was ended.
+/// Records whether a connection to a node has ended, and why. If several reasons are reported, the first is
+/// kept.
 #[derive(Debug, Default)]
 pub struct EndState(Mutex<Option<EndReason>>);
 

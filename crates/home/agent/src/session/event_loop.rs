@@ -26,8 +26,8 @@ use crate::process::spares;
 /// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// Interval at which home retries sending the node pending updates about descriptors that use read-ahead or
-/// write-behind.
+/// Retry interval for updates that home has not yet been able to send to the node. The updates concern
+/// descriptors that home reads ahead or writes behind for guests.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
 /// Interval at which the file service closes unused descriptors.
@@ -115,7 +115,7 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a deputy's queued output. Returns `true` if none remains.
+    /// Writes the messages queued for `deputy` to its socket. Returns `true` if none remain.
     fn flush(&self, deputy: &DeputyEntry) -> bool {
         // Errors surface as EOF on the channel.
         deputy.flush().unwrap_or(true)

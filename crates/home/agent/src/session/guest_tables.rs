@@ -1,4 +1,4 @@
-//! The per-session tables that follow guests through `fork`, `execve`, descriptor passing and exit.
+//! The tables in which home tracks one node's guests across `fork`, `execve`, descriptor passing and exit.
 
 use std::sync::Arc;
 

@@ -17,7 +17,8 @@ const KILLED_MAX: usize = 1024;
 pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
 
 impl KilledDeputies {
-    /// Records a deputy that has exited, unless its exit was requested or it has no parent deputy.
+    /// Saves a killed deputy's parent pid and the resource usage of its reaped children. Does nothing if the
+    /// deputy was asked to exit, or if its parent is not a deputy.
     pub fn record(&self, entry: &DeputyEntry) {
         let status = lock(&entry.status);
         if let Some(parent) = entry.parent.filter(|_| !status.ending) {

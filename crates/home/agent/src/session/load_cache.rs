@@ -10,13 +10,13 @@ use afield_rpc::CallError;
 /// How long a node's load report is reused before a new one is requested.
 const AGE_MAX: Duration = Duration::from_millis(500);
 
-/// The node's latest valid load report, and when it arrived.
+/// A node's latest valid load report, and the time at which home received it.
 #[derive(Debug, Default)]
 pub struct LoadCache(Mutex<Option<(Load, Instant)>>);
 
 impl LoadCache {
-    /// Returns a recent report, or fetches and validates a new one. The lock is held during `fetch`, so that
-    /// concurrent callers share one request.
+    /// Returns the node's cached load report if it is recent; otherwise calls `fetch` and validates the new
+    /// report. The cache stays locked during `fetch`, so that concurrent callers query the node only once.
     pub fn get_or_fetch(&self, fetch: impl FnOnce() -> Result<Load, CallError>) -> Result<Load, String> {
         let mut latest = lock(&self.0);
         if let Some((load, at)) = *latest

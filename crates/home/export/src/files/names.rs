@@ -85,8 +85,9 @@ impl FileService {
         }
     }
 
-    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is set and the file
-    /// type permits, the node may cache the dentry until home invalidates it.
+    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is true, the reply lets
+    /// the node cache the dentry until home invalidates it, except for file types whose dentries are never
+    /// cached.
     pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Cacheability, named: bool) -> EntryReply {
         EntryReply {
             node,
@@ -165,7 +166,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Replies with a newly created entry of type `kind` (`S_IFMT` bits).
+    /// Writes the FUSE reply for a request that has just created `name` in `directory`. `kind` is the new
+    /// file's type, as `S_IFMT` bits.
     fn reply_created(
         &self,
         parent: u64,

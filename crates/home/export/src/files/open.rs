@@ -328,7 +328,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Completes an open by adding the file to the handle table.
+    /// Assigns a FUSE file handle to a file that home has just opened, and builds the reply to the node's
+    /// open request.
     fn opened(&self, pin: Pin, descriptor: Box<dyn Handle>, flags: OFlags, fresh: bool) -> Result<OpenReply> {
         if flags.contains(OFlags::DIRECT) {
             // The node's kernel bypasses its cache and home's kernel has accepted `O_DIRECT`. Clear the flag

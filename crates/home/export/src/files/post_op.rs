@@ -187,8 +187,8 @@ impl FileService {
             .all(|entry| matches!(entry.name.to_bytes(), b"." | b"..")))
     }
 
-    /// Returns the post-operation attributes of a file opened for writing or truncation. `reply` starts with
-    /// the `OpenReply`.
+    /// Returns a file's updated attributes for the node to cache, if a FUSE request has just opened the file
+    /// for writing or truncated it. `reply` is the reply to that request, starting at its `OpenReply`.
     fn after_open(&self, node: u64, flags: u32, reply: &[u8]) -> Option<PostOpAttributes> {
         let flags = OFlags::from_bits_retain(flags);
         if flags & OFlags::RWMODE == OFlags::RDONLY && !flags.contains(OFlags::TRUNC) {
@@ -205,8 +205,8 @@ impl FileService {
     }
 
     /// Returns the attributes that the node may cache after a rename: those of the source directory, the
-    /// target directory and the moved file. The next unread fields of `request` must be the old and new
-    /// names.
+    /// target directory and the moved file. `request` is the FUSE rename request, which must have been parsed
+    /// up to the old and new names.
     fn after_move(
         &self,
         request: &mut Request<'_>,

@@ -88,7 +88,8 @@ pub fn set_capabilities(sets: [u64; 3]) -> Result<()> {
 /// Guests whose capabilities differ from the default for their uid.
 #[derive(Debug, Default)]
 pub struct CapabilityOverrides {
-    /// Whether any guest has ever had non-default capabilities. If not, lookups skip the lock.
+    /// Whether any guest has ever had non-default capabilities. While false, the `guests` map is known to be
+    /// empty without locking it.
     any: AtomicBool,
     /// The guests' effective capabilities, by home pid.
     guests: RwLock<HashMap<u32, u64>>,

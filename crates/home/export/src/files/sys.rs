@@ -252,7 +252,8 @@ impl CapabilitySets {
         u64::from(self.sets[1][0]) << 32 | u64::from(self.sets[0][0])
     }
 
-    /// Builds the sets from effective, permitted and inheritable masks.
+    /// Builds a thread's capability sets from the effective, permitted and inheritable bit masks, in that
+    /// order.
     pub fn new(sets: [u64; 3]) -> Self {
         Self {
             sets: [sets.map(|set| set as u32), sets.map(|set| (set >> 32) as u32)],

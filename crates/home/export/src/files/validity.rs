@@ -43,8 +43,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the inode whose data is in the reply, if other processes may be changing that file without
-    /// causing change notifications.
+    /// Returns the inode ID of the file that this FUSE request has read, if other processes may be changing
+    /// the file without causing change notifications.
     pub fn hot_inode(&self) -> Option<u64> {
         self.hot
     }
@@ -112,7 +112,8 @@ impl FileService {
         }
     }
 
-    /// Invalidates an inode's attributes after a change that raises no fanotify event.
+    /// Invalidates the node's cached attributes of an inode. Call after a change to the inode that raises no
+    /// fanotify event.
     pub(super) fn changed_silently(&self, node: u64) {
         let mark = self.inodes.get(node).ok().and_then(|node| node.mark());
         if let (Some(session), Some(mark)) = (&self.session, mark) {
@@ -120,8 +121,9 @@ impl FileService {
         }
     }
 
-    /// Returns true if no process outside the session can be writing to a file that was just read. Checking
-    /// after the read is enough: a writer that has closed the file since then caused an invalidation.
+    /// Returns true if only this session's guests can have `file` open for writing. It is enough to call this
+    /// after reading the file, because any other writer that has closed it since has triggered a cache
+    /// invalidation.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
@@ -383,8 +385,9 @@ impl FileService {
         }
     }
 
-    /// Updates a guest's capabilities after `execve`. If they changed, returns the effective, permitted and
-    /// inheritable sets for its deputy. `no_root` is as in [`Rights::after_exec`].
+    /// Updates a guest's recorded capabilities after `execve`, using [`Rights::after_exec`]. If they changed,
+    /// returns the effective, permitted and inheritable sets that its deputy must adopt. `no_root` is true if
+    /// the guest has `SECBIT_NOROOT` set.
     pub fn executes(&self, pid: u32, no_root: bool) -> Option<[u64; 3]> {
         if !self.rights_differ.load(Ordering::Relaxed) {
             return None;

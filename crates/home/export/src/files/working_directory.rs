@@ -22,7 +22,8 @@ use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor};
 use super::{FileService, Outcome, Result};
 use crate::chain::host_file;
 
-/// Guard that keeps a process's working directory reachable.
+/// Keeps a descriptor of a process's working directory open until dropped, so that the directory stays
+/// accessible after a rename or removal.
 #[derive(Debug, Clone)]
 pub struct WorkingDirectoryPin(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
 
@@ -35,12 +36,13 @@ struct Step {
     pin: Pin,
 }
 
-/// The last components of the path to a new job's working directory. While the job starts, home answers its
-/// lookups from these components, even if the path no longer resolves.
+/// The last components of the path to a new job's working directory. Home uses them to answer the job's FUSE
+/// lookups during startup, so that the job reaches the directory even if the path no longer resolves.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,
-    /// Whether a normal lookup of the path fails or resolves to a different directory.
+    /// True if the path of the job's working directory does not resolve, or resolves to a different
+    /// directory.
     is_unreachable: bool,
 }
 
@@ -48,7 +50,7 @@ struct StartPath {
 #[derive(Debug, Default)]
 pub struct StartPaths {
     paths: Mutex<HashMap<u32, StartPath>>,
-    /// Whether `paths` is non-empty; avoids locking otherwise.
+    /// True if the `paths` map has entries. Readers check this first, to avoid locking an empty map.
     any: AtomicBool,
 }
 
@@ -90,12 +92,12 @@ impl StartPaths {
 }
 
 impl FileService {
-    /// Makes a starting job's working directory reachable for its lookups. `path` is the directory's current
-    /// or former path, as reported by the kernel.
+    /// Makes FUSE lookups of `path` by the starting job `pid` lead to `directory`, the job's working
+    /// directory. `path` is the directory's current or former path, as reported by the kernel.
     ///
     /// # Errors
     ///
-    /// Returns the errno for a component that is unreachable from both the root and the directory.
+    /// Returns the errno if a component of `path` can be reached neither from the root nor from `directory`.
     pub fn begin_start(&self, pid: u32, directory: OwnedFd, path: &[u8]) -> std::result::Result<(), i32> {
         if !self.inodes.chain.is_transparent() {
             // A reconstructed path would bypass the layers.

@@ -46,7 +46,7 @@ impl FileService {
     }
 }
 
-/// Replies with the required buffer size, as requested by a size of zero.
+/// Replies to a FUSE `GETXATTR` or `LISTXATTR` request that asks only for the size of the result.
 fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
     reply.record(&GetExtendedReply {
         size: size as u32,
@@ -55,7 +55,8 @@ fn answer_size(reply: &mut Reply<'_>, size: usize) -> Result<()> {
     Ok(())
 }
 
-/// Replies with the data that `read` stores in a buffer of `size` bytes.
+/// Replies to a FUSE `GETXATTR` or `LISTXATTR` request with up to `size` bytes that `read` supplies. If
+/// `size` is 0, replies with only the length of the data.
 fn answer(reply: &mut Reply<'_>, size: u32, read: impl FnOnce(&mut [u8]) -> Result<usize>) -> Result<()> {
     if size == 0 {
         return answer_size(reply, read(&mut [])?);

@@ -15,7 +15,8 @@ use afield_proto::freeze::Frozen;
 use super::native::{self, Native};
 use super::{Command, Freezer, Holder};
 
-/// Interval between checks for exits and signals, and the shortest one between scans.
+/// Interval at which a frozen job is checked for exits and signals. It is also the minimum interval between
+/// periodic scans for new processes in the job.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
@@ -34,7 +35,8 @@ struct Job<'a> {
     guests: Vec<u32>,
 }
 
-/// Executes commands for the job whose topmost process is `root`, until it is thawed or has ended.
+/// Runs the thread that keeps process `root` and its descendants frozen. Handles freeze and thaw commands
+/// until the processes are thawed or have exited.
 pub(super) fn serve(freezer: &Freezer, root: u32, id: u64, commands: &Receiver<Command>) {
     let mut job = Job {
         freezer,

@@ -10,7 +10,7 @@ use afield_link::migration::CHUNK_BYTES_MAX;
 use super::THAWING_SIGNALS;
 use crate::{Cluster, SwapFile};
 
-/// A process that the calling thread keeps stopped.
+/// A frozen process at home, which the thread that owns this value holds in a ptrace stop.
 pub(super) struct Native {
     pid: u32,
     held: StoppedProcess,

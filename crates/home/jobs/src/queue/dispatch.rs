@@ -139,7 +139,8 @@ pub(super) fn fill_nodes(queue: &JobQueue) {
     }
 }
 
-/// Dispatches jobs at home and tells waiting jobs their positions, for the life of the process.
+/// Runs the thread that starts queued jobs on home's idle CPUs and sends waiting jobs their queue positions.
+/// Never returns.
 pub(super) fn fill_home(queue: &JobQueue) {
     let cpus = std::thread::available_parallelism().map_or(1, usize::from) as f64;
     let (mut home, mut sample, mut others) = (Machine::new(queue, None), None::<CpuTimes>, None);

@@ -21,7 +21,8 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Job {
     pub(super) pid: u32,
     pub(super) request: QueueRequest,
-    /// The nodes on which the job may run, moved out of `request`.
+    /// The address and name of each node on which the job may run. Use this list instead of `request.nodes`,
+    /// from which it was moved.
     pub(super) nodes: Arc<[(Place, String)]>,
     pub(super) since: SystemTime,
     pub(super) priority: AtomicI32,
@@ -76,7 +77,8 @@ impl Job {
         }
     }
 
-    /// Returns whether the job may start or continue on a node, or at home if `place` is `None`.
+    /// Returns whether the job queue may give this job a CPU on the node `place`, or at home if `place` is
+    /// `None`.
     pub(super) fn may_run_on(&self, place: Option<&Place>) -> bool {
         match (self.machine.get(), place) {
             // Such a job does not compete for CPUs.

@@ -45,10 +45,10 @@ enum State {
     Running(Instant),
     /// A signal has stopped the job, or the user has frozen it.
     Stopped,
-    /// The job was continued by `SIGCONT` although no CPU is free. It is preempted at this time unless one
-    /// becomes free.
+    /// A signal has resumed the job without the job queue assigning it a CPU. Holds the time at which the job
+    /// will be preempted if no CPU has become free.
     Continued(Instant),
-    /// The job is frozen and waits in a run queue.
+    /// The job has been frozen to free its CPU, and waits in the job queue for another turn.
     Preempted,
 }
 
@@ -256,7 +256,8 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Starts or continues a job that has left its run queue. Returns `false` if it has exited.
+    /// Starts a job that was just taken from the job queue, or thaws the job if it had been preempted.
+    /// Returns `false` if the job has exited.
     fn start(&mut self, job: Arc<Job>) -> bool {
         let state = State::Running(Instant::now());
         if let Some(run) = self.runs.iter_mut().find(|run| Arc::ptr_eq(&run.job, &job)) {

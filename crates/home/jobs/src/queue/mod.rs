@@ -36,11 +36,11 @@ const LISTED_BYTES_MAX: usize = 7 << 20;
 
 /// The shared state of a thread that starts queued jobs, either at home or on nodes.
 struct Dispatcher {
-    /// An eventfd that wakes the dispatcher.
+    /// An eventfd that wakes this scheduling thread of the job queue.
     event: OwnedFd,
-    /// The queue sequence number below which this thread has tried all waiting jobs and found no free CPU.
-    /// The threads that start jobs on nodes and at home read each other's value, so that they try each job in
-    /// turn.
+    /// This scheduling thread has already tried to find a CPU for every waiting job whose sequence number is
+    /// below this value. Home's thread and the nodes' thread read each other's value, so that a job is
+    /// offered to the nodes first and then to home.
     passed: AtomicU64,
     /// True while any job that this thread has started from the queue has not yet exited.
     has_jobs: AtomicBool,

@@ -15,8 +15,8 @@ const SAMPLE_MAX: usize = 16;
 /// The nodes that could take no further job when they were last asked.
 #[derive(Default)]
 pub(super) struct FullNodes {
-    /// For each node without a free CPU, when it last reported its load, and how many jobs from the queue
-    /// were running there afterwards.
+    /// Maps each node without a free CPU to the time at which it last reported its load, and the number of
+    /// jobs from the job queue that then ran on it.
     nodes: HashMap<Place, (Instant, usize)>,
 }
 

@@ -166,7 +166,7 @@ impl Inode {
         Ok(entries)
     }
 
-    /// Returns the function that decrypts names in this directory's change notifications.
+    /// Returns a function that decrypts the file names in change notifications for this encrypted directory.
     pub(super) fn name_map(&self, next: Next<'_>) -> Result<NameMap> {
         let (iv, cipher, long_names) = (
             *self.iv(next)?,

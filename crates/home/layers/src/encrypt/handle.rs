@@ -126,7 +126,8 @@ impl Contents for OpenFile {
         self.change(|file| file.set_size(size))
     }
 
-    /// Supports only preallocation, like gocryptfs.
+    /// Preallocates disk space for a range of the encrypted file. Like gocryptfs, rejects other `fallocate`
+    /// modes, such as hole punching.
     fn allocate(&self, mode: FallocateFlags, offset: u64, length: u64) -> Result<()> {
         if !FallocateFlags::KEEP_SIZE.contains(mode) {
             return Err(Errno::OPNOTSUPP);

@@ -56,7 +56,8 @@ struct Encrypt {
     directory: PathBuf,
     cipher: Arc<Cipher>,
     inodes: Table<Inode>,
-    /// Serializes changes to directories, which may take several steps.
+    /// Serializes the creation, removal and renaming of entries in encrypted directories, since each may take
+    /// several system calls.
     names: Mutex<()>,
 }
 
@@ -139,7 +140,8 @@ impl Encrypt {
         if is_above { Err(Errno::BUSY) } else { Ok(()) }
     }
 
-    /// Returns the stored name of an extended attribute, if it is encrypted.
+    /// Returns the encrypted name under which the extended attribute `name` of `file` is stored. Returns
+    /// `None` unless it is a `user.` attribute of an encrypted file.
     fn xattr_name(&self, file: &File, name: &CStr) -> Result<Option<CString>> {
         let is_encrypted = name.to_bytes().starts_with(b"user.") && self.inode(file).is_some();
         is_encrypted

@@ -105,7 +105,8 @@ impl Scratch {
         })
     }
 
-    /// Repeats the last lookup of an inode. Returns `None` if that name no longer leads to it.
+    /// Looks up the name under which `inode` was last found. Returns `None` if that name is gone or now
+    /// refers to another file.
     fn find_again(&self, next: Next<'_>, inode: &Arc<Inode>) -> Result<Option<Found>> {
         let (parent, name) = inode.location().get().ok_or(Errno::NOENT)?;
         Ok(optional(self.find(next, &parent, &name))?.filter(|found| Arc::ptr_eq(&found.inode, inode)))

@@ -154,8 +154,9 @@ impl Scratch {
         Ok(Found { inode, at_home })
     }
 
-    /// Returns the copy-on-write inode for `lower`, home's original file at `path`. For a directory, `upper`
-    /// is its copy, if any; jobs see the entries of both.
+    /// Returns the inode through which `--scratch` jobs see `lower`, home's original file at `path`. If
+    /// `lower` is a directory with a copy-on-write copy, pass the copy as `upper`, so that jobs see the
+    /// entries of both.
     pub(super) fn wrap_lower(
         &self,
         path: &Path,

@@ -70,8 +70,8 @@ struct Scratch {
     /// The file service's user ID.
     user: u32,
     store: Store,
-    /// Held while both the store's directory tree and its journal are changed, so that lookups see the two
-    /// changes as one.
+    /// Write-locked while both the copy-on-write store's directory tree and its log are being updated, so
+    /// that no path lookup sees only one of the two updates.
     names: RwLock<()>,
     inodes: Table<Inode>,
     /// Maps the inode number of a copy-on-write copy to its original's mount and inode, which jobs must keep
@@ -121,8 +121,8 @@ impl Scratch {
     }
 }
 
-/// Returns the entry with the same name in home's original directory. Used for entries to which copy-on-write
-/// does not apply.
+/// Translates a directory entry as `--scratch` jobs see it into the corresponding entry in home's real file
+/// system. Used for paths to which copy-on-write does not apply.
 fn at_home<'a>(entry: &'a Entry<'_>) -> Entry<'a> {
     let lower = entry.directory.downcast::<Inode>().and_then(Inode::merged);
     Entry::new(lower.unwrap_or(&entry.directory), &entry.name)
@@ -149,9 +149,9 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Prepares to create `entry`: copies its parent directory into the copy-on-write store, and returns the
-    /// entry to create there. The intent is ignored, because this layer handles lookups, removals and renames
-    /// without this method.
+    /// Prepares to create a file at `entry`: copies the parent directory into the copy-on-write store, and
+    /// returns the corresponding entry in the copy. The `EntryIntent` argument is ignored, because lookups,
+    /// removals and renames do not use this method.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
         let Some(parent) = self.parent(entry) else {
             return Ok(at_home(entry));

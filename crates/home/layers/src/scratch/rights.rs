@@ -13,7 +13,8 @@ use super::inode::Inode;
 /// The bit of `CAP_FOWNER` in a capability set.
 const CAP_FOWNER: u64 = 1 << 3;
 
-/// Returns whether the calling thread's file-system user is one of `owners`, or may act as any owner.
+/// Returns whether the calling thread has `CAP_FOWNER` or its file-system uid is one of `owners`. Returns
+/// `None` if its credentials cannot be read from `/proc`.
 fn acts_as(owners: [u32; 2]) -> Option<bool> {
     let status = std::fs::read_to_string("/proc/thread-self/status").ok()?;
     let last_word = |name| {

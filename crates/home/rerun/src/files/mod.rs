@@ -66,7 +66,8 @@ impl Status {
     }
 }
 
-/// An entry of the undo log. A `Status` holds the file's attributes before the change.
+/// One of a program's changes to home's files, as recorded in its undo log. Unless noted otherwise, a
+/// `Status` field holds the file's attributes before the change.
 #[derive(Debug, Serialize, Deserialize)]
 enum Change {
     Created(OsString),
@@ -79,7 +80,8 @@ enum Change {
         to: OsString,
         file: Identity,
     },
-    /// The mode or times of a file were set.
+    /// The program set the mode or timestamps of the file at this path. The `Status` holds the previous
+    /// values.
     Touched(OsString, Status),
     /// The program has created, linked or opened this file, and may be changing it.
     Owned(Identity),
@@ -127,7 +129,7 @@ fn append(journal: &Journal, change: &Change, data: &mut dyn io::Read) -> io::Re
     Ok(())
 }
 
-/// Fails if the undo log may not grow to `length` bytes.
+/// Fails if `length` bytes exceed the size limit for the undo log of a program's file changes.
 fn check_space(length: u64) -> io::Result<()> {
     match length <= LOG_BYTES_MAX {
         true => Ok(()),

@@ -81,7 +81,8 @@ impl Recorder {
         self.check(append(&self.journal, change, &mut io::empty()));
     }
 
-    /// Logs `change` with a copy of the contents of `file`.
+    /// Appends `change` to the program's undo log, together with the current contents of `file`, so that a
+    /// rollback can restore them.
     fn save(&self, next: Next<'_>, file: &File, status: Status, change: &Change) -> io::Result<()> {
         check_space(self.journal.get(Word::LogLength).saturating_add(status.size))?;
         match status.kind() {

@@ -125,7 +125,8 @@ struct Rollback {
     /// The files that the program being rolled back created or changed, each with its attributes when the
     /// program closed it, if it did.
     owned: HashMap<Identity, Option<Status>>,
-    /// Maps each file that was recreated from the log to the removed original.
+    /// Maps each file that the rollback has recreated to the identity that the file had before the program
+    /// removed it.
     originals: HashMap<Identity, Identity>,
 }
 

@@ -104,14 +104,16 @@ const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
 
-/// A user of a stream that keeps it open: a guest, a child that is being forked, or the agent.
+/// A process that keeps a socket, pipe, terminal or file open: a guest, a child that is being forked, or
+/// home's daemon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// The guest with this pid has the stream open.
+    /// The guest with this pid has the socket, pipe, terminal or file open.
     Guest(u32),
-    /// The child that the pending fork request with this id will create, and that will inherit the stream.
+    /// A child that a guest is forking, which will inherit the open file. The value is the ID of the pending
+    /// fork request.
     Fork(u64),
-    /// The agent, while it holds a duplicate of the stream's descriptor that one guest is passing to another.
+    /// Home's daemon keeps the file open while one guest passes its descriptor to another guest.
     Agent,
 }
 
@@ -121,12 +123,12 @@ pub enum Holder {
 struct Entry {
     holders: HashSet<Holder>,
     local: Option<SocketAddr>,
-    /// Whether the stream is eligible for read-ahead and write-behind: only guests have it open, and no TCP
-    /// urgent data has arrived.
+    /// True if home may read ahead and buffer writes on this socket, pipe, terminal or file. That requires
+    /// that only guests have it open and that no TCP urgent data has arrived.
     own: bool,
-    /// The stream is a pipe, terminal or file that the job inherited from home.
+    /// True if this entry describes a pipe, terminal or file that the job inherited from home.
     inherited: bool,
-    /// A guest holding the stream has migrated away.
+    /// True if a guest has migrated off the node while it had this socket, pipe, terminal or file open.
     taken_along: bool,
     transfers: u32,
     /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
@@ -141,7 +143,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// Permanently disables read-ahead and write-behind for the stream.
+    /// Permanently disables read-ahead and write buffering for this socket, pipe, terminal or file.
     fn disable(&mut self) {
         self.own = false;
         if let Some(flow) = &mut self.flow {
@@ -156,32 +158,35 @@ struct StreamTable {
     /// Maps the id of each unanswered I/O request from the node to the handle of the socket, pipe, terminal
     /// or file that the request uses.
     asked: HashMap<u64, u64>,
-    /// Number of guest connections with each local address.
+    /// For each local address at home, the number of guest TCP connections that use it.
     locals: HashMap<SocketAddr, u32>,
-    /// Handles of the connections with read-ahead, by peer address.
+    /// Handles of the guest TCP sockets from which home reads ahead, keyed by each socket's peer address.
     peers: HashMap<SocketAddr, Vec<u64>>,
     /// The guests' deputies, by pid.
     deputies: HashMap<u32, Weak<dyn Deputy>>,
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Closed sockets, pipes, terminals and files for which the node may still hold write credit, each as its
-    /// handle and the id of the node's last request on it.
+    /// Closed sockets, pipes, terminals and files to which the node may still have permission to write
+    /// without waiting for home. Each item is the file's handle and the id of the node's last request on that
+    /// file.
     ///
-    /// The credit must be revoked so that a guest migrating to the node cannot use it. Until then, these
-    /// files count toward `flows`.
+    /// Home must revoke the permission, so that a guest migrating to the node cannot use it. Until then,
+    /// these files count toward `flows`.
     withdrawn: Vec<(u64, u64)>,
-    /// Streams whose buffered writes have drained, so that the requests queued behind them can proceed.
+    /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
+    /// was queued behind those writes can now proceed.
     free: VecDeque<u64>,
     /// Guest exits deferred until their output has been written.
     exits: Vec<Exit>,
-    /// Id of the request that waited for buffered writes and is now being forwarded to a deputy, and whether
-    /// its guest has cancelled it.
+    /// The id of the guest I/O request that is being forwarded to a deputy after waiting for buffered writes
+    /// to drain. The flag is true if the guest has since cancelled the request.
     passing: Option<(u64, bool)>,
     scratch: Vec<u8>,
 }
 
-/// Read-ahead and write-behind state for the streams of a session's guests.
+/// Home's read-ahead and write buffering state for the sockets, pipes, terminals and files that one session's
+/// guests have open.
 #[derive(Debug)]
 pub struct Streams {
     table: Mutex<StreamTable>,
@@ -197,7 +202,8 @@ pub struct Streams {
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
-    /// Channel that passes sockets to a node on the home machine.
+    /// The channel for passing guests' socket descriptors directly to the node. Set only if the node runs on
+    /// the home machine.
     fd_channel: Option<Arc<FdChannel>>,
 }
 
@@ -244,8 +250,8 @@ impl Streams {
         self.unfinished.load(Ordering::Acquire)
     }
 
-    /// Records a guest's connection. `local` is its local TCP address, if any; `own` means that the guest
-    /// connected or accepted it.
+    /// Records that guest `pid` has the connected socket `handle` open. `local` is the socket's local address
+    /// if it uses TCP. `own` is true if the guest itself made or accepted the connection.
     pub fn connected(&self, pid: u32, handle: u64, local: Option<SocketAddr>, own: bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -270,7 +276,8 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// Records that a guest has inherited a pipe, or a writable terminal or regular file.
+    /// Records that guest `pid` has inherited the open file `handle` from home. The file is a pipe, a
+    /// writable terminal or a writable regular file.
     pub fn inherited(&self, pid: u32, handle: u64) {
         if self.fd_channel.is_some() {
             return;
@@ -298,7 +305,8 @@ impl Streams {
         }
     }
 
-    /// Keeps a stream open on behalf of `holder`: a guest, a child being forked, or the agent.
+    /// Keeps the socket, pipe, terminal or file `handle` open on behalf of `holder`: a guest, a child being
+    /// forked, or home's afield daemon.
     pub fn hold(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -308,8 +316,8 @@ impl Streams {
         }
     }
 
-    /// Records that `holder`, such as a guest, has closed a stream. The stream is forgotten once it has no
-    /// holders and no pending I/O.
+    /// Records that `holder`, such as a guest, has closed the socket, pipe, terminal or file `handle`. Home
+    /// stops tracking the file once nothing holds it open and no I/O on it is pending.
     pub fn remove_holder(&self, handle: u64, holder: Holder) {
         if self.is_empty() {
             return;
@@ -321,14 +329,15 @@ impl Streams {
         self.clear(&mut known, handle);
     }
 
-    /// Registers a guest's deputy, so that it can be checked for pending signals before stream data is sent
-    /// to the node.
+    /// Registers a guest's deputy. Home checks the deputy for pending signals before sending the node data
+    /// from the guest's sockets, pipes or terminals.
     pub fn joined(&self, deputy: &Arc<impl Deputy + 'static>) {
         let deputies = &mut lock(&self.table).deputies;
         deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
     }
 
-    /// Drops all stream references of a guest that has exited or migrated away.
+    /// Releases the references that guest `pid` holds to sockets, pipes, terminals and files at home. Call
+    /// when the guest has exited or migrated away.
     pub fn left(&self, pid: u32) {
         lock(&self.table).deputies.remove(&pid);
         if self.is_empty() {
@@ -338,14 +347,16 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Releases buffered guest output from waiting for deputy `pid` to confirm earlier commands. Call when
-    /// that deputy has exited or been stopped, and so cannot confirm them.
+    /// Releases the guest output that was held back until deputy `pid` confirmed executing the guest's
+    /// earlier requests. Call when the deputy has exited or been stopped, and so cannot send that
+    /// confirmation.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Updates the list of commands that deputies must confirm before buffered guest output is written. A
-    /// command stays listed only if `is_left` returns true for its deputy's pid and its sequence number.
+    /// Releases guest output that was held back until a deputy had executed the guest's earlier requests.
+    /// Output keeps waiting for a request only if `is_left` returns true for the deputy's pid and the
+    /// request's sequence number.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -365,7 +376,8 @@ impl Streams {
         }
     }
 
-    /// Holds a guest's streams open for the child of the pending fork request `id`.
+    /// Keeps the sockets, pipes, terminals and files of guest `pid` open for the child that it is forking.
+    /// `id` identifies the node's fork request.
     pub fn forking(&self, pid: u32, id: u64) {
         if self.is_empty() {
             return;
@@ -377,7 +389,8 @@ impl Streams {
         }
     }
 
-    /// Adds a newly forked child as a holder of all its parent's streams.
+    /// Records that the newly forked `child` has the same sockets, pipes, terminals and files open at home as
+    /// its parent `pid`.
     pub fn forked_at_once(&self, pid: u32, child: u32) {
         if self.is_empty() {
             return;
@@ -389,8 +402,9 @@ impl Streams {
         }
     }
 
-    /// Transfers to `child` the streams that were held open during fork request `id`. If the fork failed,
-    /// `child` is `None` and they are released.
+    /// Gives the newly forked `child` the sockets, pipes, terminals and files that were kept open for it
+    /// during the node's fork request `id`. If the fork failed, `child` is `None` and these files are
+    /// released.
     pub fn forked(&self, id: u64, child: Option<u32>) {
         if !self.is_empty() {
             self.replace(Holder::Fork(id), child.map(Holder::Guest));
@@ -411,7 +425,8 @@ impl Streams {
         }
     }
 
-    /// Stops tracking a stream once neither a guest nor the agent has it open and no I/O is pending on it.
+    /// Stops tracking the socket, pipe, terminal or file `handle` if no I/O on it is pending and neither a
+    /// guest nor home's afield daemon has it open.
     fn clear(&self, known: &mut StreamTable, handle: u64) {
         let stays = |entry: &Entry| {
             !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
@@ -449,7 +464,8 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// Disables read-ahead and write-behind for a stream that is passed to a process at home.
+    /// Disables read-ahead and write buffering for the open file `handle`, because a guest is passing its
+    /// descriptor to a process at home.
     pub fn give_away(&self, handle: u64) {
         if self.is_empty() {
             return;
@@ -554,8 +570,8 @@ impl Streams {
         }
     }
 
-    /// Records which other processes at home could read a pipe that guests read. Read-ahead cannot start
-    /// until this is known.
+    /// Records which non-guest processes at home could read the pipe `handle`. Home does not read ahead from
+    /// the pipe for guests until these processes are known.
     pub fn set_other_readers(&self, handle: u64, others: OtherReaders) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -569,8 +585,9 @@ impl Streams {
         }
     }
 
-    /// Handles a guest that migrates away, disabling read-ahead on streams that it shares with remaining
-    /// guests. Returns the handles of its inherited pipes, terminals and files.
+    /// Records that guest `pid` is migrating off the node, and disables read-ahead on the open files that it
+    /// shares with guests that stay. Returns the handles of the pipes, terminals and files that the guest
+    /// inherited from home.
     pub fn leaves(&self, pid: u32) -> Vec<u64> {
         if self.is_empty() {
             return Vec::new();
@@ -596,8 +613,9 @@ impl Streams {
         inherited
     }
 
-    /// Removes `count` bytes from a stream at home, because the guest has read them from the node's
-    /// read-ahead copy. Returns whether the node may need an update.
+    /// Discards `count` bytes of input from the open file `handle` at home, because the guest has read the
+    /// copy that was sent to the node in advance. Returns true if the node may need an update on the file's
+    /// state.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
             if count == streams::NOT_DIRECT {
@@ -615,11 +633,11 @@ impl Streams {
         })
     }
 
-    /// Delays a guest's write to a pipe or terminal until its deputy, `writer`, has executed the commands
-    /// already sent to it. Returns the sequence number of the last unconfirmed command, or `None` if the
-    /// write need not wait.
+    /// Holds back a guest's output to a pipe or terminal until the deputy `writer` has executed the guest's
+    /// earlier requests, since a reader of the output may check their effects. Returns the sequence number of
+    /// the last unconfirmed request, or `None` if the output need not wait.
     ///
-    /// Writes to regular files are not delayed, since other guests may read them by name.
+    /// Writes to regular files are not held back, since other guests may read those files by name.
     pub fn awaits(
         &self,
         handle: u64,
@@ -641,17 +659,18 @@ impl Streams {
         Some(order)
     }
 
-    /// Handles a deputy's confirmation that it has executed the agent's earlier commands. Buffered guest
-    /// output that had to follow those commands may now be written.
+    /// Records that `deputy` has executed its guest's requests up to sequence number `last`. Guest output
+    /// that was held back until those requests took effect may now be written.
     pub fn confirm(&self, deputy: u32, last: Option<u64>) {
         self.retain_awaited(|&(pid, order)| pid != deputy || Some(order) > last);
     }
 
-    /// Writes or buffers data from the guest `writer`, whose write the node has already acknowledged. Returns
-    /// whether the node may need the stream's new state.
+    /// Writes or buffers `data` for the open file `handle`; the node has already told the guest `writer` that
+    /// the write succeeded. Returns true if the node may need an update on the file's state.
     ///
     /// # Errors
-    /// Fails if the node has far exceeded its write credit.
+    ///
+    /// Fails if the node has sent far more data than home agreed to buffer.
     pub fn append(&self, handle: u64, writer: Option<u32>, data: &[u8]) -> Result<bool, CreditExceeded> {
         let (mut result, mut is_taken) = (Ok(()), false);
         let tells = self.with_flow(handle, |flow| {
@@ -677,7 +696,8 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Returns whether all write-behind data on a guest's streams has reached home's kernel.
+    /// Returns true if home has no buffered writes left for any socket, pipe, terminal or file that guest
+    /// `pid` has open.
     pub fn are_drained(&self, pid: u32) -> bool {
         if self.is_empty() {
             return true;
@@ -690,7 +710,7 @@ impl Streams {
         its.all(|entry| entry.flow.as_ref().is_none_or(|flow| flow.is_drained()))
     }
 
-    /// Returns the pids of the guests that hold a stream.
+    /// Returns the pids of the guests that have the socket, pipe, terminal or file `handle` open.
     pub fn guests_of(&self, handle: u64) -> Vec<u32> {
         let known = lock(&self.table);
         let holders = known.entries.get(&handle).map(|entry| &entry.holders);

@@ -1,8 +1,8 @@
-//! Orders requests on streams relative to buffered write-behind data.
+//! Keeps guests' I/O requests in order with the earlier writes that home still buffers.
 //!
-//! Guests may have written more to a connection than home's kernel accepts. Later writes and closes are
-//! deferred until that backlog has drained. All other requests proceed, since the guest may need to read
-//! before its peer does.
+//! Guests may have written more to a connection than home's kernel accepts. Later writes and closes on that
+//! connection wait until the backlog has drained. All other requests proceed, since the guest may need to
+//! read before its peer does.
 
 use std::sync::Weak;
 
@@ -17,14 +17,15 @@ use rustix::net::Shutdown;
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, Request};
 
-/// How far a request that had to wait for buffered writes, such as a further write to the same socket, had
-/// progressed when the guest cancelled it.
+/// The stage at which a guest cancelled a delayed I/O request. Home delays such a request until earlier
+/// writes to the same socket or file have drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancelled {
-    /// The request was still queued behind buffered writes, and has been removed from the queue.
+    /// The guest's I/O request was cancelled while it still waited for buffered writes to drain. It has been
+    /// discarded without reaching the deputy.
     Deferred(Kind),
-    /// The cancelled request has left the queue in which it waited for buffered writes, and is being
-    /// forwarded to the deputy right now.
+    /// The guest's I/O request was cancelled while it was being forwarded to the deputy, after it had waited
+    /// for buffered writes to drain.
     Passing,
 }
 
@@ -37,7 +38,8 @@ pub struct Exit {
 }
 
 impl StreamTable {
-    /// Returns whether output from a guest or its exited children is still buffered in the agent.
+    /// Returns true if home's afield daemon still buffers output written by guest `pid` or its exited
+    /// children.
     fn owes_output(&self, pid: u32) -> bool {
         let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
         flows.any(|flow| flow.output.is_some() && !flow.is_drained() && flow.writers.contains(&pid))
@@ -45,8 +47,8 @@ impl StreamTable {
 }
 
 impl Streams {
-    /// Decides whether a system call on a stream goes to the deputy now or must wait until the stream's
-    /// buffered writes have drained.
+    /// Decides whether a guest's system call on a descriptor goes to the deputy now, or waits until the
+    /// writes buffered for that descriptor have drained.
     pub fn pass_call(&self, header: &CallHeader, id: u64, payload: &[u8]) -> Disposition {
         if self.is_empty() {
             return Disposition::Forward;
@@ -164,8 +166,8 @@ impl Streams {
         Disposition::Forward
     }
 
-    /// Handles the close of a deputy's last descriptor for a stream. Returns `true` if the close must wait
-    /// for buffered writes.
+    /// Handles a guest's request to close its deputy's last descriptor for the open file `handle`. Returns
+    /// true if the close must wait until the file's buffered writes have drained.
     pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -216,7 +218,8 @@ impl Streams {
         Ok(None)
     }
 
-    /// Cancels a request that is queued behind buffered writes, or is just being forwarded from that queue.
+    /// Cancels a guest's I/O request `id` if it is waiting for buffered writes to drain, or is being
+    /// forwarded to the deputy after that wait. Returns `None` otherwise.
     pub fn cancel(&self, id: u64) -> Option<Cancelled> {
         if self.is_empty() {
             return None;
@@ -255,8 +258,8 @@ impl Streams {
         }
     }
 
-    /// Defers a guest's exit until its buffered output has been written. Returns `false` if the exit may
-    /// proceed. If its parent is also a guest, the parent's exit waits for that output instead.
+    /// Delays a guest's exit until home has written the guest's buffered output. If the guest's parent is
+    /// also a guest, delays the parent's exit instead. Returns false if this guest's exit may proceed now.
     pub fn defer_exit(&self, exit: Exit) -> bool {
         if self.is_empty() {
             return false;
@@ -312,8 +315,8 @@ impl Streams {
         free
     }
 
-    /// Returns the next deferred request whose stream's buffered writes have drained. The caller must forward
-    /// it to the deputy before calling again.
+    /// Returns the next guest I/O request that was waiting for buffered writes to drain and can now proceed.
+    /// The caller must forward the request to the deputy before calling again.
     pub fn next_free(&self) -> Option<DeferredFrame> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);

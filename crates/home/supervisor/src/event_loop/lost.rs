@@ -21,8 +21,9 @@ impl Supervisor {
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)
     }
 
-    /// Chooses a machine on which to restart a program whose node was lost. If that is a node, writes the
-    /// parameters for starting it there into the requesting deputy's memory.
+    /// Answers a deputy that asks, through the intercepted `call`, where to restart its program after losing
+    /// its node. If another node is chosen, writes the parameters for starting the program there into the
+    /// deputy's memory.
     pub(super) fn place_again(
         &mut self,
         call: &Notification,

@@ -1,7 +1,8 @@
-//! The supervisor's main loop: intercepts each `execve`, places the program, and exits with the job's status.
+//! The main loop of a job's supervisor process: intercepts each `execve`, chooses a machine for the program,
+//! and finally exits with the job's status.
 //!
-//! The caller is blocked during placement and most programs are short, so non-essential work is deferred
-//! until a program has run for a while ([`programs`](super::programs)).
+//! The `execve` blocks while the machine is chosen, and most programs are short, so non-essential work is
+//! deferred until a program has run for a while ([`programs`](super::programs)).
 
 mod exec;
 mod lost;
@@ -44,7 +45,7 @@ const EXECUTE_TIME_MAX: Duration = Duration::from_secs(1);
 // Epoll tokens. Process exits use the pid as their token.
 const SIGNALS: u64 = 1 << 32;
 const AGENT: u64 = 2 << 32;
-/// Epoll token for the agent's messages about a migration.
+/// Epoll token for the connection on which home's afield daemon reports on the migration in progress.
 pub(crate) const MOVE: u64 = 3 << 32;
 /// Epoll token for the socket on which home's afield daemon reports each process that has migrated home.
 const RETURNED: u64 = 4 << 32;
@@ -58,7 +59,8 @@ const SHORT_EXITS: u64 = 15 << 32;
 /// they execute.
 #[derive(Debug)]
 pub enum Supervised {
-    /// The supervisor's child and its descendants, with the listener of their seccomp filter.
+    /// A job that starts at home as the supervisor's child, with all its descendants. Holds the child's pid
+    /// and the listener descriptor of the job's seccomp filter.
     Child(u32, OwnedFd),
     /// A job that started on a node, whose processes are supervised only once they migrate home. Home's
     /// afield daemon reports each such process on this channel.
@@ -87,7 +89,7 @@ impl Listener {
     }
 }
 
-/// The stage of a traced process that is being sent to a node.
+/// The stage that the job's supervisor has reached in using ptrace to send a process to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The process is in its own `execve` call, which has not yet been redirected to afield. Holds the path
@@ -98,8 +100,8 @@ pub(crate) enum Step {
     /// The process has been patched to execute afield, which will start its program on a node. Holds the
     /// state to restore if that `execve` fails.
     Redirected(Box<Undo>),
-    /// The supervisor is stopping the process to inject a `prctl` call that lets the agent trace and migrate
-    /// it.
+    /// The supervisor is stopping the process to inject `prctl(PR_SET_PTRACER)`, so that home's afield daemon
+    /// may trace and migrate the process.
     GrantingPtrace,
 }
 
@@ -126,10 +128,11 @@ pub struct Supervisor {
     pub(crate) spread: Spread,
     /// The job's first process, if it is the supervisor's child.
     pub(crate) child: Option<u32>,
-    /// True if a program that the job's first process (`child`) executes must start at home. If it ran on a
-    /// node, the programs that it starts could not be distributed.
+    /// True if the job's top-level command, such as `make`, must start at home. If that command ran on a
+    /// node, the programs that it starts could not be distributed over machines.
     child_stays: bool,
-    /// The channel on which the agent announces processes that migrate home; `None` if no more can arrive.
+    /// The channel on which home's afield daemon reports each of the job's processes that migrates home.
+    /// `None` if no more such reports can arrive.
     pub(crate) returning: Option<ReturnChannel>,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
@@ -143,27 +146,29 @@ pub struct Supervisor {
     signals: Signals,
     pub(crate) agent: Option<Connection>,
     agent_next: Option<Instant>,
-    /// The path by which the job reaches the afield binary, valid while the supervisor lives.
+    /// The path through which the job's processes can execute the afield binary. The path is valid as long as
+    /// the supervisor process runs.
     program: CString,
     context: ProcessContext,
     nodes: Vec<Node>,
     pub(crate) placing: Placer,
-    /// Usage reports of remote programs whose exit has not been seen yet, by pid.
+    /// The resource usage reported for programs that ran on nodes, by pid. Each entry is kept until the
+    /// supervisor sees the process exit.
     used: HashMap<u32, RemoteUsage>,
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
     pub(crate) copies: Copies,
     pub(crate) traced: HashMap<u32, Traced>,
     pub(crate) report: Reporter,
-    /// Whether the user has been warned that the agent is unavailable.
+    /// True if the user has been warned that home's afield daemon is unavailable.
     warned_no_agent: bool,
     /// Whether the user has been warned that setuid and setgid programs do not work.
     warned_setuid: bool,
 }
 
 impl Supervisor {
-    /// Creates the supervisor of a job. If `agent` is `None`, it connects on demand. The caller must be
-    /// single-threaded and have all signals blocked.
+    /// Creates the supervisor of a job. `agent` is the result of connecting to home's afield daemon, or
+    /// `None` to connect on demand. The caller must be single-threaded and have all signals blocked.
     pub fn new(
         spread: Spread,
         job: Supervised,
@@ -328,8 +333,8 @@ impl Supervisor {
         process::close_all_but(&keep);
     }
 
-    /// Runs until the job's first process exits and returns its wait status. Without a child, runs until no
-    /// process needs the supervisor and returns 0.
+    /// Supervises the job until its first process exits, and returns that process's wait status. If the
+    /// supervisor is not that process's parent, runs until no process needs supervision and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
         let jail = self
             .spread
@@ -365,7 +370,8 @@ impl Supervisor {
         Ok(status)
     }
 
-    /// Polls once and handles the events. Returns the job's wait status if it has exited.
+    /// Runs one iteration of the supervisor's event loop. Returns the job's wait status if the job has
+    /// exited.
     fn step(&mut self) -> io::Result<Option<i32>> {
         let now = Instant::now();
         let next = self.running.next_sample();

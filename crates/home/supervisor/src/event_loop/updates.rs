@@ -1,4 +1,5 @@
-//! Maintains the connection to the agent, and applies its updates on nodes and remote programs.
+//! Keeps a job's supervisor connected to home's afield daemon, and handles the daemon's reports about nodes
+//! and the programs running on them.
 
 use std::time::{Duration, Instant};
 
@@ -8,21 +9,22 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::{AGENT, Supervisor};
 use crate::agent::Connection;
 
-/// Maximum number of buffered usage reports for remote programs whose exit has not been seen yet.
+/// Maximum number of resource usage reports that the supervisor stores for programs on nodes. Each report is
+/// kept until the supervisor sees the program exit.
 const USED_MAX: usize = 16 << 10;
 
-/// Interval between attempts to connect to the agent.
+/// Interval between attempts to connect to home's afield daemon.
 const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Connects to the agent unless that has already been attempted.
+    /// Connects to home's afield daemon, unless a connection has already been attempted.
     pub(crate) fn connect_first(&mut self) {
         if self.agent.is_none() && self.agent_next.is_none() {
             self.connected(Connection::open(&self.spread));
         }
     }
 
-    /// Handles the result of an attempt to connect to the agent.
+    /// Handles the result of an attempt to connect to home's afield daemon.
     pub(super) fn connected(&mut self, agent: Result<Connection, String>) {
         self.agent_next = None;
         match agent {
@@ -39,8 +41,8 @@ impl Supervisor {
         }
     }
 
-    /// Waits briefly for nodes that are still connecting, if no CPU is free. Otherwise a parallel build would
-    /// start all its first compilers at home, and they could not migrate later.
+    /// If no CPU is free, waits briefly for nodes that are still connecting. Without this wait, a parallel
+    /// build would start all its first compilers at home, and those compilers could not migrate later.
     pub(super) fn await_nodes(&mut self) {
         while let Some(agent) = &self.agent
             && let Some(Ok(left)) = self.placing.connect_time_left().map(Timespec::try_from)

@@ -68,7 +68,7 @@ impl HomeLoad {
     }
 }
 
-/// Returns home's free memory in bytes, less its reserve.
+/// Returns the number of bytes that can be allocated at home before that machine comes under memory pressure.
 pub fn spare_memory() -> u64 {
     let (total, free) = afield_link::machine::memory();
     free.saturating_sub(reserve_bytes(total))

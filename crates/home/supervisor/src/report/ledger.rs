@@ -55,7 +55,7 @@ pub struct Run {
     pub ready: Duration,
     pub end: Duration,
     pub cpu: Duration,
-    /// Number of round trips to home.
+    /// Number of round trips to home that the program made while it ran as a guest.
     pub trips: u64,
     /// The program's `waitpid` status, if it exited on this machine and the status is known.
     pub status: Option<i32>,
@@ -63,7 +63,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// Creates the record of a program that the supervisor has just placed.
+    /// Creates the record, for the job's summary and timeline, of a program that has just been assigned to
+    /// `machine`.
     pub fn new(pid: u32, command: String, machine: usize, reason: Reason, now: Duration) -> Self {
         Self {
             pid,
@@ -168,7 +169,8 @@ impl Ledger {
         }
     }
 
-    /// Applies the agent's report about guest `pid`.
+    /// Updates the job's record of which programs ran where with an `event` of guest `pid`, such as a fork,
+    /// migration or exit. Home's afield daemon reports these events.
     pub fn apply(&mut self, pid: u32, event: GuestEvent, now: Duration) {
         let known = match event {
             GuestEvent::Forked(parent) => parent,

@@ -46,7 +46,8 @@ const SCREEN_PROGRAMS: [&str; 16] = [
 /// How long the status line stays away after one of the [`SCREEN_PROGRAMS`] was executed.
 const SCREEN_PAUSE: Duration = Duration::from_secs(3);
 
-/// Maximum delay of log entries. Batching keeps short programs from waking the agent each time.
+/// Maximum time for which event log entries are buffered before they are sent to home's afield daemon.
+/// Buffering avoids waking the daemon for every short-lived program.
 const LOG_DELAY: Duration = Duration::from_millis(20);
 
 /// Whether a job shows a status line and a summary.
@@ -82,7 +83,7 @@ pub struct Reporter {
     began: Instant,
     ledger: Ledger,
     line: Option<StatusLine>,
-    /// When to update the status line; `None` if the job has none.
+    /// The time at which the job's status line is next updated, or `None` if the job has no status line.
     line_due: Option<Instant>,
     log: Vec<LogEntry>,
     log_due: Option<Instant>,
@@ -251,7 +252,8 @@ impl Reporter {
         self.line_due = self.line_due.map(|_| Instant::now() + pause);
     }
 
-    /// Returns when [`run_timers`](Self::run_timers) must be called next.
+    /// Returns the time at which [`run_timers`](Self::run_timers) must next be called, to update the status
+    /// line or send buffered log entries.
     pub fn next_timer(&self) -> Option<Instant> {
         self.line_due.into_iter().chain(self.log_due).min()
     }

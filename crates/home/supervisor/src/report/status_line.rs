@@ -116,7 +116,8 @@ struct Row {
     full: Winsize,
     reduced: Winsize,
     shown: String,
-    /// A bound abstract socket, which keeps other jobs on this terminal from reserving a row too.
+    /// An abstract socket that is bound as a lock, so that only one job at a time shows a status line on this
+    /// terminal.
     _claim: UnixDatagram,
 }
 
@@ -150,7 +151,8 @@ impl Row {
         tcgetwinsize(stderr()).map(key) != Ok(key(self.reduced))
     }
 
-    /// Draws as many of the fields in `text` as fit.
+    /// Draws `text` as the job's status line, dropping `|`-separated fields from the end until the line fits
+    /// the terminal's width.
     fn draw(&mut self, mut text: &str) {
         // Assume the worst for characters that may be wide, so that the line never wraps.
         let width = |text: &str| {

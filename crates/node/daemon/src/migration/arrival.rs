@@ -192,7 +192,8 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         .map_err(Refusal::new)
 }
 
-/// Records that an arriving guest may hold file locks through the descriptors listed in `locked`.
+/// Records that guest `pid`, which is migrating to this node, may hold file locks through the descriptors in
+/// `locked`.
 pub(super) fn note_locks(supervisor: &SupervisorState, pid: u32, locked: &[u32]) {
     let Some(leader) = supervisor.mount.guests.leader_of(pid) else {
         return;

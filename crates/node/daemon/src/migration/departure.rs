@@ -107,7 +107,8 @@ pub(super) fn depart(
     None
 }
 
-/// Sends the next chunk of a guest's memory. Returns its length, or 0 at the end.
+/// Sends home the next chunk of a guest's memory. Returns the chunk's length in bytes, or 0 if no pages
+/// remain.
 pub(super) fn send(
     supervisor: &SupervisorState,
     pid: u32,
@@ -268,8 +269,9 @@ pub(super) fn pause_guest(turn: &QuiesceGuard, pid: u32) -> Result<(), Refusal> 
     }
 }
 
-/// Captures a guest as soon as all its threads are at a safe point. Calls blocked at home are interrupted:
-/// completed ones keep their results, and the others are restarted.
+/// Checkpoints a guest as soon as all its threads are at a point where their state can be saved. System calls
+/// blocked at home are interrupted first: those that complete keep their results, and the others are
+/// restarted.
 pub(super) fn capture(
     supervisor: &SupervisorState,
     pid: u32,
@@ -295,7 +297,8 @@ pub(super) fn capture(
     }
 }
 
-/// Fields of `/proc/TID/status` that the checkpoint image does not contain.
+/// Settings of a migrating guest, such as its umask, that are read from `/proc/TID/status` because its
+/// checkpoint image lacks them.
 struct Status {
     umask: u32,
 }

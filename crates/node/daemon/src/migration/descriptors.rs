@@ -367,7 +367,8 @@ fn device(place: &str, flags: u32) -> Option<Inherited> {
     })
 }
 
-/// Checks that no other guest shares these open files, whose offsets are maintained on the node.
+/// Refuses to migrate guest `pid` if another guest shares one of the open file descriptions in `files`. The
+/// shared file offset is maintained on this node, so a migration would split it.
 fn check_unshared(
     guests: &Guests,
     pid: u32,

@@ -32,16 +32,17 @@ use crate::session::{SessionError, start};
 use crate::spawner::Task;
 pub use sharing::sharers;
 
-/// A step of a move, requested by home and executed by the guest's worker thread.
+/// A command from home to carry out one step of a guest's migration. Each migrating guest has a worker thread
+/// that executes these commands.
 #[derive(Debug)]
 pub enum Step {
-    /// On the source node, start the next pre-copy round. If the guest is stopped for a checkpoint, resume it
-    /// and track the pages that it writes from now on.
+    /// Tells a migration's source node to start another round of copying the guest's memory. If the guest is
+    /// stopped for a checkpoint, the node resumes the guest and tracks the pages that it writes from then on.
     Round(Answer<Result<(), String>>),
-    /// Tells a migration's source node to start another round of copying the running guest's memory, if the
-    /// guest's dirty memory, in bytes, is within this range.
+    /// Tells a migration's source node to start another round of copying the running guest's memory, but only
+    /// if the number of bytes that the guest has dirtied lies in the given range.
     NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),
-    /// On the source node, move the stopped guest's memory to home's disk or back.
+    /// Tells the node to swap a stopped guest's memory out to home's disk, or back in.
     Swap(SwapStep, Answer<Result<(), String>>),
     /// Tells a migration's source node to finish pre-copying the guest's memory, and to stop and checkpoint
     /// the guest.
@@ -98,7 +99,7 @@ const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 #[derive(Debug)]
 pub struct Moves {
     supervisor: Arc<SupervisorState>,
-    /// Channel to the spawner, which creates the processes of arriving guests.
+    /// The channel to the thread that creates a process for each guest that migrates to this node.
     spawner: Sender<Task>,
     /// Whether guests run at normal instead of idle priority.
     compete: bool,
@@ -118,7 +119,8 @@ struct State {
 #[derive(Debug)]
 struct Worker {
     number: u64,
-    /// Sends migration steps to the worker thread; `None` once the migration is cancelled.
+    /// The channel that passes home's commands to the thread that is migrating the guest. `None` once the
+    /// migration is cancelled.
     steps: Option<SyncSender<Step>>,
     /// A channel that disconnects when the migration's worker thread exits.
     end: Receiver<()>,
@@ -159,7 +161,7 @@ impl Moves {
         }
     }
 
-    /// Cancels the move of a guest that is about to be killed.
+    /// Cancels the migration of guest `pid`. Call when that guest is about to be killed.
     pub fn forget(&self, pid: u32) {
         let steps = self
             .lock()
@@ -186,8 +188,8 @@ impl Moves {
         }
     }
 
-    /// Passes a migration step requested by home to the guest's worker thread. Called by the thread that
-    /// reads the link.
+    /// Passes `step`, a migration command from home, to the thread that is migrating guest `pid`. Called by
+    /// the thread that reads frames from home.
     pub fn step(&self, pid: u32, step: Step) {
         let (TrySendError::Full(step) | TrySendError::Disconnected(step)) = match self.queue_step(pid, step) {
             Ok(()) => return,
@@ -199,10 +201,12 @@ impl Moves {
         self.supervisor.with_memory(Box::new(refuse));
     }
 
-    /// Queues a memory chunk for an arriving guest. Called by the link reader.
+    /// Queues a chunk of memory to be written into guest `pid`, which is migrating to this node. Called by
+    /// the thread that reads frames from home.
     ///
     /// # Errors
-    /// Fails if the chunk is too large or home has exceeded its send window.
+    ///
+    /// Fails if the chunk is too large or home has sent too many unacknowledged chunks.
     pub fn fill(&self, pid: u64, piece: Vec<u8>) -> Result<(), SessionError> {
         let bytes = piece.len();
         let given = match u32::try_from(pid) {
@@ -218,14 +222,16 @@ impl Moves {
         }
     }
 
-    /// Starts an outgoing move without pre-copy. Called by the link reader.
+    /// Starts migrating guest `pid` off this node, stopping the guest before any of its memory is copied.
+    /// Called by the thread that reads frames from home.
     pub fn depart(self: &Arc<Self>, pid: u32, answer: Answer<Result<MovedGuest, Refusal>>) {
         self.begin(pid, answer, move |moves, steps, answer| {
             departure::depart(moves, pid, None, &steps, answer);
         });
     }
 
-    /// Starts pre-copying a guest's memory. Called by the link reader.
+    /// Starts migrating guest `pid` off this node by copying its memory while it still runs. Called by the
+    /// thread that reads frames from home.
     pub fn precopy(self: &Arc<Self>, pid: u32, answer: Answer<Result<(MovedGuest, u64), Refusal>>) {
         self.begin(pid, answer, move |moves, steps, answer| {
             precopy::send(moves, pid, &steps, answer);

@@ -77,7 +77,8 @@ pub(super) fn send(
     }
 }
 
-/// Briefly stops a guest to capture it and start dirty-page tracking. Also returns the pause in nanoseconds.
+/// Briefly stops a guest to checkpoint it and start tracking its dirty pages. Returns the guest's state, the
+/// time for which it was stopped in nanoseconds, and the dirty-page tracker.
 fn begin(moves: &Moves, pid: u32) -> Result<(MovedGuest, u64, Tracking), Refusal> {
     let supervisor = &moves.supervisor;
     let guest = DepartingGuest::from_registry(supervisor, pid)?;

@@ -1,8 +1,8 @@
-//! Pre-copy on the target: a process is created and filled with memory while the guest still runs elsewhere,
-//! and receives the remaining state at the end.
+//! The target side of a pre-copy migration. A new process receives the guest's memory while the guest still
+//! runs elsewhere, and the rest of the guest's state once the guest has stopped.
 //!
-//! The process has the guest's pid, working directory and seccomp filter from the start. If any of these has
-//! changed by the end, a new process is needed.
+//! The process is created with the guest's pid, working directory and seccomp filter. If any of these changes
+//! before the guest stops, another process must be created.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
@@ -18,8 +18,8 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Maximum count of low descriptor numbers reserved for a migrating guest's own descriptors on the target
-/// node. The files needed to restore its memory mappings are opened above that range.
+/// Maximum number of descriptors, counting from 0, that a migration's target process leaves free for the
+/// guest's own use. The files needed to restore the guest's memory mappings are opened at higher numbers.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
@@ -30,8 +30,9 @@ pub(super) struct Precopy {
     /// The guest's working directory, IDs, resource limits and other process settings when pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
-    /// First descriptor number reserved in the target process for its mapped files and for the socket on
-    /// which it receives the guest's descriptors.
+    /// The lowest descriptor number that the migration's target process uses for restoring the guest. Numbers
+    /// from here up hold the guest's memory-mapped files and the socket that delivers the guest's own
+    /// descriptors.
     first: u32,
     /// The socket over which the guest's descriptors are sent to the process that holds its pre-copied
     /// memory. That process has the other end at descriptor `number`.

@@ -15,8 +15,8 @@ use afield_sharing::{OpenFile, Process, Survey, may_share};
 use super::Moves;
 use super::common::{descriptors_of, inode_of};
 
-/// Whether a guest counts when finding the guests that share memory and must migrate together. A debugger's
-/// `vfork` child does not: it leaves with a copy of its memory, only to execute a program.
+/// Returns true if guest `pid` must migrate together with any guests that share its memory. A debugger's
+/// `vfork` child need not: it migrates only to execute a program, and takes a copy of its memory.
 fn takes_part(guests: &Guests, pid: u32) -> bool {
     let register = guests.lock();
     register
@@ -88,9 +88,9 @@ pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) 
         .collect()
 }
 
-/// Describes a departing guest's shared memory descriptors, and selects which shared pages are sent with this
-/// guest. `order` lists the guests that share the memory, all of which must be stopped. `given` lists the
-/// descriptors already described.
+/// Describes the shared memory descriptors of a migrating guest for the target machine, and selects the
+/// shared pages to send with this guest. `order` lists the guests that share the memory; they must all be
+/// stopped. `given` lists the guest's other descriptors, which were described earlier.
 pub(super) fn describe(
     supervisor: &SupervisorState,
     (pid, order): (u32, &[u32]),
@@ -154,8 +154,8 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     files
 }
 
-/// Starts write-back to home for an arriving guest's writable file mappings, as listed by [`writable`]. The
-/// files must already be open.
+/// Starts write-back to home for the writable file mappings of a guest that is migrating to this node.
+/// `files` comes from [`writable`], and the files must already be open.
 pub(super) fn note_writable(supervisor: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
         mapped::note(&supervisor.mount, pid, handle);
@@ -176,7 +176,7 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     }
 }
 
-/// Maps each arriving guest's pid to its memfds and their descriptor numbers.
+/// For each guest that is migrating to this node, by pid, the descriptor number of each of its memfds.
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {

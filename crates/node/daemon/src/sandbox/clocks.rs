@@ -1,7 +1,8 @@
-//! The time namespaces of guests.
+//! Manages the time namespaces that give guests home's clocks.
 //!
-//! Home's monotonic clock stops while home is suspended, and the offsets of a namespace in use cannot
-//! change. So init compares clocks before it creates a guest, and creates a new namespace if they differ.
+//! Home's monotonic clock stops while home is suspended, and the offsets of a time namespace in use cannot
+//! change. So before forking a guest, the sandbox's init process compares the namespace's clocks with home's,
+//! and creates a new namespace if they differ.
 
 use std::fs::File;
 use std::io::{self, Write};

@@ -49,10 +49,12 @@ impl SessionEnd {
         ))
     }
 
-    /// Waits for the session to end, then fails FUSE requests until the invalidation thread exits or all
-    /// connections are closed.
+    /// Waits for the session with home to end, then answers FUSE requests on `devices` with errors. Returns
+    /// once the thread that invalidates the kernel's FUSE caches has exited, or all FUSE connections are
+    /// closed.
     ///
     /// # Errors
+    ///
     /// Fails if a system call fails.
     pub fn watch(&self, mut devices: Vec<OwnedFd>) -> Result<(), Errno> {
         let own = [self.session_alive.as_raw_fd(), self.notifier_alive.as_raw_fd()];

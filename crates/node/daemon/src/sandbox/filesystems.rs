@@ -32,7 +32,8 @@ const KERNEL_MIN: (u32, u32) = (6, 2);
 /// Number of spare FUSE connections, for file systems that home mounts later.
 const SPARE: usize = 4;
 
-/// How long init waits for file systems whose server may hang.
+/// Maximum time that the sandbox's init process waits to mount those of home's file systems whose file server
+/// may hang.
 const HUNG_MOUNT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
@@ -44,7 +45,7 @@ const THREAD_BYTES: usize = 64 << 10;
 /// `PATH_MAX`, including the NUL.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// Returns the number of FUSE connections that this home's sandbox needs.
+/// Returns the number of FUSE connections needed to mount home's file systems in the guests' sandbox.
 pub fn connection_count(hello: &Hello) -> usize {
     if !can_expire(&rustix::system::uname().release().to_string_lossy()) {
         return 1;

@@ -43,7 +43,8 @@ fn write_all(channel: &UnixStream, mut bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets up this process and executes the program, or reports the failure and exits.
+/// Sets up the calling process as a guest and executes the program in `spawn`. On failure, sends the error on
+/// `answers` and exits.
 pub(super) fn become_program(
     spawn: &Spawn,
     seekable: Vec<u32>,
@@ -244,9 +245,10 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Opens a migrating guest's descriptors and sends them to the process that holds its pre-copied memory, over
-/// a socket received from the session, or reports the failure. Each descriptor's position in the sequence is
-/// its number; unused numbers are filled with a dummy descriptor.
+/// Opens a migrating guest's descriptors and sends them to the process that holds the guest's pre-copied
+/// memory. The node's session process supplies the socket to send them on, and is told of any failure.
+///
+/// Descriptors are sent in numerical order, with a dummy descriptor for each unused number.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {
@@ -297,7 +299,8 @@ fn open_and_send(
     write_all(answers, b"D")
 }
 
-/// Restores the interest lists of `epoll` instances, once all descriptors are installed.
+/// Restores the interest lists of a guest's `epoll` instances. Call after all of the guest's descriptors have
+/// been installed.
 fn watch(descriptors: &[Descriptor]) -> io::Result<()> {
     for descriptor in descriptors {
         let Inherited::Epoll { watched, .. } = &descriptor.object else {
@@ -316,7 +319,8 @@ fn send_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Sends `message` to the session, waits for the reply and returns its attached descriptor, if any.
+/// Sends `message` from this process in the sandbox to the node's session process, and waits for an answer.
+/// Returns the descriptor attached to the answer, if any.
 fn send_and_receive(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
     write_all(answers, message)?;
     let received = sockets::receive_with(answers, &mut [0])?;

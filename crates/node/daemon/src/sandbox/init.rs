@@ -29,8 +29,8 @@ struct Device {
     mounted: OwnedFd,
 }
 
-/// Body of the helper process that runs in the new user namespace: forks the sandbox's init into the
-/// remaining namespaces, then waits to clean up after the session.
+/// Forks the sandbox's init process into new namespaces, then waits to clean up after the session with home
+/// ends. Runs in a helper process that is already in the sandbox's user namespace.
 pub(super) fn stage(
     hello: &Hello,
     loan: &Loan,
@@ -99,7 +99,8 @@ fn enter(
     Ok(devices.into_iter().map(|device| device.mounted).collect())
 }
 
-/// Body of the init process. Returns when the session is gone, or on error.
+/// The main function of the sandbox's init process. Returns when the session with home has ended, or on
+/// error.
 fn run_init(
     hello: &Hello,
     loan: &Loan,
@@ -153,7 +154,8 @@ fn run_init(
     serve(channel, &places, clocks)
 }
 
-/// Executes the session's commands and reaps children until the session is gone.
+/// The main loop of the sandbox's init process. Executes commands from the node's session process and reaps
+/// children, until the session ends.
 fn serve(
     mut channel: &UnixStream,
     places: &SandboxDirectories,
@@ -257,8 +259,9 @@ struct DeferredGuest {
     answers: UnixStream,
 }
 
-/// Forks a guest, or defers it if an earlier guest with its pid has not been reaped. That happens when a
-/// process at home retries after a failed `execve`, or when home reuses a killed process's pid.
+/// Forks a new guest with its home pid, or returns the guest for a later attempt if an unreaped guest still
+/// has that pid. Such a conflict arises when a process at home retries after a failed `execve`, or when home
+/// reuses a killed process's pid.
 fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<DeferredGuest> {
     let pid = guest.spawn.pid;
     match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
@@ -282,7 +285,8 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Returns whether `pid` belongs to a child of init, as opposed to another guest's thread.
+/// Returns true if `pid` is a child of the calling process, the sandbox's init. Returns false if, for
+/// example, a guest's thread has that ID.
 fn is_child(pid: u32) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())

@@ -113,25 +113,25 @@ pub struct Sandbox {
     pub queues: Option<OwnedFd>,
     /// A pipe whose closing tells the sandbox's cleanup process that the session has ended.
     _life: OwnedFd,
-    /// The socket on which a helper process will take requests to make the kernel refresh the attributes of
-    /// changed files. `None` once the helper has been started and given the socket.
+    /// The request socket for the helper process that makes the kernel refresh the attributes of changed
+    /// files. `None` once the helper has started and taken over the socket.
     revalidator: Option<UnixStream>,
-    /// Command socket to init.
+    /// The socket on which the session sends commands to the sandbox's init process.
     pub commands: UnixStream,
     /// Pid of init in the session's pid namespace.
     pub init: u32,
-    /// The ID mapping, which determines how file owners appear.
+    /// The user and group IDs of home that the sandbox maps. They determine which file owners guests see.
     pub ids: Ids,
     /// The node's devices that are mounted in the sandbox.
     pub loan: Loan,
 }
 
 impl Sandbox {
-    /// Creates the sandbox. The calling process must be single-threaded, and that thread must live as long as
-    /// the session.
+    /// Creates the sandbox for a home's guests. The calling process must have a single thread, which must
+    /// live as long as the session.
     ///
-    /// Returns when init is about to mount; from then on the FUSE devices must be served.
-    /// [`Sandbox::wait_until_mounted`] reports whether mounting succeeded.
+    /// Returns just before the sandbox's init process mounts the file systems; from then on the caller must
+    /// answer FUSE requests. [`Sandbox::wait_until_mounted`] reports whether mounting succeeded.
     pub fn create(hello: &Hello, loan: Loan) -> Result<Self, SandboxError> {
         Self::start_init(hello, loan).map_err(SandboxError::with_advice)
     }
@@ -214,7 +214,8 @@ impl Sandbox {
         })
     }
 
-    /// Waits until init has mounted everything. The FUSE server must be running.
+    /// Waits until the sandbox's init process has mounted all of the sandbox's file systems. Mounting
+    /// requires the FUSE server to be running.
     pub fn wait_until_mounted(&mut self, files: &Files) -> Result<MountIds, SandboxError> {
         let mut tag = [0; 1];
         self.commands
@@ -230,7 +231,8 @@ impl Sandbox {
         mounts::read_report(&mut self.commands).map_err(|_| SandboxError::Died)
     }
 
-    /// Asks init to apply home's current mount table.
+    /// Asks the sandbox's init process to recreate home's mount `points` in the sandbox. Returns the
+    /// sandbox's mount IDs.
     pub fn mount(&self, points: Vec<MountPoint>) -> io::Result<MountIds> {
         let (mut ours, theirs) = UnixStream::pair()?;
         self.command(&Command::Mount(points), &theirs)?;
@@ -238,7 +240,8 @@ impl Sandbox {
         mounts::read_report(&mut ours)
     }
 
-    /// Returns whether init has exited. Its end of the command socket closes before the guests are killed.
+    /// Returns true if the sandbox's init process has exited. The exit is detected on init's command socket,
+    /// which closes before the kernel kills the guests.
     pub fn has_lost_init(&self) -> bool {
         let mut polls = [PollFd::new(&self.commands, PollFlags::empty())];
         let now = Timespec {
@@ -272,8 +275,8 @@ impl Sandbox {
         self.command(&Command::StartInstaller, channel)
     }
 
-    /// Asks init to start the revalidation helper, which makes the kernel refresh the attributes of changed
-    /// files.
+    /// Asks the sandbox's init process to start the helper process that makes the kernel refresh the
+    /// attributes of changed files.
     pub fn start_revalidator(&mut self) -> io::Result<()> {
         match self.revalidator.take() {
             Some(channel) => self.command(&Command::StartRevalidator, &channel),
@@ -304,8 +307,9 @@ enum Command {
     /// Tells the sandbox's init process to start the service that installs descriptors in guests
     /// ([`afield_intercept::installer`]). The service takes requests on the socket sent with this command.
     StartInstaller,
-    /// Start the helper that makes the kernel refresh the attributes of changed files
-    /// ([`afield_mount::fs::revalidator`]). It takes requests on the command's socket.
+    /// Tells the sandbox's init process to start the helper that makes the kernel refresh the attributes of
+    /// changed files ([`afield_mount::fs::revalidator`]). The helper takes requests on the socket sent with
+    /// this command.
     StartRevalidator,
     /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
     /// with the sandbox's mount IDs on the socket sent with this command.

@@ -32,19 +32,20 @@ const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Maximum number of threads that create the sandbox's mounts.
 const MOUNTERS_MAX: usize = 16;
 
-/// The directories of the sandbox that init keeps open.
+/// The directory descriptors that the sandbox's init process keeps open, in order to mount home's file
+/// systems and to open guests' files.
 #[derive(Debug)]
 pub struct SandboxDirectories {
     /// The directory, hidden from guests, whose files stand in for descriptors held at home.
     pub hidden: OwnedFd,
     /// For each FUSE connection, the directory from which its file system is bind-mounted into the sandbox.
     pub roots: Vec<OwnedFd>,
-    /// The root of home's file tree.
+    /// The sandbox's root directory, on which home's file tree is mounted.
     root: OwnedFd,
 }
 
 impl SandboxDirectories {
-    /// Returns the descriptor numbers of all these directories.
+    /// Returns the descriptor numbers of the directories that the sandbox's init process keeps open.
     pub(super) fn numbers(&self) -> impl Iterator<Item = RawFd> {
         let others = [self.hidden.as_raw_fd(), self.root.as_raw_fd()];
         self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
@@ -57,7 +58,8 @@ impl SandboxDirectories {
         self.report(channel)
     }
 
-    /// Reports the current mounts in the format that [`read_report`] reads.
+    /// Writes to `channel` the mount IDs and device numbers that home's file systems have in the sandbox.
+    /// [`read_report`] decodes them.
     pub(super) fn report(&self, mut channel: &UnixStream) -> Result<(), SandboxError> {
         let list = fs::read(format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}/self/mountinfo"));
         let mut made = MountIds {

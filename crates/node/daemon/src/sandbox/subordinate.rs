@@ -12,7 +12,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tracing::debug;
 
-/// Maximum number of mapped IDs. Higher IDs are rare and appear as `nobody`.
+/// Maximum number of subordinate user or group IDs that the sandbox maps. Files whose owner has a higher ID
+/// are rare, and appear to belong to `nobody`.
 const IDS_MAX: u32 = 1 << 16;
 
 /// Minimum size of a subordinate ID range for the sandbox to use it: enough for system accounts and the first
@@ -46,7 +47,8 @@ pub const GROUPS: Kind = Kind {
 /// Start and length of a subordinate ID range.
 type Range = (u32, u32);
 
-/// Returns the user's subordinate range of this kind, if it is large enough.
+/// Returns the largest ID range that `/etc/subuid` or `/etc/subgid`, as selected by `kind`, assigns to user
+/// `uid`. Returns `None` if no range has at least `IDS_MIN` IDs.
 pub fn range(kind: Kind, uid: u32) -> Option<Range> {
     let text = fs::read_to_string(kind.file).ok()?;
     let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
@@ -98,7 +100,8 @@ pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option
     }
 }
 
-/// Returns the lines of the ID map: first inner ID, first outer ID and count.
+/// Returns the lines of the sandbox's `uid_map` or `gid_map`. Each line holds the first ID inside the user
+/// namespace, the first ID outside it, and a count.
 fn extents(own: u32, of_node: u32, (first, count): Range) -> Vec<[u32; 3]> {
     let before = own.min(count);
     let all = [

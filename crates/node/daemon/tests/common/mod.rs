@@ -13,7 +13,8 @@ use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Spawn, Welcome};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// Environment variable that passes the link's descriptor number to the session process.
+/// The environment variable that tells the session process under test which descriptor is its connection to
+/// the mock home.
 const SESSION: &str = "AFIELD_TEST_SESSION";
 
 pub fn hello() -> Hello {

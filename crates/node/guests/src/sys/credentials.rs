@@ -94,7 +94,8 @@ pub fn without_ipc(tid: i32) -> Option<[u32; 8]> {
     Some(capability_sets(sets.map(|set| set & !(1 << CAP_IPC_OWNER))))
 }
 
-/// Returns whether a `capset` call retains `CAP_IPC_OWNER`, given the first word of its data.
+/// Returns true if `CAP_IPC_OWNER` is set in `effective`, the low 32 bits of the effective capability set
+/// passed to `capset`.
 pub fn keeps_ipc(effective: u32) -> bool {
     effective & 1 << CAP_IPC_OWNER != 0
 }

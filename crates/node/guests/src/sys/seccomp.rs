@@ -166,7 +166,7 @@ impl Listener {
         }
     }
 
-    /// Blocks all responses to notifications until the guard is dropped.
+    /// Delays all responses to this listener's seccomp notifications until the returned guard is dropped.
     pub fn hold(&self) -> RwLockWriteGuard<'_, ()> {
         self.gate.write().unwrap_or_else(PoisonError::into_inner)
     }

@@ -51,7 +51,7 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Channel {
     pub number: u64,
     stream: SecureStream,
-    /// Encoded messages, including headers, in sending order.
+    /// The encoded messages, with their headers, that are waiting to be sent to the peer node, oldest first.
     outbox: Mutex<Vec<u8>>,
     /// Serializes flushes of `outbox`.
     flush_lock: Mutex<()>,
@@ -73,7 +73,7 @@ struct Head {
 /// A message received from the peer node.
 #[derive(Debug)]
 pub(super) struct PeerMessage {
-    /// Number of the mailbox connection that receives the message.
+    /// The message's destination: the number that home assigned to a guest's connection to an afield mailbox.
     pub end: u64,
     /// Sequence number of the last marker that the sending node sent through home before sending this message
     /// directly. Delivery waits for that marker, so that the receiving guest sees the sender's earlier file

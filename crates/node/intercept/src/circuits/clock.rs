@@ -69,8 +69,8 @@ impl State {
     }
 }
 
-/// Starts the timer thread that times out mailbox reads, which lives as long as the session. Returns the
-/// channel for scheduling its wakeups.
+/// Starts the thread that times out guests' reads on mailbox sockets, and returns the channel for scheduling
+/// its wakeups. The thread lives as long as the session.
 pub(super) fn start(supervisor: &Arc<SupervisorState>) -> Sender<Instant> {
     let (sender, receiver) = channel();
     let supervisor = Arc::downgrade(supervisor);

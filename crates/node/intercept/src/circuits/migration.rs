@@ -27,8 +27,8 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     Ok(handles.collect())
 }
 
-/// Before a guest migrates, hands the mailbox connections that this node serves for it back to home. The
-/// error explains why the guest cannot leave yet.
+/// Before a guest migrates, asks home to take over the guest's mailbox sockets from this node, and waits
+/// until it has. On failure, returns the reason why the guest cannot leave yet.
 pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
@@ -41,7 +41,8 @@ pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refu
     }
 }
 
-/// Lets this node serve a guest's mailbox connections again after its migration was aborted.
+/// Lets this node serve the afield mailbox sockets of guest `pid` again, after the guest's migration was
+/// aborted.
 pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return;
@@ -95,7 +96,7 @@ pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::
     Ok(described.collect())
 }
 
-/// Registers the mailbox connections of a guest that has migrated to this node.
+/// Starts tracking the afield mailbox sockets of guest `pid`, which has just migrated to this node.
 pub fn arrive(supervisor: &SupervisorState, pid: u32, connections: Vec<MailConnection>) {
     if connections.is_empty() || supervisor.mount.leases.is_some() {
         return;

@@ -59,25 +59,28 @@ const SOCKETS_MAX: usize = 4096;
 /// before the connection can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An action on guests' message queue connections, deferred until the lock on their state is released.
-/// Requests are identified by their frame id; queue connections and node-to-node channels by numbers that
-/// home assigns.
+/// An action on guests' connections to afield message queues, deferred until the connections' state is
+/// unlocked.
+///
+/// Guests' calls are identified by frame id. Message queue connections and node-to-node connections are
+/// identified by numbers that home assigns.
 #[derive(Debug)]
 enum Task {
-    /// Answer a guest's request in place of its deputy. Holds the request's frame kind and id, and the
-    /// encoded reply.
+    /// Answer a guest's call on a mailbox socket without involving the deputy. Holds the call's frame kind
+    /// and id, and the encoded reply.
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a guest's forwarded call on a message queue socket. Holds the call's frame id.
     Cancel(u64),
     /// Notify home that the node has started serving the message queue connection with this number, and has
     /// received all earlier messages on that connection.
     Lent(u64),
-    /// Ask home to take back a mailbox connection that the node serves.
+    /// Ask home to take back the mailbox connection with this number, whose reads and writes it had delegated
+    /// to the node.
     RequestRecall(u64),
     /// Send home the remaining state of a mailbox connection that it is taking back from the node.
     Returned(u64, EndpointState),
-    /// Tell home that a guest has read a mailbox message (connection number, size in bytes). The report must
-    /// reach home before anything that the guest does next.
+    /// Tell home that a guest has read a message from an afield mailbox. Holds the connection number and the
+    /// message's size in bytes. The report must reach home before anything that the guest does next.
     ReportRead(u64, u32),
     /// Forward a guest's call on a message queue socket to home. Holds the kind, id and payload of the frame
     /// to send.
@@ -91,7 +94,7 @@ enum Task {
     Flush(Arc<Channel>),
     /// Wake the guest threads that are polling the message queue socket with this handle.
     Wake(u64),
-    /// Schedule a wakeup of the timer thread.
+    /// At this time, wake the thread that times out guests' reads on mailbox sockets.
     WakeAt(Instant),
 }
 
@@ -99,8 +102,8 @@ enum Task {
 /// or another, instead of through home.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// Counts the frames exchanged with home, and buffers the reports to home of which mailbox messages were
-    /// read.
+    /// Counts the frames exchanged with home, and buffers the reports that tell home what guests have read
+    /// from afield mailboxes.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
     /// True once any guest has connected a socket to an afield message queue. While it is false, guests'
@@ -157,7 +160,7 @@ enum ThreadKind {
     Link,
 }
 
-/// Starts tracking a socket that a guest is about to connect, if `address` names a mailbox.
+/// Starts tracking a socket that a guest is about to connect, if `address` is the path of an afield mailbox.
 pub fn track_connect(
     supervisor: &SupervisorState,
     handle: u64,
@@ -283,7 +286,8 @@ pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool
     is_own
 }
 
-/// Handles home's offer to let this node serve a mailbox connection.
+/// Handles home's offer to let this node answer the reads and writes on a guest's mailbox socket, so that
+/// messages bypass home.
 pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -354,9 +358,11 @@ pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     }));
 }
 
-/// Permanently stops serving mailbox sockets on this node, before they are passed to processes at home or on
-/// other nodes. Returns false if home needs longer than `RETURN_TIME_MAX` to take them back. Must not be
-/// called on the thread that accesses guest memory, which takes part in the handover.
+/// Hands the mailbox sockets in `handles` back to home for good, before a guest passes them to a process at
+/// home or on another node. Returns false if home needs longer than `RETURN_TIME_MAX` to take them back.
+///
+/// Must not be called on the thread that accesses guest memory, because that thread takes part in the
+/// handover.
 pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return true;
@@ -364,8 +370,8 @@ pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) ->
     take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Returns mailbox sockets that this node serves to home, and waits until home has taken them back. `change`
-/// updates each socket so that the node will not serve it again. Returns false on timeout.
+/// Asks home to take over the mailbox sockets in `handles` from this node, and waits until it has. `change`
+/// must mark each socket so that the node does not start serving it again. Returns false on timeout.
 fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = supervisor.circuits.lock();
@@ -410,7 +416,8 @@ fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>
     }
 }
 
-/// Schedules a wakeup of the timer thread. Returns an error message on failure.
+/// Schedules a wakeup at `time` for the thread that handles mailbox timeouts, starting the thread if
+/// necessary. Returns an error message on failure.
 fn wake_at(supervisor: &Arc<SupervisorState>, time: Instant) -> Option<String> {
     let clock = supervisor.circuits.clock.get_or_init(|| clock::start(supervisor));
     clock.send(time).err().map(|error| error.to_string())

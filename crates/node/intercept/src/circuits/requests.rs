@@ -1,5 +1,5 @@
-//! Classifies guests' requests on mailbox sockets, and builds the replies that the node gives in place of the
-//! deputy.
+//! Classifies guests' calls on sockets connected to afield mailboxes, and builds the replies to calls that
+//! the node answers itself.
 
 use std::time::{Duration, Instant};
 
@@ -10,7 +10,7 @@ use afield_link::message::{self, BufferSizes, Incoming};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
 use zerocopy::IntoBytes;
 
-/// Maximum size of a mailbox message that may go from guest to guest without passing through home.
+/// Maximum size of a message that guests can exchange through an afield mailbox while bypassing home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;
 
 /// The `send` and `recv` flags with which the node can serve a call on a mailbox socket without involving
@@ -28,7 +28,7 @@ const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
 const SO_RCVTIMEO_NEW: i32 = 66;
 const SO_SNDTIMEO_NEW: i32 = 67;
 
-/// The poll events of a writable mailbox connection.
+/// The poll events that the node reports for a writable mailbox socket.
 const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 
@@ -52,7 +52,7 @@ pub(super) struct Request {
 /// A socket's receive timeout; `None` blocks indefinitely.
 pub(super) type ReceiveTimeout = Option<Duration>;
 
-/// Parameters of a read from a mailbox socket.
+/// The parameters of a guest's read from a socket connected to an afield mailbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Read {
     capacity: usize,
@@ -64,15 +64,16 @@ pub(super) struct Read {
     pub peeks: bool,
 }
 
-/// Classification of a request on a mailbox socket.
+/// The kind of call that a guest makes on a socket connected to an afield mailbox. It determines whether the
+/// node can answer the call.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
     Write(Vec<u8>),
     Read(Read),
     /// Poll for these events (`POLL*`).
     Poll(u32),
-    /// A request on a mailbox socket that does not affect its messages, such as `getsockname`. It is
-    /// forwarded to home even while the node serves the connection.
+    /// A call, such as `getsockname`, that does not affect the messages on a mailbox socket. Such a call goes
+    /// to home even while the node answers the socket's reads and writes.
     Passthrough,
     /// Set a mailbox socket's receive timeout (`SO_RCVTIMEO`). This is forwarded to home even while the node
     /// serves the connection.
@@ -89,7 +90,8 @@ pub(super) enum RequestKind {
 }
 
 impl RequestKind {
-    /// Classifies a file operation (such as a read, write or poll) on a mailbox socket.
+    /// Classifies a guest's read, write, poll or other file operation on a socket connected to an afield
+    /// mailbox.
     pub fn of(header: &HandleHeader, data: &[u8]) -> Self {
         let argument = header.argument.get();
         match HandleOp::from_wire(header.op.get()) {
@@ -118,7 +120,8 @@ impl RequestKind {
         }
     }
 
-    /// Classifies a forwarded system call from its header and buffers.
+    /// Classifies a guest's system call, such as `setsockopt`, on a socket connected to an afield mailbox.
+    /// `header` and `buffers` are the call as encoded for home.
     pub fn of_call(header: &CallHeader, buffers: &[u8]) -> Self {
         match header.number.get() {
             nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Passthrough,
@@ -181,13 +184,14 @@ fn limit_of(header: &CallHeader, buffers: &[u8]) -> RequestKind {
     })
 }
 
-/// Returns the poll events of a mailbox connection that the node serves. It is always writable.
+/// Returns the poll events of a mailbox socket while the node answers its calls. The socket is always
+/// writable, and is readable if `has_next` is true.
 pub(super) fn ready(has_next: bool) -> u32 {
     if has_next { WRITABLE | READABLE } else { WRITABLE }
 }
 
 impl Read {
-    /// Builds the reply that delivers the message `body` to this read.
+    /// Encodes the reply that completes a guest's read on a mailbox socket with the message `body`.
     pub fn answer(self, body: &[u8]) -> Vec<u8> {
         let data = &body[..body.len().min(self.capacity)];
         let wants_length = self.flags.is_some_and(|flags| flags & libc::MSG_TRUNC != 0);
@@ -215,7 +219,7 @@ impl Read {
 }
 
 impl Request {
-    /// Builds the `EINTR` reply for this request.
+    /// Encodes the reply that fails a guest's call on a mailbox socket with `EINTR`.
     pub fn interrupted(&self) -> Vec<u8> {
         let result = -i64::from(libc::EINTR);
         match self.kind {
@@ -230,8 +234,8 @@ impl Request {
     }
 }
 
-/// Encodes the reply to a file operation on a mailbox socket. `result` is the return value or a negated
-/// errno.
+/// Encodes the node's reply to a guest's file operation on a mailbox socket. `result` is the return value or
+/// a negated errno.
 pub(super) fn answer(result: i64) -> Vec<u8> {
     answer_with(result, 0)
 }

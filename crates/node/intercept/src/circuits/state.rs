@@ -32,9 +32,11 @@ pub(super) struct Socket {
     pub is_blocking: bool,
     /// Receive timeout (`SO_RCVTIMEO`).
     pub limit: ReceiveTimeout,
-    /// Only home may serve the socket: it may be shared, or behave in a way that the node does not emulate.
+    /// True if all calls on this mailbox socket must go to home, because the socket may be shared or may
+    /// behave in a way that the node does not emulate.
     pub is_unlendable: bool,
-    /// The owning process is about to migrate.
+    /// True if the guest that owns this mailbox socket is about to migrate, so that calls on the socket must
+    /// go to home.
     pub is_leaving: bool,
     /// The owning process has closed the socket, but home does not know yet.
     pub is_closed: bool,
@@ -48,8 +50,8 @@ pub(super) struct PendingRequest {
     /// True once the guest's call has been written to the connection to home. Until then, home cannot be
     /// asked to cancel the call.
     pub is_sent: bool,
-    /// This mailbox request is being cancelled at home because the node is taking over the connection and
-    /// will serve the request itself.
+    /// True if this forwarded read is being cancelled at home, because the node is taking over the mailbox
+    /// socket and will answer the read itself.
     is_taken_back: bool,
     /// True if this forwarded call is being cancelled because a signal has interrupted the calling thread.
     is_cancelled: bool,
@@ -69,12 +71,13 @@ impl PendingRequest {
 /// of home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Home has delegated the mailbox connection to the node, but earlier requests to home are still in
-    /// flight.
+    /// Home has allowed the node to answer calls on this mailbox socket, but earlier calls still await home's
+    /// reply.
     Beginning,
     /// The node serves the connection, and its messages bypass home.
     Open,
-    /// Home is taking the connection back from the node. Requests are held until that is complete.
+    /// Home is taking this mailbox connection back from the node. The guest's calls on it wait until the
+    /// handover is complete.
     Recalled,
 }
 
@@ -90,10 +93,10 @@ pub(super) struct Loan {
     /// True once the other end of this message queue connection has announced that it is ready for messages
     /// that bypass home.
     pub is_peer_open: bool,
-    /// Home has been asked to take the connection back.
+    /// True once the node has asked home to take back this mailbox connection.
     pub is_recall_requested: bool,
-    /// Reads blocked on the node until a mailbox message arrives. Requests that wait for home to take the
-    /// connection back are in `held`.
+    /// The guest's reads that are blocked on the node until a message arrives on this mailbox socket. Calls
+    /// that wait for home to take the socket back are in `held` instead.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
 }
@@ -153,7 +156,8 @@ impl State {
         });
     }
 
-    /// Asks home to take a mailbox connection back, if this node currently serves it.
+    /// Asks home to take back mailbox socket `handle`, if home has delegated the socket's reads and writes to
+    /// this node.
     pub fn request_recall(&mut self, handle: u64) {
         if let Some(lent) = self
             .sockets
@@ -165,8 +169,8 @@ impl State {
         }
     }
 
-    /// Handles a guest's request on a mailbox socket: answers it on the node, queues it, or forwards it to
-    /// home.
+    /// Handles a guest's call on a socket connected to an afield mailbox: answers the call on the node,
+    /// queues it, or forwards it to home.
     pub fn route_request(
         &mut self,
         supervisor: &SupervisorState,
@@ -338,7 +342,7 @@ impl State {
     }
 
     /// Handles home's offer to let this node answer the reads and writes on a guest's message queue socket,
-    /// so that its messages bypass home. Declines unless exactly one socket matches `wanted`.
+    /// so that messages bypass home. Declines the offer unless exactly one socket matches `wanted`.
     pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(supervisor);
         let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
@@ -378,8 +382,8 @@ impl State {
         self.try_to_begin(supervisor, handle);
     }
 
-    /// Starts serving a mailbox connection that home has delegated to the node, if no request to home is in
-    /// flight on it any more.
+    /// Starts answering a guest's calls on mailbox socket `handle` on the node, if home has allowed that and
+    /// has answered all earlier calls on the socket.
     fn try_to_begin(&mut self, supervisor: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -446,8 +450,8 @@ impl State {
         self.tasks.push(Task::Flush(Arc::clone(&way.channel)));
     }
 
-    /// Delivers a packet to mailbox connection `number` on this node, and answers the reads that were waiting
-    /// for it.
+    /// Delivers a packet to mailbox connection `number` on this node, and completes the guest's reads that
+    /// were waiting for a message.
     fn deliver(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
             return;
@@ -506,7 +510,8 @@ impl State {
         }
     }
 
-    /// Closes a node-to-node channel, and asks home to serve again the mailbox connections that used it.
+    /// Closes the direct connection `number` to another node, and asks home to take back the mailbox sockets
+    /// whose messages travelled over it.
     pub fn close_channel(&mut self, number: u64) {
         let Some(way) = self.routes.remove(&number) else {
             return;
@@ -563,8 +568,8 @@ impl State {
         }
     }
 
-    /// Records that home serves a mailbox connection again, and forgets the socket if the guest has closed
-    /// it.
+    /// Records that calls on mailbox socket `handle` go to home again. Stops tracking the socket if the guest
+    /// has closed it.
     pub fn end_loan(&mut self, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -576,8 +581,8 @@ impl State {
         }
     }
 
-    /// Forwards to home the blocked reads and other requests that were waiting on the node for this mailbox
-    /// socket. Returns false if there were none.
+    /// Forwards to home the guest's calls on mailbox socket `handle` that were waiting on the node, such as
+    /// blocked reads. Returns false if there were none.
     pub fn send_held(&mut self, handle: u64) -> bool {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return false;

@@ -1,8 +1,9 @@
-//! Tells home which mailbox messages guests have read on the node, and counts the frames on the link to home.
+//! Reports to home the messages that guests have read from afield mailboxes on the node, and counts the
+//! frames exchanged with home.
 //!
-//! Home logs every message that is read. Readers do not wait for this: reports are piggybacked on the next
-//! frame to home, so they precede anything the reader does afterwards. If no frame follows, they are sent
-//! after a short delay.
+//! Home needs the reports because it logs every message that is read. Guests do not wait for the logging:
+//! reports are piggybacked on the next frame to home, so they precede anything the guest does afterwards. If
+//! no frame follows, the reports are sent after a short delay.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,11 +16,11 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::DirectMessage;
 use zerocopy::IntoBytes;
 
-/// Maximum delay before home is notified that a guest has read a mailbox message.
+/// Maximum delay before the node tells home that a guest has read a message from an afield mailbox.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum size of the buffered reports to home of which mailbox messages were read. Further reports are sent
-/// immediately.
+/// Maximum total size of the buffered reports that tell home what guests have read from afield mailboxes.
+/// Further reports are sent immediately.
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
@@ -28,8 +29,8 @@ thread_local! {
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Counts the frames exchanged with home, and buffers the reports that tell home which mailbox messages
-/// guests have read.
+/// Counts the frames exchanged with home, and buffers the reports that tell home what guests have read from
+/// afield mailboxes.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
@@ -92,8 +93,8 @@ impl Traffic {
         Ok(reports.due)
     }
 
-    /// Sends home the buffered reports of which mailbox messages were read, if they are due. Returns when to
-    /// call this again.
+    /// Sends home the buffered reports of guests' mailbox reads, if their deadline has passed. Returns the
+    /// time at which to call this function again.
     pub(super) fn flush_reports(&self, writer: &Writer, now: Instant) -> Option<Instant> {
         let mut reports = self.reports();
         if reports.due.is_some_and(|due| due <= now) {

@@ -48,7 +48,8 @@ impl Layout {
         }
     }
 
-    /// Reads a layout from a `struct msghdr` in guest memory.
+    /// Reads the addresses and lengths of a socket message's buffers from the `struct msghdr` at `address` in
+    /// guest memory.
     pub(super) fn read(tid: i32, address: u64) -> Result<Self, i32> {
         let header: Message = read_struct(tid, address)?;
         if header.iovec_count > MESSAGES_MAX as u64 {

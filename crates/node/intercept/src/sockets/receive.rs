@@ -356,7 +356,8 @@ struct ReceiveTarget {
     from: Option<u64>,
     /// Address of the `struct mmsghdr` array of `recvmmsg`.
     vector: Option<u64>,
-    /// Address of the `recvmmsg` timeout, which receives the remaining time, and the deadline.
+    /// The guest address of the `timeout` argument of `recvmmsg`, and the time at which the timeout expires.
+    /// The remaining time is written back to that address.
     timeout: Option<(u64, Instant)>,
     how: InstallOptions,
 }

@@ -28,7 +28,8 @@ use crate::notify::{SyscallSupervisor, Verdict, later};
 use crate::paths::socket_name;
 use crate::{SupervisorState, circuits};
 
-/// The messages of a send call, with their addresses, ancillary data and attached objects.
+/// The messages of a guest's `sendto`, `sendmsg` or `sendmmsg`, with their destination addresses, ancillary
+/// data and passed descriptors.
 struct OutgoingMessages {
     layouts: Vec<Layout>,
     names: Vec<Option<Vec<u8>>>,
@@ -46,7 +47,8 @@ struct OutgoingMessages {
     vector: Option<u64>,
 }
 
-/// A file in the sandbox's tree that is attached to a message.
+/// An open file or directory that a guest is passing with `SCM_RIGHTS`, and that belongs to a file system
+/// mounted in the sandbox.
 #[derive(Debug, Clone, Copy)]
 struct File {
     /// Index of this file among the descriptors that the send call passes with `SCM_RIGHTS`.
@@ -235,7 +237,8 @@ impl SyscallSupervisor {
         Ok(())
     }
 
-    /// Classifies a descriptor that a guest is passing, and prepares it for sending.
+    /// Determines how to send descriptor `number`, which a guest is passing with `SCM_RIGHTS`. Unless a
+    /// deputy already holds the descriptor open at home, also records it in `letter`.
     fn object_of(
         &mut self,
         tid: i32,
@@ -460,8 +463,9 @@ fn send_from(
     })
 }
 
-/// Sends messages with descriptors, after determining whether the peer is a guest. A guest gets the same open
-/// files; any other peer can get only objects that exist at home.
+/// Sends a guest's `SCM_RIGHTS` messages, after determining whether the socket's peer is also a guest. A
+/// receiving guest gets the sender's open files, whereas other processes can receive only files that are open
+/// at home.
 fn send_files(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -549,7 +553,8 @@ fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> C
     }
 }
 
-/// Sends messages with descriptors, once it is known whether the peer is a guest.
+/// Sends a guest's `SCM_RIGHTS` messages on a socket at home. `is_guest` is true if the receiver is also a
+/// guest; otherwise the passed descriptors are first recreated at home.
 fn send_files_to(
     supervisor: &Arc<SupervisorState>,
     call: Call,

@@ -41,7 +41,8 @@ fn created_path(call: &CurrentCall) -> Option<PathArgument> {
     }
 }
 
-/// A lookup made during a system call that creates a name exclusively.
+/// A FUSE lookup made during a system call that creates a file and fails if the name exists, such as `mkdir`
+/// or `open` with `O_EXCL`.
 #[derive(Debug)]
 pub struct CreateLookup {
     tid: i32,
@@ -54,7 +55,8 @@ pub struct CreateLookup {
 }
 
 impl CreateLookup {
-    /// Describes a lookup request. Returns `None` unless the caller is creating a name exclusively.
+    /// Parses a FUSE lookup. Returns `None` unless the guest is in a system call that creates a file and
+    /// fails if the name exists, such as `mkdir`.
     pub fn by(shared: &Shared, request: &Request<'_>) -> Option<Self> {
         if request.opcode != Opcode::Lookup || shared.files.mount_points.is_mounter(request.header.pid) {
             return None;

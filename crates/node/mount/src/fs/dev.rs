@@ -23,13 +23,14 @@ use super::{Request, SPECIAL, lock};
 use crate::facts::FactQuery;
 use crate::session::Shared;
 
-/// Proxy inodes for special files that are open or being opened. Each `open` gets its own inode, matching its
-/// open file description at home.
+/// The FUSE inodes that stand in for home's devices and FIFOs while guests open or use them. Each `open` gets
+/// its own inode, which corresponds to one open file description at home.
 #[derive(Debug, Default)]
 pub struct SpecialFiles {
     nodes: Mutex<Nodes>,
-    /// The inode ID of a directory, normally `/dev`, whose entry [`TERMINAL`] is the controlling terminal
-    /// device and accessible to all users. Cleared when home reports a change to that directory.
+    /// The inode ID of the directory, normally `/dev`, in which [`TERMINAL`] names the controlling terminal
+    /// device. Set only if all users may access the device, and cleared when home reports a change to the
+    /// directory.
     terminals: Mutex<Option<u64>>,
 }
 

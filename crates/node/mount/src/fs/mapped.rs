@@ -93,8 +93,8 @@ impl MappingBarrier {
     }
 }
 
-/// Returns whether a request is visible to other processes, and must therefore wait for dirty mapped pages to
-/// be written.
+/// Returns whether other processes can observe the effect of a FUSE request. Such a request must wait until
+/// guests' dirty mapped pages have been sent home.
 fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     let header = &request.header;
     if header.pid == INIT {

@@ -146,7 +146,8 @@ pub enum Outcome {
     },
 }
 
-/// Serves the FUSE requests for one range of inode IDs.
+/// A handler for FUSE requests. Each implementation serves one range of inode IDs, such as those of home's
+/// file tree.
 pub trait Driver {
     /// Serves a request. Must not wait for home or access guest memory.
     ///
@@ -271,10 +272,10 @@ pub struct Files {
     /// The proxy inodes through which guests open devices and FIFOs at home. They appear as regular files, so
     /// that the node's kernel does not open the device or FIFO itself.
     pub special: dev::SpecialFiles,
-    /// Information about guest processes that a worker thread has gathered for waiting FUSE requests. The
-    /// server thread could deadlock if it inspected a process during `execve`.
+    /// Information about guests that deferred FUSE requests need. A worker thread gathers it, because the
+    /// FUSE server's thread could deadlock by inspecting a process that is in `execve`.
     pub inspections: deferred::InspectionResults,
-    /// The driver for `/proc` entries that depend on the caller.
+    /// The part of the FUSE server that serves process-specific `/proc` entries, such as `/proc/self`.
     pub proc: proc::Proc,
     /// The node's caches of home's tree, and their coherence state.
     pub coherent: coherent::Coherence,
@@ -325,7 +326,7 @@ impl Files {
         }
     }
 
-    /// Writes a complete reply to the kernel.
+    /// Writes a FUSE reply, including its header, to the node's kernel.
     pub fn reply(&self, reply: &[u8]) {
         match self
             .connections
@@ -347,7 +348,8 @@ impl Files {
         }
     }
 
-    /// Writes home's reply, whose data may be in shared memory, to the kernel.
+    /// Passes a FUSE reply from home to the node's kernel. The reply's data may be inline or in memory shared
+    /// with home.
     pub fn pass_on(&self, reply: &HomeReply) {
         match reply {
             HomeReply::Whole(reply) => self.reply(reply),
@@ -355,7 +357,8 @@ impl Files {
         }
     }
 
-    /// Writes a successful reply whose data is in shared memory to the kernel.
+    /// Sends the node's kernel a successful reply to the FUSE request `unique`. The payload `data` is in
+    /// memory shared with home.
     fn reply_with(&self, unique: u64, data: RawSlice<'_>) {
         let header = ReplyHeader {
             length: (size_of::<ReplyHeader>() + data.length()) as u32,
@@ -372,7 +375,7 @@ impl Files {
         }
     }
 
-    /// Returns the handle of the socket, pipe or file open at home that an inode represents.
+    /// If inode `node` stands for a socket, pipe or file held open at home, returns the ID of that open file.
     pub fn object_of(&self, node: u64) -> Option<u64> {
         if node & HANDLE != 0 {
             Some(node & !HANDLE)
@@ -452,11 +455,11 @@ impl Files {
         }
     }
 
-    /// Handles home's reply to a forwarded FUSE request. Returns the file cache invalidations to apply before
-    /// any later message from home is delivered.
+    /// Handles home's reply to a FUSE request. Returns the file cache invalidations that the caller must
+    /// apply before processing any later message from home.
     ///
-    /// `passing` is true if this reply has overtaken an unfinished cache invalidation. The guest thread that
-    /// made the request is then stopped before it returns to user mode.
+    /// `passing` is true if an earlier cache invalidation is still in progress. In that case, the guest
+    /// thread that made the FUSE request is stopped before it returns to user mode.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,
@@ -540,16 +543,16 @@ impl Files {
         Ok(notices)
     }
 
-    /// Fails all unanswered requests with `EIO` after the link has ended. This releases kernel locks on which
-    /// the session's threads may be blocked.
+    /// Fails all unanswered FUSE requests with `EIO` once the connection to home is gone. This releases
+    /// kernel locks that may be blocking afield's own threads.
     pub fn fail_unanswered(&self) {
         for unique in self.coherent.take_unanswered() {
             self.reply(&error_reply(unique, libc::EIO));
         }
     }
 
-    /// Completes the FUSE request `unique` on a socket, pipe or file that is open at home, using the deputy's
-    /// reply. Does nothing if the caller has been killed.
+    /// Completes the FUSE request `unique` with the result of the deputy's I/O on a socket, pipe or file held
+    /// open at home. Does nothing if the guest that made the request has been killed.
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         let lease = shared.take_lease(unique | FILE_ID);
@@ -601,10 +604,10 @@ pub fn serve(shared: &Arc<Shared>) {
     }
 }
 
-/// Serves the requests that the kernel has queued so far.
+/// Serves the FUSE requests that the node's kernel has queued so far.
 ///
-/// The kernel reports closed files asynchronously. Call this before notifying home of anything that a guest
-/// did after a close, especially its exit, so that home sees both in order.
+/// The queue may hold file closes, which the kernel reports asynchronously. Call this function before
+/// notifying home of a guest's later actions, especially its exit, so that home sees the closes first.
 ///
 /// # Errors
 /// Returns the FUSE device's error if the file system has been unmounted.
@@ -612,8 +615,8 @@ pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
     drain_batch(shared).map(drop)
 }
 
-/// Serves the FUSE requests that the kernel has queued, like [`drain_requests`], and returns true if none
-/// remain.
+/// Serves the FUSE requests that the kernel has queued. Unlike [`drain_requests`], also returns whether the
+/// kernel's queue is now empty.
 fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
     drain_connections(shared, None)
 }
@@ -654,8 +657,8 @@ fn serve_bytes(shared: &Arc<Shared>, bytes: &mut [u8], data: Option<SharedBuffer
     }
 }
 
-/// Serves a FUSE request that was set aside earlier, for example until dirty pages were sent home. The caller
-/// must hold the `reading` lock.
+/// Serves a deferred FUSE request, such as one that had to wait until dirty pages were sent home. The caller
+/// must hold the `reading` lock, which keeps FUSE requests in order.
 fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     if let Some(header) = header_of(bytes)
         && let Some(opcode) = Opcode::from_wire(header.opcode)
@@ -672,8 +675,8 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Serves a FUSE request that was set aside while a worker thread inspected a guest. Takes the lock that
-/// keeps all requests in order.
+/// Serves a FUSE request that was deferred until a worker thread had gathered information about a guest.
+/// Holds the `reading` lock meanwhile, to keep FUSE requests in order.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);
@@ -724,8 +727,8 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
     }
 }
 
-/// Returns whether the source or target of a `copy_file_range` request is outside home's file tree, as an
-/// inherited descriptor is.
+/// Returns whether a FUSE `copy_file_range` request involves an inode outside home's file tree, such as the
+/// proxy inode for an inherited descriptor.
 fn copies_own(request: &Request<'_>) -> Result<bool, i32> {
     let copy: CopyRangeRequest = request.record()?;
     Ok((request.header.node | copy.node_out) & RESERVED_BITS != 0)
@@ -771,7 +774,8 @@ fn initialise(files: &Files, request: &Request<'_>) -> Result<Outcome, i32> {
     )))
 }
 
-/// Handles `FUSE_INTERRUPT` by cancelling the request at home, if it is one that may block.
+/// Handles `FUSE_INTERRUPT`. If the interrupted FUSE request was forwarded to home and may block there, asks
+/// home to cancel it.
 fn interrupt(shared: &Arc<Shared>, request: &Request<'_>) {
     let Ok(InterruptRequest { unique }) = request.record() else {
         return;

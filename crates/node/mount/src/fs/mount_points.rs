@@ -1,9 +1,8 @@
-//! Lets the sandbox's init find the directories to mount when home has several file systems, which are served
-//! over separate FUSE connections.
+//! Helps the sandbox's init process mount home's file systems over separate FUSE connections.
 //!
-//! Each connection has a directory visible only to init: `/.afield` on the first, and the root on the others.
-//! Init resolves a mount point in the tree built so far, and then looks up the resulting inode ID in such a
-//! directory. This yields the same directory entry of home on another connection.
+//! Init first resolves a mount point's path through the existing mounts, which yields an inode ID. To reach
+//! the same inode over another FUSE connection, init looks that ID up in a directory that only it can see.
+//! This directory is `/.afield` on the first connection, and the root on the others.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -54,8 +53,8 @@ pub struct MountPoints {
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
-    /// Whether the sandbox's latest attempt to mount home's file systems has finished, so that the mount IDs
-    /// in `made` are current.
+    /// Whether the latest attempt to mount home's file systems in the sandbox has finished. If so, the mount
+    /// IDs in `made` are current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
@@ -118,8 +117,8 @@ impl MountPoints {
             .find_map(|(home, here)| (here == device).then_some(home))
     }
 
-    /// Returns home's mount ID for device number `home`. Of several mounts, the one with the shortest path is
-    /// chosen.
+    /// Returns the mount ID at home of the file system with device number `home`. If the file system is
+    /// mounted more than once, picks the mount with the shortest path.
     pub fn mount_of(&self, home: u64) -> Option<u32> {
         let points = lock(&self.points);
         let of_device = points.iter().filter(|point| point.device == home);
@@ -137,14 +136,15 @@ impl MountPoints {
         around.max_by_key(|point| point.path.len()).map(|point| point.id)
     }
 
-    /// Returns whether the process with sandbox pid `inner` sets up the sandbox's mounts.
+    /// Returns whether a process is one of those that mount home's file systems in the sandbox, such as init.
+    /// `inner` is its pid in the sandbox's pid namespace.
     pub fn is_mounter(&self, inner: u32) -> bool {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox. These are
-    /// lookups of the synthetic `place-N` names of mount points, and requests on the root of any FUSE
-    /// connection but the first.
+    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox. Such a request
+    /// either looks up a mount point by its synthetic name `place-N`, or targets the root directory of a FUSE
+    /// connection other than the first.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,
@@ -157,8 +157,8 @@ impl MountPoints {
         }
     }
 
-    /// Records the directory entry under which the sandbox's init found an inode while resolving a mount
-    /// point.
+    /// Records that `name` in `directory` refers to inode `node`. Called while the sandbox's init process
+    /// resolves the paths of mount points.
     pub fn note(&self, directory: u64, name: &[u8], node: u64) {
         let mut found = lock(&self.found);
         if found.len() < PLACES_MAX {
@@ -191,11 +191,12 @@ fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32
     Ok([header.as_bytes(), &name, &[0]].concat())
 }
 
-/// Serves a FUSE request on a synthetic directory in which the sandbox's init process looks up mount points
-/// as `place-N`, where `N` is an inode ID.
+/// Serves a FUSE request on a synthetic directory used for mounting home's file systems. In that directory,
+/// the name `place-N` resolves to the mount point with inode ID `N`.
 ///
 /// # Errors
-/// `EACCES` unless the caller is init or the helper that it forks for mounting.
+/// `EACCES` unless the request comes from the sandbox's init process or the helper that init forks for
+/// mounting.
 pub fn request(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     if !shared.files.mount_points.is_mounter(header.pid) {

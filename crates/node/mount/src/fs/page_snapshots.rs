@@ -25,7 +25,7 @@ const PAGES_MAX: usize = 16 << 10;
 /// with short gaps between them are merged.
 const PARTS_MAX: usize = 64;
 
-/// A read that fills the kernel's page cache.
+/// The inode and byte range of a FUSE read with which the node's kernel fills its page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageFill {
     /// The inode being read.
@@ -83,9 +83,9 @@ impl PageSnapshots {
         lock(&self.state).files.contains_key(&node)
     }
 
-    /// Returns the inode and byte range of a FUSE read whose data must be copied to detect later stores
-    /// through a mapping. Returns `None` unless the read fills the page cache of a file tracked for this
-    /// purpose.
+    /// If a FUSE read fills the page cache of a file that is monitored for stores through `mmap`, returns the
+    /// inode and byte range. The data read must then be copied, so that later stores can be detected by
+    /// comparison.
     pub fn filling(&self, request: &Request<'_>) -> Option<PageFill> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;
@@ -122,8 +122,8 @@ impl PageSnapshots {
         }
     }
 
-    /// Copies an ordinary write into the file's page snapshots. Both the kernel's pages and home receive the
-    /// whole write, so it must not later look like a store through a mapping.
+    /// Applies a guest's `write` to the page copies that are kept to detect stores through `mmap`. The page
+    /// cache and home both get the written data already, so it must not later be mistaken for such a store.
     pub fn written(&self, node: u64, offset: u64, data: &[u8]) {
         let mut state = lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {

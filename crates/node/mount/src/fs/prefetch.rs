@@ -35,11 +35,10 @@ type ContentPrefetch = (u64, u64, Vec<Fetch>);
 /// Caches a batch of FUSE replies that home sent before the kernel asked for them. Batches must be passed in
 /// the order in which home sent them.
 ///
-/// A batch that other replies have overtaken (`late`) is discarded instead, because guests may since have
-/// created files that it reports as missing.
+/// `late` means that newer replies from home have already been processed. The batch is then discarded,
+/// because it may report files as missing that guests have since created.
 ///
 /// # Errors
-///
 /// Fails if the payload is malformed.
 pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), LinkError> {
     let mut back = Vec::new();
@@ -96,8 +95,8 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates a FUSE reply that home sent before the kernel asked for it. Returns the reply, and any inode
-/// reference or open file at home that must be released if the reply goes unused.
+/// Validates and returns a prefetched FUSE reply from home. Also returns the inode reference or open file, if
+/// any, that home holds for this reply and must release if no guest uses the reply.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -175,8 +174,8 @@ fn checked(
     }
 }
 
-/// Immediately caches the file data or chunk hashes that home attached to a prefetched FUSE `OPEN` reply.
-/// `encoded` is that attachment; only its metadata is appended to the reply's `body`.
+/// Immediately caches `encoded`, the file data or hashes that home sent with a prefetched FUSE `OPEN` reply.
+/// Appends the accompanying metadata, without the data or hashes, to the reply's `body`.
 fn register_contents(
     shared: &Shared,
     node: u64,
@@ -227,8 +226,8 @@ pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     home::send_forgets(shared, &forgets);
 }
 
-/// Has a worker thread release the inode references and file handles of unused prefetched replies. Safe to
-/// call while delivering frames from home.
+/// Asks home to release the inode references and file handles that it holds for unused prefetched FUSE
+/// replies. A worker thread does the sending, so this is safe to call while handling a message from home.
 pub fn release_later(shared: &Shared, back: Vec<HomeResource>) {
     if back.iter().any(|brought| *brought != HomeResource::Nothing) {
         shared.with_memory(Box::new(|shared| release(shared, back)));
@@ -246,7 +245,8 @@ fn fetch(shared: &Shared, wanted: Vec<ContentPrefetch>) {
     }
 }
 
-/// Answers a request with a prefetched reply, if there is one, as if home had just sent it.
+/// Answers a FUSE request with a reply that home sent in advance, processing the reply as if it had just
+/// arrived. Returns `None` if no such reply can be used.
 pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     let files = &shared.files;
     if files.mount_points.is_mounter(request.header.pid) || !files.coherent.may_use_prefetched(request) {

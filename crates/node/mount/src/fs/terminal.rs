@@ -1,7 +1,7 @@
 //! Argument sizes of terminal, socket and a few generic `ioctl` commands.
 //!
-//! These command numbers predate the convention that encodes direction and size, so the kernel's FUSE client
-//! transfers no data for them. The session does so itself, using this table.
+//! These command numbers are too old to encode their argument's size and direction, so the kernel passes no
+//! argument data to the FUSE server. afield therefore transfers the data itself, using the sizes listed here.
 
 /// The numbers of bytes that an `ioctl` command reads and writes at its argument's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

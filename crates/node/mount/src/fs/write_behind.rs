@@ -40,7 +40,7 @@ const WINDOW_BYTES: usize = 16 << 20;
 /// Maximum number of writes that home has not confirmed.
 const WINDOW_WRITES: usize = 4096;
 
-/// Number of written bytes after which an acknowledgement is requested from home.
+/// The node asks home to acknowledge its asynchronous file writes each time it has sent this many bytes.
 const ACK_INTERVAL_BYTES: usize = WINDOW_BYTES / 4;
 
 /// Number of writes after which an acknowledgement is requested from home.
@@ -84,16 +84,16 @@ pub enum CloseMode {
     Settled,
 }
 
-/// The position of a request, such as an `fsync`, among the asynchronous writes sent to home. Its reply
-/// proves that home has executed all earlier writes.
+/// Records how many asynchronous file writes were sent to home before a FUSE request such as `FSYNC`. Home's
+/// reply to that request proves that all those writes have been executed.
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
-    /// Whether the FUSE request also asks home to renew its time-limited permission to write to the file
+    /// Whether this FUSE request also asks home to extend the period in which the node may write to the file
     /// asynchronously.
     asks: bool,
-    /// Number of asynchronous file writes sent to home before this request. Its reply confirms that home has
-    /// executed them all.
+    /// Number of asynchronous file writes sent to home before this FUSE request, such as an `FSYNC`. Home's
+    /// reply to the request acknowledges all those writes.
     through: u64,
 }
 
@@ -118,7 +118,8 @@ struct State {
     sequence_numbers: HashMap<u64, u64>,
     /// Total size in bytes of the asynchronous writes that home has not yet acknowledged.
     sent_bytes: usize,
-    /// Number of confirmed writes, which is also the sequence number of the first entry in `sent`.
+    /// Number of asynchronous file writes that home has acknowledged. This is also the sequence number of the
+    /// first write in `sent`.
     confirmed: u64,
     /// Number of open files that allow shared writable mappings.
     mappable: usize,
@@ -149,8 +150,8 @@ struct Inode {
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// The sequence number of the last asynchronous write to this inode, plus one. Once home has acknowledged
-    /// this many writes in total, none is outstanding for the inode.
+    /// The total number of asynchronous writes, to any file, that home must have acknowledged for none to be
+    /// outstanding on this inode.
     last: u64,
     /// Number of failed writes to the inode.
     failures: u64,
@@ -216,7 +217,8 @@ impl State {
         self.sent_bytes + bytes > WINDOW_BYTES || self.sent.len() >= WINDOW_WRITES
     }
 
-    /// Takes the inode's write error, if this open file has not reported it yet.
+    /// Returns the errno of the last failed asynchronous write to the file open as `handle`. Each failure is
+    /// returned at most once per handle.
     fn take_error(&mut self, handle: u64) -> Option<i32> {
         let file = self.files.get_mut(&handle)?;
         let node = self.nodes.get_mut(&file.node)?;
@@ -253,9 +255,9 @@ impl State {
 }
 
 impl WriteBehind {
-    /// Registers a file opened for writing. `may` is true if home permits, for a limited time, reporting
-    /// writes as successful before it has executed them. `is_mappable` is true if the file is also readable,
-    /// which allows shared writable mappings.
+    /// Registers a file that a guest has opened for writing. If `may` is true, then for a limited time the
+    /// guest's writes may return before home has executed them. `is_mappable` means that the file is open
+    /// read-write, which allows shared writable mappings.
     pub fn opened(&self, handle: u64, node: u64, may: bool, is_mappable: bool, now: Instant) {
         let mut state = lock(&self.state);
         state.mappable += usize::from(is_mappable);
@@ -386,8 +388,9 @@ impl WriteBehind {
         ))))
     }
 
-    /// Marks a `SETATTR` that is certain to succeed as asynchronous, if home currently permits write-behind
-    /// for the file. Returns true if the caller can be answered immediately.
+    /// Makes a FUSE `SETATTR` request asynchronous if home currently permits write-behind for the file. The
+    /// request must be certain to succeed. Returns true if the guest can be answered without waiting for
+    /// home.
     pub fn set(&self, request: &mut Request<'_>, now: Instant) -> bool {
         let node = request.header.node;
         let mut state = lock(&self.state);
@@ -424,9 +427,11 @@ impl WriteBehind {
         }
     }
 
-    /// Decides whether a guest's `close` must wait for home. It need not if no write error is pending and
-    /// home has permitted write-behind for the file, which implies that its file system reports nothing on
-    /// close. If that permission has expired, home must also have acknowledged all writes to the file.
+    /// Decides whether a guest's `close` must wait for home.
+    ///
+    /// The `close` can return at once if no write error is pending and home has permitted write-behind for
+    /// the file. Home permits that only on file systems that report nothing on close. If the permission has
+    /// expired, all writes to the file must also have been acknowledged.
     pub fn closing(&self, handle: u64, now: Instant) -> CloseMode {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
@@ -445,8 +450,8 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether home has permitted write-behind for an open file, even if that permission has expired.
-    /// If so, the file system at home does nothing on close.
+    /// Returns whether home has permitted write-behind for an open file, even if the permission has since
+    /// expired. Home permits it only on file systems that do nothing on `close`.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
@@ -458,8 +463,8 @@ impl WriteBehind {
         lock(&self.state).sent.iter().any(|sent| sent.node == node)
     }
 
-    /// Handles home's reply to a flush or `fsync`. Returns the errno of an earlier failed write, to be
-    /// reported instead of success.
+    /// Handles home's reply to a FUSE `FLUSH` or `FSYNC`. If that request succeeded but an earlier
+    /// asynchronous write to the file failed, returns the write's errno for reporting to the guest.
     pub fn settled(&self, settling: SyncPoint, error: i32) -> Option<i32> {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
@@ -470,14 +475,14 @@ impl WriteBehind {
         }
     }
 
-    /// Records that home has executed all writes before a `FLUSH` whose `close` has already returned. Any
-    /// write error stays pending for the next call on the file.
+    /// Handles home's reply to a FUSE `FLUSH` by marking all earlier asynchronous writes as executed. The
+    /// guest's `close` has already returned, so any write error is left for the next system call on the file.
     pub fn confirmed(&self, settling: SyncPoint) {
         lock(&self.state).confirm(settling.through);
     }
 
-    /// Handles home's reply to a synchronous write. Clears the flag in `body` with which home permits
-    /// write-behind, before the kernel sees it.
+    /// Handles home's reply to a synchronous FUSE write. Clears afield's `WRITE_BEHIND_ALLOWED` flag in the
+    /// reply's `body`, so that the kernel does not see the flag.
     pub fn waited(&self, settling: SyncPoint, error: i32, body: &mut [u8], now: Instant) {
         let mut state = lock(&self.state);
         state.confirm(settling.through);

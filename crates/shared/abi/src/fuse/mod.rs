@@ -114,9 +114,10 @@ opcodes! {
     OpenDirectory = 27,
     /// Reads a directory. Request: [`ReadRequest`]. Reply: padded [`DirectoryEntry`] records with names.
     ReadDirectory = 28,
-    /// As [`Opcode::Release`], for a directory.
+    /// Releases an open directory after its last reference is dropped. The request and reply have the format
+    /// of [`Opcode::Release`].
     ReleaseDirectory = 29,
-    /// As [`Opcode::Sync`], for a directory.
+    /// Performs `fsync` on a directory. The request and reply have the format of [`Opcode::Sync`].
     SyncDirectory = 30,
     /// Tests for a conflicting lock. Request: [`LockRequest`]. Reply: [`LockReply`].
     GetLock = 31,

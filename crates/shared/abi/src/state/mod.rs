@@ -56,7 +56,8 @@ pub enum Outcome {
     Impossible,
 }
 
-/// The outcomes for state that survives migration in every direction.
+/// Marks a kind of process state as surviving migration in all three directions: home to node, node to node,
+/// and node to home.
 pub const CARRIED: [Outcome; 3] = [Outcome::Carried; 3];
 /// The outcomes for state that prevents migration in every direction.
 pub const REFUSED: [Outcome; 3] = [Outcome::Refused; 3];

@@ -24,7 +24,8 @@ pub enum Handler {
     ProcessDescriptor,
     /// Handles `setpgid`.
     ProcessGroup,
-    /// Handles `getppid`, `uname` and other queries of home state that rarely changes.
+    /// Handles system calls such as `getppid` and `uname`, whose results from home rarely change and can be
+    /// cached.
     CachedQuery,
     /// Handles the CPU and I/O priority calls for a thread, process group or user.
     Priority,

@@ -51,7 +51,7 @@ pub enum Class {
     /// The node's kernel executes the system call, and reaches home's files through the FUSE server when
     /// necessary.
     File,
-    /// Executed by the deputy.
+    /// The deputy executes the system call at home.
     Home,
     /// The deputy executes the system call first. If it succeeds, the node's kernel executes it too, and the
     /// guest gets the node's result.
@@ -214,9 +214,10 @@ pub enum Restart {
     Always,
     /// The interrupted system call fails with `EINTR`, whether or not a signal handler ran.
     Fails,
-    /// Restarted if there is no handler or the handler has `SA_RESTART` (`ERESTARTSYS`).
+    /// The interrupted system call restarts if the signal has no handler, or its handler has `SA_RESTART`
+    /// (`ERESTARTSYS`).
     Restart,
-    /// Restarted only if no handler ran (`ERESTARTNOHAND`).
+    /// The interrupted system call restarts only if no signal handler ran (`ERESTARTNOHAND`).
     NoHandler,
 }
 

@@ -109,8 +109,8 @@ enum RequestKind {
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     pending: HashMap<Ticket, PendingRequest>,
-    /// The `find` requests waiting for a service to be published. The next field holds the `log` requests
-    /// waiting for an event.
+    /// The IDs of clients' `find` requests that are waiting for a service to be published. Similarly,
+    /// `reading_log` holds the `log` requests that are waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
     locks: LockTable,
@@ -226,9 +226,9 @@ impl Hub {
         time
     }
 
-    /// Returns whether two clients of `mailbox` can exchange messages directly, bypassing this server
-    /// ([`circuits`](crate::circuits)). The receiver `back` must be waiting for a message, and the sender
-    /// `front` must have no outstanding request.
+    /// Returns whether two clients of the mailbox `mailbox` can switch to a direct channel that bypasses this
+    /// server ([`circuits`](crate::circuits)). This requires that the receiver `back` is waiting for a
+    /// message, and that the sender `front` has no request pending at the server.
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)

@@ -14,9 +14,9 @@ use crate::{Connection, Ticket, Time};
 /// The default lease: how long an unreachable holder retains its lock.
 pub const LEASE_DEFAULT: Duration = Duration::from_secs(10);
 
-/// The minimum time for which an unreachable client keeps its lock. A node that loses its connection stops
-/// its guests within about two seconds of home noticing, so with less time the old holder could still be
-/// running when the next gets the lock.
+/// The minimum time for which an unreachable client keeps its lock. Guests on a disconnected node can run for
+/// about two seconds after home notices the disconnection, and the lock must not pass to another client
+/// before they have stopped.
 pub const LEASE_MIN: Duration = Duration::from_secs(3);
 
 /// Timeouts of this length or more are treated as infinite.

@@ -21,8 +21,8 @@ const HOMES: usize = 4;
 /// How long a restarted node refuses to grant locks.
 const RESTART_DELAY: Duration = Duration::from_secs(12);
 
-/// Maximum time for a simulated command to exit after losing its lock. The next constant bounds the delay of
-/// its in-flight writes.
+/// Maximum time that a simulated command takes to exit after losing its lock. Writes that it has already sent
+/// may be delayed by up to `LATE_TIME_MAX_MS`.
 const END_TIME_MAX_MS: u64 = 5_000;
 const LATE_TIME_MAX_MS: u64 = 40_000;
 
@@ -49,8 +49,8 @@ impl Node {
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// Passes a request to the node's lock server. As in production, first reserves more fencing tokens if a
-    /// `raise` request asks for one beyond the reserved range.
+    /// Passes a client's request to the simulated lock server. If the client asks to `raise` its fencing
+    /// token beyond the server's reserved range, first reserves more tokens, as a real node does.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"

@@ -33,8 +33,8 @@ struct Simulation {
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// Whether the mailbox server's next delivery repeats a request that the receiving client has already
-    /// read directly from its peer.
+    /// Whether to discard the next message from the `afield mail` server, because the receiving client has
+    /// already read it directly from the sender.
     has_next: bool,
     /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
@@ -287,8 +287,8 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// If one of two directly connected mailbox clients fails, their unfinished messages are recovered from the
-/// surviving client's state.
+/// If one of two directly connected `afield mail` clients fails, the messages in flight between them are
+/// recovered from the surviving client.
 #[test]
 fn messages_survive_a_lost_endpoint() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
@@ -326,8 +326,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// If a mailbox client disappears while a server is handling its request, the server's reply must not reach
-/// the next client.
+/// If an `afield mail` client disappears while a server is handling its request, the reply to that request
+/// must not go to the next client.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
@@ -369,8 +369,8 @@ fn endpoint_rejects_impossible_input() {
     assert!(Endpoint::new(Role::Sender).handle_packet(packet(1, 0)).is_err());
 }
 
-/// A new message wakes a polling client. A client that answers requests is also woken when it replies, if the
-/// next request is already queued.
+/// A new `afield mail` message wakes the endpoint that receives it. An endpoint that serves requests is also
+/// woken after each of its replies, if the next request is already queued.
 #[test]
 fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

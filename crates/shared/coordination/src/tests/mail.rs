@@ -51,7 +51,8 @@ struct Client {
     last: BTreeMap<u64, u64>,
     /// Whether the client is waiting for a reply.
     waits: bool,
-    /// For a client that watches the registry, the service ids that it knows of; for a service, its own id.
+    /// If this simulated client watches the service registry, the ids of the services that it has learned of.
+    /// If the client is itself a service, only its own id.
     services: BTreeSet<String>,
 }
 

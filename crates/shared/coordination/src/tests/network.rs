@@ -28,7 +28,8 @@ enum State {
     /// The client has timed out but has not told the server yet. Closing the connection now would make the
     /// server release a lock that a process may still rely on.
     Quiet,
-    /// The end is closed, and keeps announcing that until its peer has closed too.
+    /// This end of the simulated connection is closed. It keeps notifying its peer until the peer has closed
+    /// too.
     Closed,
 }
 

@@ -1,10 +1,11 @@
-//! Randomized simulation of one hub whose clients are partitioned, crash and write late, for up to a million
-//! steps.
+//! Randomized simulation of one lock and message server, for up to a million steps. Its clients suffer
+//! network partitions, crashes and delayed writes.
 //!
-//! Clients take an exclusive or shared lock and access a register that checks fencing tokens; the history
-//! must be linearizable. They also send and receive numbered messages, and may crash in between. Each run is
-//! determined by its seed: `AFIELD_SIMULATION_SEED` replays one, and `AFIELD_SIMULATION_RUNS` sets the number
-//! of runs.
+//! Clients take an exclusive or shared lock and access a counter that checks fencing tokens; the accesses
+//! must be linearizable. Clients also send and receive numbered messages, and may crash in between.
+//!
+//! Each run is determined by its seed: `AFIELD_SIMULATION_SEED` replays one run, and `AFIELD_SIMULATION_RUNS`
+//! sets the number of runs.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::time::Duration;
@@ -43,8 +44,8 @@ pub enum RegisterOperation {
     Read(u64),
     /// An increment of the shared counter, which had this value before.
     Increment(u64),
-    /// An attempt to access the shared counter that had no effect, because the counter rejected it or the
-    /// client exited.
+    /// A client's access to the shared counter had no effect, because the access was rejected or the client
+    /// exited.
     Nothing,
 }
 

@@ -1,7 +1,7 @@
-//! Descriptor state that the kernel binds to the process that sets it up.
+//! Restores descriptor state that the kernel ties to the calling process, such as open files in `/proc/self`.
 //!
 //! A moved process's descriptors are opened before it has its address space and threads, and often by another
-//! process. The restored process therefore makes these few calls itself.
+//! process. So the restored process must set up this state itself, through injected system calls.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,9 +15,9 @@ use crate::injector::Caller;
 /// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binding {
-    /// Reopens a file in the process's own `/proc/PID` directory as descriptor `number`, which until then
-    /// refers to `/proc`. `path` is relative to `/proc`, and `thread` is the index of the thread that must
-    /// open it.
+    /// A file under its own `/proc/PID` that the restored process must reopen as descriptor `number`. Until
+    /// then, that descriptor refers to `/proc`, and `path` is relative to it. `thread` is the index of the
+    /// thread that must open the file.
     ProcFile {
         number: u32,
         thread: usize,

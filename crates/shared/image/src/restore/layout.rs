@@ -147,7 +147,8 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     })
 }
 
-/// The kernel-provided mappings and the range that covers them all.
+/// The name and address range of the vDSO and of each of its data mappings, followed by the range that covers
+/// them all.
 type Parts<'a> = (&'a [(&'a str, Span)], Span);
 
 const VDSO: &str = "[vdso]";

@@ -115,7 +115,8 @@ impl Restore {
         self.advise()
     }
 
-    /// Creates parts of the image's mappings, each given as a mapping index and a range.
+    /// Maps address ranges in the process being restored. Each item of `parts` is an index into the image's
+    /// mappings and the part of that mapping to create.
     pub(super) fn map_parts(&mut self, parts: &[(usize, Span)]) -> Result<(), Error> {
         let call = |&(index, part): &(usize, Span)| self.mapping_call(&self.image.mappings[index], part);
         let calls: Vec<Call> = parts.iter().map(call).collect();

@@ -100,8 +100,8 @@ impl Restore {
         self.injector.call(&self.caller, Call { number, arguments })
     }
 
-    /// Leaves a mapped file's descriptor open, because closing it would release the process's record locks on
-    /// the file.
+    /// Marks descriptor `number` of a mapped file to stay open in the restored process. Closing the
+    /// descriptor would release the process's record locks on the file.
     pub fn keep_file(&mut self, number: i32) {
         self.kept_files.push(number);
     }

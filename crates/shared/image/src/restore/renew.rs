@@ -19,7 +19,7 @@ const GUARD_REMOVE: u64 = 103;
 /// How the mapping of an address range has changed since pre-copying began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
-    /// The range is no longer mapped.
+    /// The source process has unmapped this address range since pre-copying began.
     Unmap,
     /// The address range now belongs to a new mapping, `Image::mappings[mapping]`. If `replaces` is set, the
     /// range was mapped before and must be unmapped first.
@@ -43,10 +43,12 @@ impl Restore {
     /// Updates the partly restored address space to a newer image of the same process, keeping the pre-copied
     /// pages that are still valid.
     ///
-    /// [`crate::Tracking::finish`] must have recorded the populated ranges in `image`. `files` is as for
-    /// [`Restore::begin`], reusing descriptors from [`Restore::descriptor_of`] where available.
+    /// [`crate::Tracking::finish`] must have recorded the populated ranges in `image`. `files` gives the
+    /// process's descriptor for each of the image's files, or -1 for shared memory to recreate (see
+    /// [`Restore::begin`]). Reuse the descriptors from [`Restore::descriptor_of`] where available.
     ///
     /// # Errors
+    ///
     /// After an error the process is unusable.
     pub fn renew(&mut self, image: Image, files: &[i32]) -> Result<(), Error> {
         if files.len() != image.files.len() {
@@ -89,8 +91,8 @@ impl Restore {
         self.drop_absent()
     }
 
-    /// Removes the guard regions of `former`, the image used for pre-copying. Those of the current image are
-    /// installed later.
+    /// Removes from the process being restored the `MADV_GUARD_INSTALL` regions listed in `former`, the image
+    /// used for pre-copying. The current image's guard regions are installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
         let guards = former.mappings.iter().flat_map(|mapping| &mapping.guards);
         let calls: Vec<Call> = guards
@@ -227,7 +229,8 @@ fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) 
     }
 }
 
-/// Returns `spans` minus `others`. All lists are in ascending order.
+/// Returns the parts of the address ranges `spans` that lie outside `others`. Both inputs and the result are
+/// in ascending order.
 fn without(spans: &[Span], others: &[Span]) -> Vec<Span> {
     let mut rest = Vec::new();
     let mut others = others.iter().peekable();

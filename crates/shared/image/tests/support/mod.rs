@@ -102,7 +102,7 @@ impl Running {
         fs::read_to_string(&self.output).unwrap()
     }
 
-    /// Waits for an output line that begins with `start`.
+    /// Waits until the test program has printed a line that begins with `start`.
     pub fn await_line(&self, start: &str) {
         await_some(&format!("line {start:?}"), || {
             self.output()

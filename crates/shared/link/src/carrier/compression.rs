@@ -22,8 +22,8 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// The CPU time for compressing and decompressing, relative to that for compressing alone.
 const COST_FACTOR: f64 = 1.4;
 
-/// Limit on how long compression is suspended after compressing a frame saved no time. It is the amount of
-/// data to send uncompressed, as a multiple of that frame's size.
+/// Maximum backoff after compressing a frame cost more time than it saved. Up to this many times the frame's
+/// size is sent uncompressed before compression is tried again.
 const BACKOFF_MAX: usize = 256;
 
 /// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
@@ -33,11 +33,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLES_MAX: usize = 64;
 
-/// Number of initial bandwidth measurements that may be less than [`PROBE_INTERVAL`] apart.
+/// Number of measurements of a new link's bandwidth that are taken without waiting [`PROBE_INTERVAL`] between
+/// them.
 const SAMPLES_EARLY: usize = 16;
 
-/// Limits how often a frame is sent uncompressed to measure the link's bandwidth. Such frames make up at most
-/// `1 / PROBED_PART` of the compressible bytes and of the link's time.
+/// Limits the cost of measuring the link's bandwidth, which requires sending a frame uncompressed. Such
+/// frames account for at most `1 / PROBED_PART` of the compressible bytes, and occupy the link for at most
+/// that fraction of the time.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -55,13 +57,13 @@ struct Probe {
 pub(super) struct Policy {
     pending: Option<Probe>,
     previous: Option<Probe>,
-    /// The id of the latest `Probe` frame sent to measure bandwidth. The id is even, and the peer replies
-    /// with this id plus one.
+    /// The id of the latest `Probe` frame sent to measure the link's bandwidth. Probes have even ids, and the
+    /// peer's reply has the next odd id.
     probe_id: u64,
     /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
-    /// Number of bytes considered for compression since the last bandwidth measurement began, at their
-    /// uncompressed size.
+    /// Total uncompressed size of the outgoing frames that were eligible for compression since the last
+    /// measurement of the link's bandwidth began.
     unprobed_bytes: usize,
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,
@@ -171,8 +173,8 @@ pub(super) fn decompress(payload: &[u8]) -> Result<Frame, FrameError> {
 mod tests {
     use super::*;
 
-    /// Sends 2,000 frames over a simulated link with a compressor of 400 MB/s, and counts the attempts to compress.
-    /// The receiver is slow to answer during the first ten frames.
+    /// Sends 2,000 frames over a simulated link, and returns how many of them the sender chose to compress.
+    /// In the simulation, compression runs at 400 MB/s and the first ten frames have 5 ms of extra latency.
     fn attempts(rate: f64, round_trip: Duration, ratio: usize) -> usize {
         const LENGTH: usize = 256 << 10;
         let (mut policy, mut now, mut traffic) = (Policy::default(), Time::ZERO, Traffic::default());

@@ -44,15 +44,16 @@ use handshake::{run_handshake, timespec};
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
-/// Minimum size of a frame whose sender first reads the peer's acknowledgements, to free retransmission
-/// buffers. It does so only if at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
+/// Frame size from which a sending thread first reads the peer's pending acknowledgements, to free space in
+/// the retransmission buffer. The thread reads them only if at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are
+/// unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
 const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
 /// Timeout for connection setup and the session handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of connections that may try to resume a session concurrently.
+/// Maximum number of reconnection attempts that a node authenticates concurrently for one session.
 const CANDIDATES_MAX: usize = 8;
 
 /// The reason a session ended.
@@ -136,8 +137,8 @@ struct Shared {
     /// Epoll instance watching the connection and the `arrived` eventfd; readable when a frame may be
     /// available.
     ready: OwnedFd,
-    /// Eventfd that is readable when a thread has received frames without consuming them, or the session has
-    /// ended.
+    /// Eventfd that wakes the link's readers. It is readable while frames that another thread took from the
+    /// socket are queued for them, and after the session has ended.
     arrived: OwnedFd,
     /// Eventfd that wakes the thread that runs the link's timers and reconnects.
     wake: OwnedFd,
@@ -166,7 +167,8 @@ struct Inner {
     /// maintenance thread need not.
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
-    /// True while the `arrived` eventfd is readable, announcing pending frames or the session's end.
+    /// Whether the `arrived` eventfd is currently signalled. That eventfd tells the link's readers that
+    /// frames are queued or that the session has ended.
     signalled: bool,
     /// Connection state changes not yet passed to the `on_event` callback. None are queued before that
     /// callback is registered.
@@ -281,8 +283,8 @@ impl Carrier {
         Ok(carrier)
     }
 
-    /// Starts the maintenance thread; call only once. Until then the process can stay single-threaded, but a
-    /// lost connection is not replaced.
+    /// Starts the thread that runs the link's timers and replaces lost connections; call only once. This is a
+    /// separate step so that the process can stay single-threaded until then.
     pub fn start_maintenance(&self) -> io::Result<()> {
         let dial = {
             let mut inner = self.shared.lock();
@@ -516,8 +518,8 @@ impl Carrier {
         !stream.has_buffered() && matches!(poll(&mut polls, Some(&timespec(Duration::ZERO))), Ok(0))
     }
 
-    /// Returns a descriptor that becomes readable when a frame may be available. It stays the same across
-    /// reconnections.
+    /// Returns a descriptor that polls as readable when a frame may be available. The same descriptor stays
+    /// valid across reconnections.
     pub fn socket(&self) -> BorrowedFd<'_> {
         self.shared.ready.as_fd()
     }
@@ -545,11 +547,9 @@ impl Carrier {
             .wait_timeout_while(inner, 2 * CLOSE_TIMEOUT, waits);
     }
 
-    /// Handles an incoming connection that asks to resume this session on a node. `secure` must set up the
-    /// connection's byte stream by the deadline passed to it.
-    ///
-    /// A separate thread authenticates the peer as home; the current connection is left alone until that
-    /// succeeds.
+    /// Handles, on a node, an incoming connection that asks to resume this session. A new thread calls
+    /// `secure` with a deadline to set up the transport (normally TLS), then authenticates the peer as home.
+    /// The session keeps its current connection until both steps succeed.
     pub fn offer(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>> + Send + 'static) {
         if self.shared.candidates.fetch_add(1, Ordering::SeqCst) >= CANDIDATES_MAX {
             self.shared.candidates.fetch_sub(1, Ordering::SeqCst);
@@ -583,9 +583,9 @@ pub enum CarrierError {
     Timeout,
 }
 
-/// Returns whether an update frame of this kind may overtake queued bulk data, as a `Class`. Cache
-/// invalidations may not, because they must arrive after the file data that they invalidate. Socket and pipe
-/// state updates may, since they never refer to bulk data.
+/// Returns the ordering class for a piggybacked frame of this kind. Cache invalidations may not overtake
+/// queued bulk data, because they must arrive after the file data that they invalidate. Socket and pipe state
+/// updates may overtake bulk data, since they never refer to it.
 fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,
@@ -637,7 +637,7 @@ impl Shared {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Wakes the writers that are waiting for queue space.
+    /// Wakes the threads that are waiting for space in the link's send queue.
     fn wake_writers(&self, inner: &Inner) {
         if inner.writer_is_polling {
             let _ = rustix::io::write(&self.wake_writer, &1u64.to_ne_bytes());
@@ -737,7 +737,8 @@ impl Shared {
         }
     }
 
-    /// Reads all available input and wakes the frame readers.
+    /// Reads all available bytes from the connection. If a complete frame is then queued, wakes the threads
+    /// that are waiting for frames.
     fn drain_input(&self) {
         self.drain_input_locked(self.lock_read_buffer());
     }
@@ -792,7 +793,8 @@ impl Shared {
         true
     }
 
-    /// Clears the `arrived` eventfd once no frames are pending, unless the session has ended.
+    /// Resets the eventfd that wakes the link's readers, if no received frame is queued and the session has
+    /// not ended.
     fn clear_arrived(&self, inner: &mut Inner) {
         if inner.signalled && !inner.core.has_frame() && inner.close_reason.is_none() {
             let _ = rustix::io::read(&self.arrived, &mut [0; 8]);

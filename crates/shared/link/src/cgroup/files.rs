@@ -20,8 +20,8 @@ enum Value {
     LimitV2,
     Usage,
     Statistics,
-    /// Guests always read this text, the kernel's default value, from the cgroup file, whatever is set at
-    /// home.
+    /// The cgroup file always shows guests this fixed text, regardless of the setting at home. The text is
+    /// the kernel's default for that file.
     Default(&'static str),
 }
 
@@ -49,9 +49,9 @@ const FILES: [(&str, Value); 16] = [
 pub struct LimitFile(usize);
 
 impl LimitFile {
-    /// Flag that a node sets in the header padding of a FUSE lookup for a cgroup file, such as `cpu.max`,
-    /// whose limit the node enforces. Home must then report that the file exists, even if its own cgroup
-    /// lacks that controller.
+    /// Flag in the header padding of a FUSE lookup: home must report that a cgroup file, such as `cpu.max`,
+    /// exists even if home's cgroup lacks that controller. A node sets the flag if it enforces the limit that
+    /// the file shows.
     pub const LOOKUP_REQUIRED: u16 = 1;
 
     pub fn named(name: &[u8]) -> Option<Self> {
@@ -61,8 +61,8 @@ impl LimitFile {
             .map(Self)
     }
 
-    /// Returns the non-zero number that identifies this cgroup file to the node in home's open reply
-    /// (`OpenReply::backing`).
+    /// Returns this cgroup file's non-zero code. Home puts the code in its FUSE open reply
+    /// (`OpenReply::backing`) to tell the node which cgroup file a guest has opened.
     pub fn code(self) -> i32 {
         self.0 as i32 + 1
     }
@@ -71,8 +71,8 @@ impl LimitFile {
         (0..FILES.len()).map(Self).find(|file| file.code() == code)
     }
 
-    /// Returns whether a guest needs this cgroup v2 file to learn of the node's limits `cpus` and `memory`.
-    /// For example, it needs `cpu.max` only if there is a CPU quota.
+    /// Returns whether this cgroup v2 file must exist so that guests can read the node's CPU quota `cpus` or
+    /// memory limit `memory`. For example, `cpu.max` must exist only if there is a CPU quota.
     pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
         match FILES[self.0].0 {
             "cpu.max" => cpus.is_some(),

@@ -30,8 +30,8 @@ pub struct Inbox {
     received: u64,
     /// Number of fragments acknowledged to the peer.
     acknowledged: u64,
-    /// Frames being reassembled, keyed by the slot number in their fragments' headers. Slot 0 is for frames
-    /// that are delivered in order.
+    /// Incoming frames that are being reassembled, keyed by the id that all fragments of a frame carry.
+    /// Frames that are delivered in order use id 0.
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,

@@ -18,7 +18,7 @@ const FIRST_PAUSE: Duration = Duration::from_millis(20);
 pub struct Keepalive {
     interval: Duration,
     silence: Duration,
-    /// When data last arrived from the peer.
+    /// The time at which data last arrived from the peer.
     last_received: Time,
     /// When the next ping is due.
     ping_next: Time,
@@ -33,7 +33,7 @@ pub struct Keepalive {
     count: u64,
 }
 
-/// The keepalive action that is due.
+/// The action that a connection's keepalive timers require: none, sending a ping, or dropping the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     /// No action is due.
@@ -115,7 +115,7 @@ impl Keepalive {
         self.ping_next.min(self.last_received + self.silence)
     }
 
-    /// Returns the smoothed and minimum round-trip time.
+    /// Returns the link's smoothed and minimum round-trip times, or `None` before the first measurement.
     pub fn round_trip(&self) -> Option<(Duration, Duration)> {
         self.smoothed.zip(self.least)
     }

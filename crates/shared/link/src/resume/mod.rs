@@ -57,12 +57,12 @@ pub enum Class {
     /// The frame is delivered in order with other `Ordered` frames, but may overtake bulk data. This is the
     /// default.
     Ordered,
-    /// The frame carries bulk data for one process, such as file contents. Later frames may overtake it, so
-    /// they must not depend on it. It never overtakes an `Ordered` frame or earlier bulk data with the same
-    /// `stream`.
+    /// The frame carries bulk data, such as file contents, for one process. Later frames may overtake this
+    /// frame, so they must not depend on it. Bulk data never overtakes an `Ordered` frame or earlier bulk
+    /// data for the same process.
     Data {
-        /// Identifies the process that the data is for. Each such stream gets an equal share of the link's
-        /// bandwidth.
+        /// Identifies the process that the bulk data is for. The link's bandwidth is shared equally among
+        /// such processes.
         stream: u32,
     },
     /// An in-order frame that does not overtake even bulk data. Used for cache invalidations, which must
@@ -411,7 +411,8 @@ impl Core {
         self.inbox.has_frame()
     }
 
-    /// Returns when [`handle_timeout`](Self::handle_timeout) is next due, if ever.
+    /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must next be called, or `None` if
+    /// the session has ended.
     pub fn next_timeout(&self) -> Option<Time> {
         match self.phase {
             Phase::Up => Some(self.keepalive.next()),

@@ -82,18 +82,19 @@ pub struct Outbox {
     /// The encoded frame fragments that the peer has not acknowledged: first those already sent, then the
     /// unsent ones.
     send_buffer: SendBuffer,
-    /// The length of each record in `send_buffer`.
+    /// The length of each encoded frame fragment in `send_buffer`, oldest first.
     lengths: VecDeque<u32>,
-    /// The sequence number of the first record in `send_buffer`.
+    /// The sequence number of the oldest unacknowledged frame fragment, which is the first in `send_buffer`.
     base: u64,
-    /// Number of records in `send_buffer` that were fully sent on this connection. `sent_bytes` is their
-    /// total size.
+    /// Number of frame fragments in `send_buffer` that have been completely written to the current
+    /// connection. `sent_bytes` is their total size.
     sent: usize,
     sent_bytes: usize,
     /// If a frame fragment has been only partly written to the connection, the number of its bytes written so
     /// far.
     sent_part: usize,
-    /// One past the highest sequence number fully sent on any connection.
+    /// One past the highest sequence number of any frame fragment that has been completely sent, on this or
+    /// an earlier connection.
     sent_end: u64,
     /// Total size of all frames that this end has begun to send in this session. Used to stay within the
     /// peer's receive window.
@@ -297,8 +298,8 @@ impl Outbox {
         }
     }
 
-    /// Decides whether to send a fragment of an in-order frame or of bulk data next. For bulk data, also
-    /// rotates the chosen process's queue to the front of `streams`.
+    /// Decides whether the next fragment to send comes from an in-order frame or from bulk data. Bulk data
+    /// has one queue per process; the chosen queue is rotated to the front of `streams`.
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,
@@ -340,7 +341,7 @@ impl Outbox {
         false
     }
 
-    /// Produces the next fragment of a frame and returns its length.
+    /// Copies the next fragment of `frame` into the send buffer, and returns the fragment's length.
     fn next_fragment(&mut self, frame: &mut QueuedFrame, received: u64) -> usize {
         let length = frame.rest().min(self.limits.fragment_bytes_max);
         let mut flags = 0;
@@ -358,8 +359,8 @@ impl Outbox {
         length
     }
 
-    /// Copies a whole frame (`head`, then `parts`) into the send buffer as fragments, without queueing it
-    /// first.
+    /// Splits an outgoing frame into fragments and copies them straight into the send buffer, bypassing the
+    /// frame queues. `head` is the frame's header and `parts` is its payload.
     fn fragment_whole_frame(
         &mut self,
         length: usize,
@@ -464,7 +465,8 @@ impl Outbox {
         Ok(())
     }
 
-    /// Rewinds for a new connection, so that all fragments after the first `received` are retransmitted.
+    /// Rewinds the send buffer after a reconnection. `received` is the number of frame fragments that the
+    /// peer has received; all later fragments will be retransmitted.
     pub fn restart(&mut self, received: u64, window: u64) -> Result<(), ProtocolError> {
         let count = received
             .checked_sub(self.base)

@@ -55,7 +55,8 @@ pub struct Head {
 }
 
 impl Head {
-    /// Creates the header of a fragment of `length` bytes, at most [`FRAGMENT_BYTES_MAX`].
+    /// Creates the header for a frame fragment of `length` bytes. `length` must not exceed
+    /// [`FRAGMENT_BYTES_MAX`].
     pub fn fragment(flags: u8, length: usize, slot: u32, number: u64, received: u64) -> Self {
         Self {
             kind: RecordKind::Fragment as u8,

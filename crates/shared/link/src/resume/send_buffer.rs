@@ -15,12 +15,12 @@ const SPARE_IDLE: usize = 1;
 /// A byte queue stored in reusable chunks.
 #[derive(Debug, Default)]
 pub struct SendBuffer {
-    /// The queued chunks; all but the last are full.
+    /// The send buffer's bytes, stored in chunks of equal capacity. All chunks but the last are full.
     chunks: VecDeque<Vec<u8>>,
     /// Number of bytes already removed from the first chunk.
     start: usize,
     length: usize,
-    /// Empty chunks, with the most recently used at the end.
+    /// Empty allocations that the send buffer keeps for reuse, with the most recently used last.
     spare: Vec<Vec<u8>>,
 }
 
@@ -68,7 +68,8 @@ impl SendBuffer {
         }
     }
 
-    /// Fills `slices` with as much of `range` as fits. Returns the number of slices used.
+    /// Points `slices` at the send buffer's bytes in `range`, stopping early if there are too few slices.
+    /// Returns the number of slices used.
     pub fn slices<'a>(&'a self, range: Range<usize>, slices: &mut [IoSlice<'a>]) -> usize {
         let (mut at, end) = (self.start + range.start, self.start + range.end);
         let mut count = 0;

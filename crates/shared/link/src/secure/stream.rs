@@ -11,13 +11,14 @@ use super::SecureError;
 use super::handshake::Secured;
 use crate::byte_stream::{ByteStream, PlainStream};
 
-/// Maximum number of bytes that one write encrypts.
+/// Maximum number of plaintext bytes that one write to the TLS stream accepts.
 const SEND_BYTES_MAX: usize = 256 << 10;
 
-/// Size of the buffer for encrypted input, without which rustls makes a system call for every 4 KiB.
+/// Size of the buffer for incoming TLS ciphertext. Without the buffer, rustls makes a system call for every 4
+/// KiB.
 ///
-/// One read by the link's reader must be able to empty this buffer. The reader polls the socket next, and
-/// would not notice data left here.
+/// The buffer must be small enough for the link to empty it in one read. The link then polls the socket, and
+/// so would not notice leftover data.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.

@@ -76,7 +76,8 @@ impl Random {
 /// The faults injected in a run.
 #[derive(Clone, Copy, Debug)]
 struct Faults {
-    /// Messages lost and duplicated, per thousand.
+    /// Number of messages per thousand that the simulated network drops. `doubled` is the number that it
+    /// duplicates.
     lost: u64,
     doubled: u64,
     crashes: bool,
@@ -134,7 +135,7 @@ enum Core {
 struct Node {
     core: Core,
     clock: Clock,
-    /// The incarnation number, incremented by each crash.
+    /// The incarnation number of this simulated client or server. It increases with each simulated crash.
     incarnation: u32,
     /// The simulated time at which this client's or server's timers are next handled.
     wake_us: Option<u64>,
@@ -142,7 +143,8 @@ struct Node {
     calls: HashMap<CallId, u64>,
 }
 
-/// The recorded history of a call, used to check its semantics.
+/// How often a simulated RPC was executed and how it ended. Used to check guarantees such as at-most-once
+/// execution.
 #[derive(Default)]
 struct CallRecord {
     operation: u16,
@@ -376,7 +378,8 @@ impl Simulator {
         self.schedule(next, SimulatedEvent::Calls { node });
     }
 
-    /// Drains a state machine's output and schedules its next wakeup.
+    /// Processes the pending messages and events of the simulated RPC client or server with index `node`, and
+    /// schedules its next timer.
     fn drain_output(&mut self, node: usize) {
         let mut messages = Vec::new();
         let mut executions = Vec::new();

@@ -9,7 +9,7 @@ use crate::{Answer, CallError, DispatchError, interface};
 
 #[interface(name = "test.store", version = 3)]
 trait Store {
-    /// Stores a number and returns how many are stored.
+    /// Adds `number` to the test server's store, and returns how many numbers the store holds.
     #[at_most_once]
     fn add(&self, number: u32) -> u32;
     #[at_least_once(timeout = "20s")]

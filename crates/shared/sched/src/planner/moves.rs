@@ -21,7 +21,8 @@ pub struct Relocation {
     pub to: Site,
 }
 
-/// Minimum time that a CPU-bound program stays on a machine before migrating. Doubles with each migration.
+/// Minimum time that a CPU-bound program stays on a machine before it may migrate. This time doubles with
+/// each migration of the program.
 const COOLDOWN: Duration = Duration::from_secs(3);
 
 /// Minimum time before the first migration of a program whose CPU usage is known from earlier runs.

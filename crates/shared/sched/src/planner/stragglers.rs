@@ -19,7 +19,8 @@ const COPY_ROUND_TRIPS: f64 = 200.0;
 /// the duplicate's total time.
 const GAIN_FACTOR: f64 = 1.2;
 
-/// Minimum time over which a program's progress is measured.
+/// Minimum time that a program must have run before the planner judges whether it is slow enough to start a
+/// second copy.
 const AGE_MIN: Duration = Duration::from_secs(1);
 
 /// A proposal to start a second copy of a running program.
@@ -29,7 +30,7 @@ pub struct SecondCopy {
     /// The id under which a CPU is reserved for the program's second copy. Pass it to [`Planner::forget`] to
     /// release that CPU.
     pub reservation: Ticket,
-    /// The machine for the copy.
+    /// The machine on which to start the second copy of the slow program.
     pub site: Site,
 }
 

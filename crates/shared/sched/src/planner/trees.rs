@@ -15,8 +15,8 @@ use crate::{CpuMatch, Program, RunUsage};
 /// `cc` is.
 const DESCENDANTS_MAX: u32 = 8;
 
-/// Number of runs in which a program must execute only a few children in sequence, as `cc` does, before it is
-/// placed on one machine together with them.
+/// Number of runs in which a program must behave like `cc`, executing only a few children in sequence, before
+/// the planner schedules it as one unit with its children.
 const RUNS_MIN: u32 = 2;
 
 /// Maximum number of entries in each table of [`Drivers`], which records the programs to place on one machine
@@ -42,7 +42,7 @@ pub(super) struct Drivers {
     /// Number of runs in which a command executed only a few children in sequence, as `cc` does. The key is
     /// `Program::kind`, which similar command lines share.
     runs: HashMap<u64, u32>,
-    /// The names of programs whose descendants must be placed individually.
+    /// The names of programs that must not be scheduled as one unit with their descendants.
     rejected: HashSet<String>,
 }
 
@@ -62,7 +62,8 @@ pub(super) struct Family {
     children: u32,
     running_children: u32,
     descendants: u32,
-    /// The CPU time, at home's speed, and the peak memory of the descendants that have ended.
+    /// The CPU time and peak memory of the program's finished descendants. The CPU time is scaled to the
+    /// speed of home's CPU.
     usage: RunUsage,
     /// True if the program should not be scheduled as one unit with its descendants, because they ran in
     /// parallel or needed to be placed individually.
@@ -101,8 +102,8 @@ impl Planner {
         placement
     }
 
-    /// Records how many descendants a program had on its node and what resources they used, when the program
-    /// ends. `can_rerun` is true if afield could have rerun the program had the node been lost.
+    /// Records the number and resource usage of the descendants that ran on a node with a program that has
+    /// now ended. `can_rerun` says whether afield could have rerun the program after a node failure.
     pub fn record_descendants(&mut self, ticket: Ticket, count: u32, usage: &RunUsage, can_rerun: bool) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
             followed.family.descendants = count;
@@ -122,9 +123,10 @@ impl Planner {
             && !self.drivers.rejected.contains(program.name())
     }
 
-    /// Adds an ended program's resource usage to its recorded averages and to its parent's totals, and learns
-    /// whether to schedule it together with its descendants. `own` excludes the descendants that were placed
-    /// individually.
+    /// Adds a finished program's resource usage to the program's averages and to its parent's totals. Also
+    /// decides whether future runs are scheduled as one unit with their descendants.
+    ///
+    /// `own` is the program's usage without that of any descendants that were scheduled separately.
     pub(super) fn learn_tree(&mut self, followed: TrackedProgram, own: &RunUsage) {
         let TrackedProgram {
             mut program, family, ..
@@ -153,8 +155,8 @@ impl Planner {
         }
     }
 
-    /// Decrements the count of running children in a program's parent, and returns the parent's `Family`.
-    /// `family` is that of the child.
+    /// Removes a program from its parent's count of running children. Takes the program's own `Family` record
+    /// and returns the parent's, if the parent is tracked.
     pub(super) fn leave_parent(&mut self, family: &Family) -> Option<&mut Family> {
         let parent = family.parent?;
         let followed = self.tickets.get_mut(&parent.0)?;

@@ -26,10 +26,11 @@ const MEMBERS_MAX: usize = 4096;
 /// Maximum time for which processes stay stopped while another is forking or otherwise cannot stop.
 const STOP_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Time to wait for a process that failed to stop, to see whether it was exiting.
+/// Maximum time to wait for a process to exit after it could not be stopped for a checkpoint, in case it was
+/// already exiting.
 const EXIT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Where a process runs.
+/// The machine on which a process being checkpointed runs: home or a node.
 pub(super) enum Location<'a> {
     Home(Box<Native>),
     Node(Box<Guests<'a>>, &'a Arc<Session>),
@@ -163,8 +164,9 @@ impl<'a> Members<'a> {
         Ok(pids)
     }
 
-    /// Stops all processes, starting from the recent list `found`, and returns them in the order of `find`.
-    /// Parents stop first, because a parent in `vfork` cannot stop while its child is stopped.
+    /// Stops all processes to be checkpointed, and returns their pids, ordered by depth in the process tree.
+    /// `found` is a recent result of `find`. Parents stop first, because a parent in `vfork` cannot stop
+    /// while its child is stopped.
     pub fn stop_all(&mut self, mut found: Vec<u32>) -> Result<Vec<u32>, Refusal> {
         let (mut stopped, mut deadline) = (Vec::new(), None);
         while found.len() > stopped.len() {

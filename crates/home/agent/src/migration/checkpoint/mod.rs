@@ -66,7 +66,7 @@ pub(crate) fn serve(
     send(&reply.unwrap_or_else(|refusal| Reply::Failed(refusal.why)))
 }
 
-/// Runs `work`, during which the agent does not exit for lack of guests.
+/// Runs `work`, and keeps home's daemon from exiting as idle in the meantime.
 fn keep_alive<T>(agent: &Agent, work: impl FnOnce() -> T) -> T {
     lock(&agent.state).starting += 1;
     let result = work();

@@ -51,7 +51,7 @@ pub(super) struct Scheduled {
 #[derive(Debug, Default)]
 struct LastCommit {
     is_final: bool,
-    /// Detects reads from the job's input pipe since the checkpoint.
+    /// Detects whether the job has read from the pipe on its standard input since its last checkpoint.
     input: Option<ReadWatch>,
 }
 

@@ -37,8 +37,9 @@ pub(super) struct Series<'a> {
     scheduled: Option<&'a Scheduled>,
     /// The writer of the current checkpoint file, and the file's size after its first, full checkpoint.
     file: Option<(Writer, u64)>,
-    /// The guests whose dirty pages are tracked for the next incremental checkpoint, by pid. Each has its
-    /// node's session and the index of its first memory record in the checkpoint file.
+    /// The guests whose dirty pages are tracked for the next incremental checkpoint, by pid. Each value holds
+    /// the connection to the guest's node, and the index of the guest's first memory record in the checkpoint
+    /// file.
     tracked: HashMap<u32, (Weak<Session>, u64)>,
     digests: Digests,
 }

@@ -38,7 +38,7 @@ impl BufferedMessages {
         }
     }
 
-    /// Returns the `siginfo` of each signal among the buffered messages.
+    /// Returns the `siginfo` of each signal that was queued for the guest during its migration.
     pub(crate) fn signals(self) -> impl Iterator<Item = Vec<u8>> {
         self.0.into_iter().filter_map(|message| match message {
             FromDeputy::Signal(info) => Some(info),
@@ -86,8 +86,9 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Transfers the deputy's channel to the target node's session, so that the deputy can serve requests
-    /// while the guest is restored there. If `target` is `None`, the migration thread reads the channel.
+    /// Routes the deputy's messages to the node `target`, so that the deputy can serve that node while the
+    /// guest is restored there. If `target` is `None`, the thread that performs the migration reads the
+    /// messages instead.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> std::io::Result<()> {
         let _heard = lock(&self.deputy.incoming);
         self.source.poller.remove(&self.deputy);
@@ -197,8 +198,8 @@ impl Migration<'_> {
         self.deliver(self.source, news);
     }
 
-    /// Has `session`, which now runs the guest, handle the messages that the deputy sent during the
-    /// migration, in order.
+    /// Delivers, in order, the messages that the deputy sent to its guest during a migration. `session` is
+    /// the connection to the node that now runs the guest.
     fn deliver(&self, session: &Arc<Session>, news: BufferedMessages) {
         for message in news.0 {
             if let Err(error) = session.handle_message(&self.deputy, 0, message, None) {

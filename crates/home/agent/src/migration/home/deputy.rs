@@ -45,12 +45,12 @@ pub(super) struct InboundMigration<'a> {
 
 /// A guest's complete state and memory, collected at home before it is restored.
 pub(super) struct Guest {
-    /// Memory copied before the guest was stopped.
+    /// The chunks of the guest's memory that were copied home while the guest still ran on its node.
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
     image: Image,
-    /// For each mapped file in `image`, its descriptor number in the process being restored. -1 stands for a
-    /// memory object that no other guest shares, and that is recreated instead.
+    /// The descriptor number that each mapped file of `image` has in the process being restored. The number
+    /// is -1 for a memory object used by this guest alone; the restore recreates such an object.
     files: Vec<i32>,
     /// The descriptors in `files` that stay open after the restore, because closing them would release the
     /// process's record locks.
@@ -198,8 +198,8 @@ impl InboundMigration<'_> {
         }
     }
 
-    /// Sends the deputy a request and waits for [`FromDeputy::Prepared`]. Messages for the guest are buffered
-    /// meanwhile.
+    /// Sends `request` to a deputy whose guest is migrating home, and waits for the reply
+    /// [`FromDeputy::Prepared`]. The deputy's messages to its guest are queued in the meantime.
     fn ask(&self, request: ToDeputy) -> Result<DryRun, String> {
         let sent = self.source.send_message(&self.deputy, 0, &request, None);
         sent.map_err(|error| error.to_string())?;
@@ -225,7 +225,7 @@ impl InboundMigration<'_> {
         let _ = poll(&mut polls, Some(&time));
     }
 
-    /// Reads and handles pending messages from the deputy.
+    /// Reads and handles the pending messages from a deputy whose guest is migrating home.
     fn read_messages(&self) -> Result<ChannelEvent, String> {
         let mut incoming = lock(&self.deputy.incoming);
         let received = match incoming.receive(self.deputy.channel(), false) {

@@ -38,8 +38,8 @@ use crate::stats::explain;
 /// they resume.
 pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
-/// A system call that made a guest migrate home, but must fail there with `errno` instead of being restarted.
-/// An example is `ptrace` when the other process could not migrate too.
+/// A system call that must fail with `errno`, although the guest migrated home in order to make it. For
+/// example, `ptrace` fails if tracer and tracee could not both migrate home.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCall {
     pub(crate) call: u32,
@@ -50,7 +50,8 @@ pub(super) struct Home<'a, 'b> {
     agent: &'a Agent,
     /// The session with the node that the guests are leaving.
     session: &'a Arc<Session>,
-    /// The deputy of the process whose move was requested.
+    /// The deputy of the process named in the migration request. Other processes may migrate along because
+    /// they share its memory.
     named: &'a DeputyEntry,
     why: ReturnReason<'a>,
     before_it_runs: Option<&'a mut BeforeResume<'b>>,
@@ -224,9 +225,9 @@ impl Target for Home<'_, '_> {
         }
     }
 
-    /// If the failed migration was for a system call that only works at home, reports the failure and marks
-    /// the guest as staying on its node. This must happen before the guest resumes, because the call then
-    /// fails and the guest may exit at once.
+    /// Handles the failure of a migration home. If the guest was migrating to make a system call that only
+    /// works at home, reports the failure and marks the guest as staying on its node. Must run before the
+    /// guest resumes, because the system call then fails and the guest may exit at once.
     fn give_up(&mut self, refusal: &Refusal) {
         if let ReturnReason::Call(call) = self.why {
             self.session.explain_stay(self.named.pid, call, &refusal.why);

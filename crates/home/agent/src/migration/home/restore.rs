@@ -20,15 +20,17 @@ const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The file descriptor numbers needed to restore a guest.
 pub(super) struct RestoreDescriptors<'a> {
-    /// For each mapped file in the process image, the descriptor number from which to map it. -1 stands for a
-    /// memory object that the restore creates itself.
+    /// The descriptor number to pass to `mmap` for each mapped file of the guest being restored. The number
+    /// is -1 for a memory object that the restore creates itself.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
-    /// The descriptors in `files` that stay open after the restore.
+    /// The descriptors of mapped files (from `files`) that must stay open after the guest is restored at
+    /// home.
     pub(super) kept: &'a [i32],
 }
 
-/// Restores the guest's image into a process that has just executed the program. `fill` writes the memory.
+/// Restores a guest's saved state, `image`, into a process at home that has just called `execve` on the
+/// guest's program. The callback `fill` writes the memory contents.
 pub(super) fn restore_image(
     id: ThreadId,
     image: Image,
@@ -55,7 +57,7 @@ pub(super) fn restore_image(
 pub(super) struct DryRun {
     /// Pid of the deputy's child in which the restore is tried out; zero until the child has reported it.
     pid: i32,
-    /// The deputy's credentials, which the restored program must get.
+    /// The deputy's credentials. The guest must have the same ones after being restored at home.
     pub(super) credentials: Credentials,
     /// Channel to the dry-run child. The child writes its pid when ready, waits for a byte, and writes an
     /// errno if it cannot execute the program.

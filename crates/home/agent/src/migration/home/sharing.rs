@@ -1,5 +1,6 @@
-//! Open file descriptions shared by processes that migrate home together. Home's daemon creates them, because
-//! several deputies need the same one.
+//! Recreates the open file descriptions that processes share, when those processes migrate home together.
+//!
+//! Home's daemon opens the files, because several deputies need the same description.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -39,8 +40,8 @@ impl SharedFiles {
         }
     }
 
-    /// Gives the memfds recreated at home their original size and `F_SEAL_*` seals, for the processes whose
-    /// pids are in `restored`.
+    /// Restores the original size and `F_SEAL_*` seals of the memfds of processes that have migrated home.
+    /// `restored` lists the pids of those processes.
     pub(super) fn seal(self, restored: &[u32]) {
         for (pid, attributes) in self.attributes.iter().filter(|(pid, _)| restored.contains(pid)) {
             if let Err(error) = afield_sharing::set_attributes(*pid as i32, attributes) {
@@ -49,8 +50,8 @@ impl SharedFiles {
         }
     }
 
-    /// Opens or duplicates the shared file behind a migrating process's descriptor. Returns `None` if the
-    /// deputy provides the file itself.
+    /// Opens or duplicates a file that several processes share, for one descriptor of a process migrating
+    /// home. Returns `None` if the process's deputy provides the file itself.
     pub(super) fn open(
         &mut self,
         source: &Session,

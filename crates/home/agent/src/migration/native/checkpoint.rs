@@ -118,7 +118,8 @@ impl Native {
         Ok(())
     }
 
-    /// Describes the stopped process, and duplicates its descriptors.
+    /// Captures the state of a stopped process at home for a checkpoint. Also returns a callback that
+    /// supplies duplicates of the process's descriptors.
     pub fn describe<'a>(
         &mut self,
         NativeGroup(shared, pinned): &'a NativeGroup,

@@ -32,7 +32,7 @@ const FILE: Inherited = Inherited::Handle {
     device: false,
 };
 
-/// The image and the descriptors of a stopped process.
+/// The state (threads, mappings and so on) and descriptors captured from a stopped process at home.
 pub(super) struct Captured {
     pub(super) pid: u32,
     pub(super) image: Image,

@@ -49,10 +49,11 @@ use crate::stats::explain::Job;
 pub(super) struct Natives<'a> {
     agent: &'a Arc<Agent>,
     target: &'a Arc<Session>,
-    /// How to reach the target node, its name, and the environment for ssh.
+    /// The address and name of the migration's target node, and the environment variables for running ssh to
+    /// reach it.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The result of the latest search for processes at home that share memory with the migrating ones. The
-    /// `shared` field is later built from this result.
+    /// The result of the latest search for processes at home that share memory with the migrating processes.
+    /// Used to build `shared`, the list of their shared memory objects.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
@@ -62,7 +63,7 @@ pub(super) struct Natives<'a> {
     pages: HashMap<u32, Pages>,
 }
 
-/// The state needed to turn a captured native process into a deputy.
+/// The state needed to turn a process at home into a deputy once the process has been copied to a node.
 struct Member {
     deputy: Arc<DeputyEntry>,
     image: Image,
@@ -129,8 +130,9 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Returns the job for a process that leaves home. It joins its parent's job if the parent is or is
-    /// becoming a guest, and neither runs under a `--spread` supervisor. Otherwise it starts a new job.
+    /// Returns the job that process `pid` will belong to after migrating from home to a node. The process
+    /// joins its parent's job if the parent is a guest or is becoming one, and neither process runs under a
+    /// `--spread` supervisor. Otherwise a new job is created.
     fn job_of(&self, pid: u32) -> Arc<Job> {
         let supervisor = self.agent.supervisor_above(pid);
         let job = |parent| match self.described.get(&parent) {
@@ -143,8 +145,8 @@ impl<'a> Natives<'a> {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Carries the record of a process's earlier migrations over to its new deputy after it leaves home. If
-    /// it belongs to a `--spread` job, also starts monitoring whether it would run faster back at home.
+    /// Copies a process's migration history to its new deputy after the process has left home. If the process
+    /// belongs to a `--spread` job, also starts monitoring whether the process would run faster back at home.
     fn follow(&self, deputy: &DeputyEntry) {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);
@@ -338,7 +340,7 @@ impl Source for Natives<'_> {
     }
 }
 
-/// Finds the native processes that share memory with `seeds`.
+/// Finds the processes running at home that share memory with the processes whose pids are in `seeds`.
 pub(super) fn survey(agent: &Agent, seeds: &[u32]) -> Result<Survey, Refusal> {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     let (own, sessions) = (program(std::process::id()), agent.sessions());

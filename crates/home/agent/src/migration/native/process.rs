@@ -163,8 +163,8 @@ impl Process {
         copy.map_err(|errno| format!("a channel to the agent: {errno}"))
     }
 
-    /// Makes the process execute afield as the deputy and resumes it. Returns the signals that arrived
-    /// meanwhile. On error, the process is unchanged.
+    /// Turns a process that is leaving home into its own deputy, by making it execute afield and resuming it.
+    /// Returns the signals that arrived meanwhile. On error, the process is unchanged.
     pub(super) fn execute_deputy(
         &mut self,
         image: &Image,

@@ -65,7 +65,8 @@ use round::{Round, merge_adjacent};
 pub use traces::Program;
 use traces::{Operation, TraceEntry, Traces};
 
-/// Payload size at which a prefetch batch is sent.
+/// Number of bytes of prefetched FUSE replies that home collects before sending them to the node as one
+/// batch.
 const PAYLOAD_BYTES: usize = 12 << 10;
 
 /// Minimum interval between prefetches of the same program or directory to one session.
@@ -154,7 +155,7 @@ pub struct PrefetchState {
     siblings: bool,
     /// Time of the last prefetch for each program.
     recent_programs: Mutex<HashMap<Program, Instant>>,
-    /// Directories whose listings have been sent, and when.
+    /// Maps a directory's inode ID to the time at which home prefetched its listing to the node.
     listed: Mutex<HashMap<u64, Instant>>,
     sibling_queries: Mutex<siblings::QueryHistory>,
     sequential: Mutex<sequential::SequentialState>,
@@ -226,7 +227,7 @@ impl Changes {
     }
 }
 
-/// A batch of prefetched replies.
+/// A batch of FUSE replies that home sends to a node before the node has made the corresponding requests.
 #[derive(Debug)]
 pub struct PrefetchBatch {
     /// The replies, in the [`afield_link::prefetch`] wire format.

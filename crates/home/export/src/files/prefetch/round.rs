@@ -26,8 +26,9 @@ const ATTRIBUTES_MAX: usize = 192;
 /// a directory tree.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Buffer size for each FUSE directory read while prefetching a listing. It also determines
-/// `ENTRY_BYTES_MAX`: a listing is not prefetched if it exceeds that many bytes times the limit on entries.
+/// Number of bytes requested by each FUSE directory read while prefetching a listing. `ENTRY_BYTES_MAX`, the
+/// allowance per directory entry, is derived from it. A listing larger than the allowance for the maximum
+/// number of entries is not prefetched.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
@@ -52,7 +53,8 @@ pub(super) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Starts a prefetch pass. Returns `None` if caching is disabled or a modifying request is in progress.
+    /// Starts collecting FUSE replies to prefetch to the node. Returns `None` if the node may not cache
+    /// files, or if one of its FUSE requests is currently modifying files.
     pub(super) fn new(files: &'a FileService) -> Option<Self> {
         files.session.as_ref()?;
         Some(Self {
@@ -80,7 +82,8 @@ impl<'a> Round<'a> {
         self.count >= answers_max || self.bytes >= bytes_max
     }
 
-    /// Takes the current batch for sending and starts a new one.
+    /// Returns the prefetched FUSE replies collected so far, for sending to the node, and starts an empty
+    /// batch.
     pub(super) fn take_batch(&mut self) -> PrefetchBatch {
         // Changes that started during a batch are invalidated right after it; later changes do not affect it.
         let next = PrefetchBatch::begin(self.files);
@@ -119,7 +122,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Resolves a path to an inode ID, adding the positive and negative lookups to the batch.
+    /// Resolves `path` to an inode ID. The result of looking up each component, found or not, is added to the
+    /// FUSE replies being prefetched for the node.
     pub(super) fn node(&mut self, path: &[u8], depth: usize) -> Option<u64> {
         if path == b"/" {
             return Some(ROOT_INODE);
@@ -306,8 +310,8 @@ impl<'a> Round<'a> {
         self.list_with(node, 0..=ATTRIBUTES_MAX, false);
     }
 
-    /// Prefetches a listing with attributes for a program that is expected to read all of it. Updating the
-    /// directory's atime is acceptable, since the program's own read would too.
+    /// Prefetches a directory's listing and its entries' attributes, when a program is expected to list the
+    /// whole directory. This may update the directory's atime, which the program's own read would do too.
     pub(super) fn list_whole(&mut self, node: u64) {
         self.list_with(node, 0..=WALK_ENTRIES_MAX, true);
     }
@@ -560,7 +564,8 @@ fn resolve_target(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Merges two requests for adjacent chunks of the same file.
+/// Merges two recorded file reads into one, if `next` starts where `ask` ends in the same file. Returns
+/// `None` otherwise.
 pub(super) fn merge_adjacent(ask: &TraceEntry, next: &TraceEntry) -> Option<TraceEntry> {
     match (&ask.operation, &next.operation) {
         (Operation::Pieces(first, end), Operation::Pieces(begin, until))

@@ -75,7 +75,7 @@ enum Order {
 /// Per-session state for detecting sequential opens of files.
 #[derive(Debug, Default)]
 pub(super) struct SequentialState {
-    /// Current prefetch window, in files.
+    /// Number of files to prefetch ahead of a guest that opens a directory's files in order.
     window: usize,
     order: Order,
     /// The pid of the guest that last opened a directory, and whether that guest seems to read the files:
@@ -101,7 +101,7 @@ pub(super) struct SequentialState {
 /// of `program` prefetch it at startup.
 #[derive(Debug)]
 struct PrefetchedFile {
-    /// The program whose open triggered the prefetch.
+    /// The program for which this file was prefetched, after the program opened a nearby file or directory.
     program: Program,
     path: Program,
     pieces: u32,
@@ -117,15 +117,15 @@ impl SequentialState {
         (is_recent && !self.skipped.contains(&file)).then_some(last)
     }
 
-    /// Returns true if files in `directory` were recently requested or prefetched.
+    /// Returns true if the node has recently opened a file in `directory`, or has been sent one by prefetch.
     fn is_read(&self, directory: u64, now: Instant) -> bool {
         let last = self.directories.get(&directory);
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records that the node is opening `file`, and returns how many of the following files to prefetch.
-    /// `follows` is the order (as listed, or by name) in which `file` comes shortly after the
-    /// [last](Self::last) file opened in `directory`, if any.
+    /// Records that the node is opening `file`, and returns how many of the next files in `directory` to
+    /// prefetch. `follows` is `Some` if `file` comes shortly after the [last](Self::last) file opened there,
+    /// and says whether in `readdir` order or in name order.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -153,8 +153,8 @@ impl SequentialState {
         }
     }
 
-    /// Returns true if this is the second request to open a file in `directory`. Call before recording the
-    /// request.
+    /// Returns true if this is the second time that the node opens any file in `directory`. Call before
+    /// recording the current open with `opened`.
     fn is_second(&mut self, directory: u64) -> bool {
         if self.several.len() >= RECENT_MAX {
             self.several.clear();
@@ -162,7 +162,8 @@ impl SequentialState {
         self.directories.contains_key(&directory) && self.several.insert(directory)
     }
 
-    /// Tracks whether the guest that opens directories also reads their files.
+    /// Uses a FUSE request from guest `pid` to guess whether the guest that last opened a directory reads the
+    /// files in it. Opening a file suggests that it does, and unlinking one that it does not.
     fn note_request(&mut self, pid: u32, opcode: Option<Opcode>) {
         match (opcode, self.walker.0 == pid) {
             (Some(Opcode::OpenDirectory), false) | (Some(Opcode::Unlink), true) => self.walker = (pid, false),
@@ -183,7 +184,8 @@ impl SequentialState {
         self.unused.insert(node, sent);
     }
 
-    /// Records that prefetch passed over a file, so that opening it does not count as a misprediction.
+    /// Records that the file with inode ID `node` was left out of a prefetch. If a guest later opens that
+    /// file, this does not count as a misprediction.
     fn skip(&mut self, node: u64) {
         if self.skipped.len() >= UNUSED_MAX {
             self.skipped.clear();
@@ -315,7 +317,8 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Prefetches files from one directory. Returns the number of files considered.
+    /// Prefetches up to `count` regular files that follow inode `after` in `directory`. Returns how many
+    /// files were prefetched or skipped.
     fn send_files<E>(
         &self,
         round: &mut Round<'_>,

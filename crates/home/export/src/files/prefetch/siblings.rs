@@ -69,8 +69,8 @@ pub(super) struct Series {
     /// The directory's inodes for which the answer to this type of metadata query has already been
     /// prefetched.
     sent: HashSet<u64>,
-    /// Number of further queries to answer without prefetching, because the last directory scan found too few
-    /// new files.
+    /// Number of the node's metadata queries to answer before home next scans the directory for metadata to
+    /// prefetch. It is raised when a scan finds too few new files.
     skips_left: u32,
     backoff: u32,
 }
@@ -98,11 +98,10 @@ impl Series {
         is_due
     }
 
-    /// Records that a directory scan found `count` more files whose metadata to prefetch. If that is too few,
-    /// the next scan waits for twice as many queries from the node; otherwise it does not wait.
-    ///
-    /// A directory is scanned repeatedly because a scan covers only the files that the node has discovered so
-    /// far.
+    /// Records that a directory scan found `count` new files whose metadata can be prefetched. Scans are
+    /// repeated, because each covers only the files that the node knows so far. A low count doubles the
+    /// number of metadata queries that home waits for before the next scan; any other count resets it to
+    /// zero.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -24,7 +24,8 @@ struct TraceFile {
     programs: Vec<(Box<[u8]>, Vec<TraceEntry>)>,
 }
 
-/// Loads the trace file. Its contents are only hints about future requests.
+/// Loads from `path` the file requests that programs made in earlier runs. They serve only as hints for
+/// prefetching.
 ///
 /// # Errors
 ///

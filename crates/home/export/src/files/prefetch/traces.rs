@@ -29,7 +29,7 @@ pub enum Operation {
     Link,
     /// Prefetch the file by opening it for reading.
     Open {
-        /// Whether the open is for `execve`.
+        /// Whether the file is opened in order to execute it (`execve`).
         executes: bool,
     },
     /// Prefetch the directory by opening it for listing.
@@ -40,8 +40,8 @@ pub enum Operation {
     Extended(Box<[u8]>),
     /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Prefetch the directory's listing, because a lookup in the program's earlier run made home send that
-    /// listing unrequested.
+    /// Prefetch the directory's listing. Recorded when the program looked up a name in the directory and home
+    /// sent the listing along with the reply.
     Names,
 }
 
@@ -50,7 +50,7 @@ pub enum Operation {
 pub struct TraceEntry {
     /// Absolute path in which only the last component may be a symlink.
     pub path: Box<[u8]>,
-    /// The requested operation.
+    /// What the program did with the file at `path`, such as looking it up, opening it or reading it.
     pub operation: Operation,
 }
 

@@ -43,18 +43,21 @@ type Directories = HashMap<u64, Vec<u64>>;
 pub(super) struct Walk {
     /// Inode ID of the directory at which the guest started to walk the tree.
     top: u64,
-    /// The last directory requested or prefetched, and the time.
+    /// The inode ID of the directory most recently opened by a guest or prefetched, and the time at which
+    /// that happened.
     last: Option<(u64, Instant)>,
     /// Number of directories to prefetch ahead of a guest that walks the tree; 0 if no walk is detected.
     window: usize,
     /// Whether two directories have been opened in an order that suggests a tree walk.
     has_begun: bool,
-    /// Directories whose listings have been sent with attributes.
+    /// Inode IDs of the directories whose listings, including each entry's attributes, home has sent to the
+    /// node during this tree walk.
     fully_listed: HashSet<u64>,
 }
 
 impl Walk {
-    /// Records a request to open a directory. Returns the number of directories to prefetch.
+    /// Records that a guest is opening `directory`, to detect a tree walk such as that of `find`. Returns how
+    /// many directory listings to prefetch.
     fn opened(&mut self, directory: u64, now: Instant, step: Step) -> usize {
         self.last = Some((directory, now));
         if self.fully_listed.len() >= RECENT_MAX {
@@ -169,7 +172,8 @@ impl FileService {
         })
     }
 
-    /// Returns the pre-order successor of `directory` under `top`, considering only known entries.
+    /// Returns the directory that follows `directory` in a pre-order walk of the tree under `top`. Only
+    /// directories that already have a FUSE inode ID are considered.
     fn next_in_tree(&self, directory: u64, top: u64, known: &mut Directories) -> Option<u64> {
         if let Some(first) = self.directories_in(directory, known).first() {
             return Some(*first);

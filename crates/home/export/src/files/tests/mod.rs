@@ -113,7 +113,7 @@ impl Client {
         }
     }
 
-    /// Creates a client that shares memory with the service.
+    /// Creates a test client whose file server can transfer file data through the shared memory `area`.
     pub fn sharing(area: Area) -> Self {
         let Self {
             service,

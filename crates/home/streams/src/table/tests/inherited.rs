@@ -7,7 +7,8 @@ use afield_link::wire::Usage;
 
 use super::*;
 
-/// Registers an inherited file, whose state is pushed to the node from its first use.
+/// Registers `file` as inherited by the test's guest. Home pushes the state of such a file to the node from
+/// the first time the file is used.
 fn begin(streams: &Streams, file: OwnedFd) {
     streams.inherited(PID, HANDLE);
     assert_eq!(ask(streams, HandleOp::Write, 1), Disposition::Begin);
@@ -101,8 +102,9 @@ fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     assert_eq!(streams.free_exits().len(), 1);
 }
 
-/// A guest's output is held back until its deputy confirms earlier commands or exits. If an exit did not
-/// release it, the pipe would stay open and its reader would never see EOF.
+/// Home holds back a guest's output to a pipe until the deputy has executed the guest's earlier requests or
+/// has exited. If the output stayed buffered after the exit, the pipe would stay open and its reader would
+/// never see EOF.
 #[test]
 fn output_waits_for_pending_deputy_operations() {
     let streams = Streams::new(None).unwrap();

@@ -41,7 +41,8 @@ pub(super) fn of_counter(leader: i32, number: u32) -> Result<(u64, bool), Refusa
     Ok((count, semaphore))
 }
 
-/// Finds the mode of an eventfd by reading it, since `fdinfo` lacks it before Linux 6.5. All its users must be stopped.
+/// Returns whether an eventfd is in semaphore mode, which `fdinfo` does not show before Linux 6.5. The test
+/// reads the eventfd and then restores its count, so all processes that use the eventfd must be stopped.
 fn is_semaphore(file: &OwnedFd, count: u64) -> Result<bool, Errno> {
     let add = |value: u64| rustix::io::write(file, &value.to_ne_bytes());
     let take = || {

@@ -1,4 +1,5 @@
-//! Atomically replaces guests' descriptors with descriptors for the objects created at home.
+//! Atomically redirects guests' descriptors from pipes, sockets and files on the node to their replacements
+//! at home.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, OwnedFd};
@@ -160,7 +161,8 @@ impl Promotion {
         }
     }
 
-    /// Completes the move of objects to home, after all guests' descriptors for them have been replaced.
+    /// Completes a move of pipes, sockets or files to home, after all guests' descriptors have been
+    /// redirected to the replacements there.
     fn finish(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         for end in &self.ends {
             let packets = end.flags & libc::O_DIRECT as u32 != 0;

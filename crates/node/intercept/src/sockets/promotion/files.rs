@@ -13,9 +13,9 @@ use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 use crate::sockets::send::REOPEN_FLAGS;
 
-/// A file on home's file system that a guest passes with `SCM_RIGHTS`; the receiver must share its open file
-/// description with guests. Holds its index in the message, the sender's descriptor number and the FUSE inode
-/// id.
+/// An open file that a guest passes with `SCM_RIGHTS`, and whose offset the receiver must share with guests.
+/// Holds the descriptor's index in the message, its number in the sender, and the file's FUSE inode id in
+/// home's tree.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) index: usize,

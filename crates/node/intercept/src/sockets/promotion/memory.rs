@@ -36,7 +36,7 @@ pub(super) struct Copied {
     pub(super) offset: i64,
 }
 
-/// Callback that receives the result of copying an object to home.
+/// Callback that receives the result of copying a guest's memfd, timerfd or similar kernel object to home.
 pub(super) type OnCopied = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Copied, Refusal>) + Send>;
 
 /// Duplicates descriptor `number` of the guest that made `call` into this process (`pidfd_getfd`).

@@ -81,9 +81,9 @@ use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
-/// A pipe, socket or other object of the node's kernel that a guest is passing with `SCM_RIGHTS`. Holds its
-/// index in the message, the sender's descriptor number, and the id of the duplicate that the node keeps for
-/// the receiver.
+/// A descriptor that a guest is passing with `SCM_RIGHTS`, for a pipe, socket or similar object in the node's
+/// kernel. Holds the descriptor's index in the message, its number in the sender, and the id of the duplicate
+/// kept for the receiver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalObject {
     pub(super) index: usize,
@@ -102,10 +102,12 @@ pub(super) struct Promoted {
     pub(super) copies: Vec<u64>,
 }
 
-/// Callback that receives the result of moving objects to home.
+/// Callback that receives the result of moving a guest's pipes, sockets or open files from the node's kernel
+/// to home's.
 pub(super) type OnPromoted = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Promoted, Refusal>) + Send>;
 
-/// Starts moving the node-local objects in `passed` to home.
+/// Starts recreating at home the pipes, sockets and similar objects in `passed`, which so far exist only in
+/// the node's kernel. Calls `then` with the result.
 pub(super) fn begin(
     supervisor: &Arc<SupervisorState>,
     call: Call,

@@ -63,7 +63,8 @@ impl Promotion {
         Ok(found)
     }
 
-    /// Sends home the operations in `raising`, which set the signal owner and `O_ASYNC` on files moved there.
+    /// Asks home to execute the `fcntl` operations in `raising`, which restore the signal owner and `O_ASYNC`
+    /// of files moved to home. Calls `then` once all have succeeded.
     pub(super) fn enable_async(
         self,
         supervisor: &Arc<SupervisorState>,

@@ -21,7 +21,8 @@ use crate::forwarded::{Call, Reply};
 pub(super) const TIMER: &[u8] = b"anon_inode:[timerfd]";
 pub(super) const SIGNALS: &[u8] = b"anon_inode:[signalfd]";
 
-/// Returns whether the object with this `/proc/PID/fd` link target can be recreated from its settings.
+/// Returns whether the `/proc/PID/fd` link target `link` names a timerfd, signalfd or `epoll` instance. Home
+/// can recreate these from their settings alone.
 pub(super) fn is_possible(link: &[u8]) -> bool {
     [TIMER, SIGNALS, EPOLL].contains(&link)
 }

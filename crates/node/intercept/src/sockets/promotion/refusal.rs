@@ -14,7 +14,8 @@ pub(in crate::sockets) enum Refusal {
     LargeMemory,
     /// The object has an epoll registration that cannot be recreated.
     Watched,
-    /// Descriptors that have been sent but not received may refer to the object.
+    /// The pipe, socket or file cannot be moved to home, because a descriptor still in transit (`SCM_RIGHTS`)
+    /// may refer to it.
     InFlight,
     /// The object, or one end of it if it is a pipe, has several open file descriptions.
     Reopened,
@@ -23,7 +24,8 @@ pub(in crate::sockets) enum Refusal {
     SharedTable,
     /// The object uses `O_ASYNC` in a way that cannot be transferred.
     Signals,
-    /// An AIO context (`io_setup`) may reference the object.
+    /// The pipe, socket or file cannot be moved to home, because a guest's AIO context (`io_setup`) may refer
+    /// to it.
     Asynchronous,
     /// A descriptor number exceeds its process's `RLIMIT_NOFILE`.
     BeyondLimit,

@@ -137,8 +137,8 @@ pub fn acquire_guard(supervisor: &Arc<SupervisorState>, limit: Duration) -> Opti
     turns.recv_timeout(limit).ok()
 }
 
-/// Guard for the exclusive right to pause guests while their descriptors are replaced. Dropping it resumes
-/// them, and closes any replacement files and sockets created at home that no guest has received.
+/// A guard for the exclusive right to pause guests and replace their descriptors. Dropping the guard resumes
+/// the guests and closes any unused replacement files and sockets at home.
 pub struct QuiesceGuard {
     pub(super) supervisor: Arc<SupervisorState>,
     pub(super) pid: u32,
@@ -146,15 +146,16 @@ pub struct QuiesceGuard {
     /// Handles of the replacement pipes, sockets and files created at home that are not yet installed in
     /// guests. They are closed if the move fails.
     pub(super) made: Vec<u64>,
-    /// Handles of the pipes, sockets and similar objects just created at home for which home keeps a
-    /// duplicate descriptor, so that other guests' deputies can get them.
+    /// The handles of the replacement pipes, sockets and files for which home keeps a duplicate descriptor.
+    /// Other guests' deputies obtain their descriptors from those duplicates.
     pub(super) copied: Vec<u64>,
     /// Threads blocked in an injected call to receive descriptors.
     pub(super) waiting: Vec<BlockedThread>,
 }
 
 impl QuiesceGuard {
-    /// Creates the guard for an operation that pauses guests but was not triggered by a guest's system call.
+    /// Creates the guard that resumes paused guests when dropped, for a pause that no guest's system call has
+    /// triggered.
     pub(super) fn without_sender(supervisor: &Arc<SupervisorState>) -> Self {
         Self {
             supervisor: Arc::clone(supervisor),

@@ -46,7 +46,8 @@ impl Kind {
     }
 }
 
-/// Inspects the node-local objects of a stopped guest, identified by its leader thread.
+/// Inspects a stopped guest's pipes, socket pairs and similar objects in the node's kernel. `leader` is the
+/// ID of the guest's main thread.
 #[derive(Debug, Clone, Copy)]
 pub struct UnsharedObjects<'a> {
     pub supervisor: &'a SupervisorState,

@@ -24,8 +24,8 @@ const OWNERS_MAX: usize = 1 << 10;
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
-/// The attributes (`valid` bits of FUSE `SETATTR`) that a guest can change without waiting for home. A new
-/// owner or group also requires a root caller, and that home has accepted the same IDs before.
+/// The file attributes that a guest can change without waiting for home, as `valid` bits of FUSE `SETATTR`. A
+/// `chown` skips the wait only if the caller is root and home has accepted the same uid and gid before.
 const CERTAIN: u32 = OWNER
     | set_flag::MODE
     | set_flag::ACCESS_TIME

@@ -52,8 +52,8 @@ pub struct AttributeCache {
 }
 
 impl AttributeCache {
-    /// Caches attributes received from home if `lasting` (home reports their changes); otherwise drops the
-    /// inode's entry.
+    /// Caches the attributes that home has sent for inode `node`. If `lasting` is false, home will not report
+    /// changes to them, so the inode is removed from the cache instead.
     pub fn learn(&mut self, node: u64, attributes: &Attributes, lasting: bool, now: Instant) {
         let Attributes { flags, .. } = *attributes;
         if !lasting {
@@ -119,8 +119,9 @@ impl AttributeCache {
         }
     }
 
-    /// Caches an inode's attributes with only the size marked as valid, as after [`written`](Self::written).
-    /// Used when a guest's `SETATTR` or read may have changed the other fields at home.
+    /// Caches `attributes` for inode `node`, but treats only the size as up to date, which is also the state
+    /// after [`written`](Self::written). Used when a guest's `SETATTR` or read may have changed the other
+    /// attributes at home.
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Validity::Size, now);
     }

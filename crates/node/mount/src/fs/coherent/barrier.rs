@@ -32,13 +32,14 @@ const WAITING_MAX: usize = 1 << 16;
 pub struct Gate {
     closed: bool,
     waiting: VecDeque<Frame>,
-    /// Further kernel cache invalidations to apply before the queued frames are delivered.
+    /// The kernel cache invalidations that must still be applied before the delivery of home's frames
+    /// resumes.
     invalidations: Vec<Invalidation>,
 }
 
 impl Gate {
-    /// Returns whether home's frames are being queued behind an invalidation. Only replies to file requests
-    /// are delivered meanwhile.
+    /// Returns whether frames from home are being queued until a kernel cache invalidation finishes. Only
+    /// replies to FUSE requests are delivered meanwhile.
     pub fn is_closed(&self) -> bool {
         self.closed
     }
@@ -55,12 +56,13 @@ impl Gate {
         Ok(())
     }
 
-    /// Adds kernel cache invalidations that must be applied before the queued frames are delivered.
+    /// Adds kernel cache invalidations that must be applied before the delivery of home's frames resumes.
     pub fn queue_invalidations(&mut self, notices: Vec<Invalidation>) {
         self.invalidations.extend(notices);
     }
 
-    /// Takes the invalidations that were added while frame delivery was suspended.
+    /// Removes and returns the kernel cache invalidations that were queued while the delivery of home's
+    /// frames was suspended.
     pub fn take_invalidations(&mut self) -> Vec<Invalidation> {
         std::mem::take(&mut self.invalidations)
     }
@@ -118,9 +120,9 @@ impl Barrier {
         lock(&self.gate)
     }
 
-    /// Submits cache invalidations to the thread that notifies the kernel and, if `waits`, waits briefly for
-    /// them. Returns false if they have not completed; the caller must then suspend the delivery of home's
-    /// frames (`Gate::close`).
+    /// Passes kernel cache invalidations to the thread that applies them and, if `waits` is true, waits
+    /// briefly for that thread. Returns false if it has not finished; the caller must then suspend the
+    /// delivery of home's frames (`Gate::close`).
     ///
     /// The caller must hold the `Gate` lock. If delivery is already suspended, the invalidations that caused
     /// the suspension must have completed.
@@ -151,8 +153,9 @@ impl Barrier {
         true
     }
 
-    /// Runs the thread that invalidates kernel caches, for the lifetime of the session. Calls `tell` for each
-    /// invalidation, and `open` when suspended frame delivery is to resume.
+    /// Runs the thread that invalidates the kernel's file caches, for the lifetime of the session. Calls
+    /// `tell` to apply each invalidation. If home's frames were held back for a batch of invalidations, calls
+    /// `open` afterwards to resume their delivery.
     pub fn run(&self, mut tell: impl FnMut(Invalidation), mut open: impl FnMut()) {
         let Some(works) = lock(&self.works).take() else {
             return;

@@ -15,11 +15,12 @@ use super::query_cache::{InodeQuery, QueryGeneration};
 use super::state::State;
 use crate::fs::{RESERVED_BITS, Request, dev};
 
-/// The effect that the reply to a request has on the caches.
+/// How home's reply to a FUSE request affects the node's file caches.
 #[derive(Debug)]
 pub(super) enum ReplyEffect {
     Nothing,
-    /// The reply carries an inode that was looked up or created. The field is the inode's file name, if any.
+    /// Home's FUSE reply describes a file that was looked up or created. Holds the file's name, if it has
+    /// one.
     Entry(Option<Box<[u8]>>),
     /// The reply is to an `unlink` or `rmdir` of this file name.
     Removed(Box<[u8]>),
@@ -40,8 +41,8 @@ pub(super) enum ReplyEffect {
     },
     /// The reply answers this access check or extended attribute lookup, and may be cached.
     Answer(InodeQuery, QueryGeneration),
-    /// The reply confirms that home has closed a file that was kept open for reuse. The node's kernel did not
-    /// make this request, so the reply is discarded.
+    /// Home's reply confirms that it has closed a file that was kept open for reuse. The reply is discarded,
+    /// because the FUSE `RELEASE` came from afield rather than the node's kernel.
     Closed,
     /// The node has asked home to close the idle file with this handle and reopen it on its next use. The
     /// reply says whether home agreed.

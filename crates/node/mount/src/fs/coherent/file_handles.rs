@@ -1,4 +1,5 @@
-//! Builds the session's own FUSE requests, and translates session-local file handles into home's.
+//! Builds the FUSE requests that afield issues itself, and translates node-allocated FUSE file handles into
+//! home's handles.
 
 use afield_abi::fuse::{
     GET_HANDLE, GetAttributesRequest, Opcode, OpenRequest, RequestHeader, SetAttributesRequest, set_flag,
@@ -12,7 +13,8 @@ use crate::fs::{Request, lock};
 use crate::session::Shared;
 
 impl Coherence {
-    /// Returns a new session-local file handle for an `OPEN` request, if a matching home handle is cached.
+    /// Serves a FUSE `OPEN` without contacting home, if a matching file handle from home is cached. Returns a
+    /// new node-allocated file handle for the kernel.
     pub fn open_cached(&self, request: &Request<'_>) -> Option<u64> {
         let key = self.open_key(request)?;
         lock(&self.state).opens.open(key)
@@ -38,7 +40,8 @@ impl Coherence {
         self.close(shared, closings);
     }
 
-    /// Translates a session-local file handle into home's.
+    /// Returns home's file handle for the open file that the node's kernel knows by the FUSE file handle
+    /// `handle`.
     pub fn home_handle(&self, handle: u64) -> Option<u64> {
         lock(&self.state).opens.home(handle)
     }
@@ -108,7 +111,8 @@ pub(super) fn put_handle(request: &mut Request<'_>, at: usize, handle: u64) -> R
     Ok(())
 }
 
-/// Returns the session-local file handle in a request, if it has one that must be translated for home.
+/// Returns the file handle in a FUSE request if the node allocated that handle. Such a handle must be
+/// translated before the request goes to home.
 pub(super) fn local_handle_in(request: &Request<'_>) -> Option<u64> {
     let at = match request.opcode {
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => 0,
@@ -118,7 +122,7 @@ pub(super) fn local_handle_in(request: &Request<'_>) -> Option<u64> {
     (number & LOCAL != 0).then_some(number)
 }
 
-/// Translates a request's session-local file handle into home's.
+/// Replaces a node-allocated file handle in a FUSE request with home's handle for the same open file.
 pub(super) fn translate(state: &State, request: &mut Request<'_>) -> Result<(), i32> {
     let (Some(at), Some(number)) = (handle_at(request), local_handle_in(request)) else {
         return Ok(());

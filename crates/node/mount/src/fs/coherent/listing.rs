@@ -13,8 +13,8 @@ const NAME_BYTES_MAX: usize = 255;
 
 #[derive(Debug)]
 struct Entry {
-    /// The FUSE entry. Its inode ID is zero if only the name is known or the inode has already been passed to
-    /// the kernel.
+    /// The directory entry in `READDIRPLUS` format. Its inode ID is zero if home sent only the name, or if
+    /// the inode has already been passed to the kernel.
     record: DirectoryEntryPlus,
     name: Box<[u8]>,
 }

@@ -117,13 +117,15 @@ fn is_reading(opcode: Opcode) -> bool {
     )
 }
 
-/// How a reply from home is delivered.
+/// What the FUSE server must do with a reply from home: pass it to the kernel, possibly followed by cache
+/// invalidations, or discard it.
 #[derive(Debug)]
 pub enum Delivery {
-    /// Deliver the reply to the thread with this ID in the sandbox's pid namespace.
+    /// Deliver home's FUSE reply. Holds the ID, in the sandbox's pid namespace, of the thread that waits for
+    /// the reply.
     Deliver(u32),
     /// Deliver the FUSE reply, then apply these kernel cache invalidations before delivering anything else
-    /// from home. The number is the requesting thread's ID in the sandbox.
+    /// from home. The `u32` is the ID, in the sandbox, of the thread that waits for the reply.
     DeliverAndInvalidate(u32, Vec<Invalidation>),
     /// Discard the reply: the request did not come from the kernel.
     Drop,
@@ -162,7 +164,7 @@ impl Coherence {
         lock(&self.state).kernel_cache.entry_of(node)
     }
 
-    /// Returns whether there may be a mount on or below a directory entry.
+    /// Returns whether the sandbox may have a mount point at or below the entry `name` of `directory`.
     pub fn is_anchored(&self, directory: u64, name: &[u8]) -> bool {
         lock(&self.state).kernel_cache.is_anchored(directory, name)
     }
@@ -188,7 +190,8 @@ impl Coherence {
         meaning.filter(|node| *node != 0)
     }
 
-    /// Returns the cached errno for an extended attribute that is known to be absent.
+    /// Returns the cached errno for reading the extended attribute `name` of inode `node`, if home has
+    /// reported that the attribute is absent.
     pub fn absent_xattr_errno(&self, node: u64, name: &[u8]) -> Option<i32> {
         let mut state = lock(&self.state);
         let question = InodeQuery::Extended(name.into());
@@ -242,7 +245,8 @@ impl Coherence {
         }
     }
 
-    /// Returns the cache key for an open request whose home handle can be shared with other openers.
+    /// Returns the key under which to cache the file handle that home returns for a FUSE `OPEN` or `OPENDIR`.
+    /// Returns `None` if other opens cannot share that handle.
     pub fn open_key(&self, request: &Request<'_>) -> Option<OpenKey> {
         let directory = match request.opcode {
             Opcode::Open => false,
@@ -265,11 +269,11 @@ impl Coherence {
         lock(&self.state).opens.hold(way, home)
     }
 
-    /// Serves a request from the caches if possible. Otherwise prepares it for home, records it as in flight
-    /// and returns `None`.
+    /// Answers a FUSE request from the node's caches if possible. Otherwise prepares the request for sending
+    /// to home, records it as in flight and returns `None`.
     ///
     /// # Errors
-    /// Returns the positive errno to reply with.
+    /// Returns the positive errno with which to fail the request.
     pub fn request(&self, shared: &Arc<Shared>, request: &mut Request<'_>) -> Result<Option<Outcome>, i32> {
         let header = request.header;
         let mut closings = Vec::new();
@@ -529,7 +533,7 @@ impl Coherence {
         self.release(shared, closings, 0);
     }
 
-    /// Sends home a release request with `release_flags` for each handle.
+    /// Sends home a FUSE `RELEASE` or `RELEASEDIR` with `release_flags` for each file handle in `closings`.
     fn release(&self, shared: &Shared, closings: Vec<HandleToClose>, release_flags: u32) {
         for (handle, way) in closings {
             shared.files.local_home.closed(handle);
@@ -600,8 +604,8 @@ impl Coherence {
         self.report_opened(shared);
     }
 
-    /// Reports which prefetched files guests have opened, so that home prefetches them next time. Also call
-    /// before reporting a guest's exit, which may end the session.
+    /// Tells home which prefetched files guests have opened, so that home prefetches them again next time.
+    /// Must also be called before a guest's exit is reported, because the exit may end the session.
     pub fn report_opened(&self, shared: &Shared) {
         let nodes = lock(&self.state).prefetched.take_opened();
         if !nodes.is_empty()
@@ -616,8 +620,8 @@ impl Coherence {
         self.has_service_credentials(&request.header)
     }
 
-    /// Caches a prefetched reply. Returns the inode references and file handles of any replies discarded in
-    /// the process, to be released at home.
+    /// Caches a FUSE reply that home has sent in advance. If any replies are evicted or rejected, returns
+    /// their inode references and file handles, which the caller must release at home.
     pub fn cache_prefetched(
         &self,
         question: prefetch::PrefetchKey,
@@ -627,18 +631,20 @@ impl Coherence {
         lock(&self.state).prefetched.hold(question, answer, brought)
     }
 
-    /// Caches a prefetched directory listing. Returns the inode references and file handles of anything
-    /// discarded in the process, to be released at home.
+    /// Caches a directory listing that home has sent in advance. If any cache entries are evicted or
+    /// rejected, returns their inode references and file handles, which the caller must release at home.
     pub fn cache_prefetched_listing(&self, directory: u64, listing: listing::Listing) -> Vec<HomeResource> {
         lock(&self.state).prefetched.hold_listing(directory, listing)
     }
 
-    /// Takes the prefetched reply to a query, if there is one.
+    /// Removes and returns the reply that home sent in advance for the FUSE request `question`, if one is
+    /// cached.
     pub fn take_prefetched(&self, question: &prefetch::PrefetchKey) -> Option<Answer> {
         lock(&self.state).prefetched.take(question)
     }
 
-    /// Builds a `readdir` reply from a prefetched listing, if there is one.
+    /// Builds a FUSE `READDIR` or `READDIRPLUS` reply for directory `node`, if home has sent the directory's
+    /// listing in advance.
     pub fn list_prefetched(&self, node: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         lock(&self.state).prefetched.list(node, offset, size, plus)
     }
@@ -648,8 +654,8 @@ impl Coherence {
         lock(&self.state).prefetched.open_file(node)
     }
 
-    /// Subtracts `lookups` from an inode's lookup count, and drops its cached state at zero. Returns how many
-    /// of these lookups home had counted.
+    /// Subtracts `lookups` from the FUSE lookup count of inode `node`, and drops the inode's cached state if
+    /// the count reaches zero. Returns the amount by which home must decrease its own lookup count.
     pub fn forget(&self, shared: &Shared, node: u64, lookups: u64) -> u64 {
         let (closings, lookups) = {
             let mut state = lock(&self.state);
@@ -673,9 +679,9 @@ impl Coherence {
     /// Returns whether home's reply to FUSE request `unique` may be delivered while a kernel cache
     /// invalidation is in progress.
     ///
-    /// Most replies may, because the requesting thread can hold kernel locks that the invalidation needs. The
-    /// exception is a blocking file lock request (`SETLKW`), which holds no kernel locks and must not be
-    /// disturbed.
+    /// This is true for most replies, because a thread that waits for one can hold kernel locks that the
+    /// invalidation needs. It is false for a blocking file lock request (`SETLKW`), which holds no kernel
+    /// locks and must not be disturbed.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
@@ -683,7 +689,7 @@ impl Coherence {
             .is_none_or(|sent| sent.opcode != Opcode::SetLockWait)
     }
 
-    /// Returns the inode that an in-flight request reads, if it is a read.
+    /// Returns the inode being read, if `unique` is the ID of a FUSE `READ` that awaits home's reply.
     pub fn reads(&self, unique: u64) -> Option<u64> {
         let state = lock(&self.state);
         let sent = state.sent.get(&unique)?;
@@ -711,7 +717,8 @@ impl Coherence {
         lock(&self.state).new_files.forget(node);
     }
 
-    /// If a request being sent to home is a read, records that the inode's access time may change.
+    /// Records that the access time of inode `node` may change, if `opcode` is a read. Call when a FUSE
+    /// request is sent to home.
     pub fn asks_home(&self, opcode: Opcode, node: u64) {
         if is_reading(opcode) {
             lock(&self.state).read(node);
@@ -751,7 +758,8 @@ impl Files {
         self.coherent.barrier.run(tell, open);
     }
 
-    /// Applies the invalidations that cannot block, and leaves the rest in `notices`.
+    /// Applies those kernel cache invalidations in `notices` that cannot block, and removes them from
+    /// `notices`.
     pub fn invalidate_nonblocking(&self, notices: &mut Vec<Invalidation>) {
         if let Some(Invalidation::Revalidate { .. }) = notices.first() {
             // A leading revalidation must run before all invalidations.

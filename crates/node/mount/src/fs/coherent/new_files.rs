@@ -26,8 +26,8 @@ const FILES_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub struct NewFileCache {
     of: HashMap<u64, NewFile>,
-    /// Inodes and sequence numbers in insertion order. May include entries that have since been removed or
-    /// replaced.
+    /// The inode and sequence number of each cached file, oldest first, for eviction. May list files that
+    /// have since been removed from the cache or cached again.
     order: VecDeque<(u64, u64)>,
     /// The last sequence number assigned to a cached file.
     last_sequence: u64,
@@ -38,13 +38,14 @@ pub struct NewFileCache {
 
 #[derive(Debug)]
 struct NewFile {
-    /// Sequence number that distinguishes this entry from earlier ones for the same inode.
+    /// A sequence number that distinguishes this cached copy of a file from earlier copies of the same inode.
     number: u64,
     bytes: Vec<u8>,
 }
 
 impl NewFileCache {
-    /// Starts caching a file that is known to be empty.
+    /// Starts keeping a copy on the node of the data that guests write to inode `node`. The file must be
+    /// empty.
     pub fn begin(&mut self, node: u64) {
         self.forget(node);
         if self.is_disabled {

@@ -49,9 +49,9 @@ pub type HandleToClose = (u64, OpenKey);
 struct CachedHandle {
     way: OpenKey,
     users: u32,
-    /// The handle has been invalidated and is not given to new openers.
+    /// True if this cached file handle has been invalidated, so that later opens must not reuse it.
     ended: bool,
-    /// Time of last use, counted in calls to [`OpenFileCache::trim`].
+    /// The time at which this cached file handle was last used, counted in calls to [`OpenFileCache::trim`].
     used: u64,
 }
 
@@ -65,7 +65,7 @@ struct LocalHandle {
 /// Whether an open file is ready to be locked, which needs a handle at home that no other open file shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExclusiveHandle {
-    /// No other open file shares this handle at home, so a lock can be taken on it.
+    /// The file can be locked through this handle from home, because no other open file shares the handle.
     Ready(u64),
     /// Other open files share the handle at home, so before locking, home must reopen the file with these
     /// parameters.
@@ -75,7 +75,7 @@ pub enum ExclusiveHandle {
 /// Cached file handles that have become idle.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
-    /// Handles that home may suspend (close until their next use). Its reply says whether it did.
+    /// The handles of idle files that the node will ask home to close until their next use. Home may refuse.
     pub to_suspend: Vec<HandleToClose>,
     /// Handles evicted from the cache, to be closed at home.
     pub closings: Vec<HandleToClose>,
@@ -256,7 +256,8 @@ impl OpenFileCache {
         self.drop_held(home)
     }
 
-    /// Invalidates the cached handles of an inode. Returns those that can be closed now.
+    /// Stops reusing the cached file handles of inode `node` for new opens. Returns the handles that no guest
+    /// is using, which home can close now.
     pub fn invalidate(&mut self, node: u64) -> Vec<HandleToClose> {
         let all = self.nodes.get(&node).cloned().unwrap_or_default();
         all.into_iter().filter_map(|home| self.end(home)).collect()
@@ -313,8 +314,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts the idle file handle `home` from the cache, because home has refused to close the file
-    /// temporarily. If no guest uses the handle, returns it so that it can be closed for good.
+    /// Evicts the file handle `home` from the cache, after home has refused to close the idle file until its
+    /// next use. Returns the handle if no guest uses it, so that the caller can close it permanently.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -58,7 +58,8 @@ pub enum PrefetchKey {
 }
 
 impl PrefetchKey {
-    /// Converts a query from its wire representation.
+    /// Builds the cache key of a prefetched FUSE reply from home's description of the request that the reply
+    /// answers.
     pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
         match *question {
             prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
@@ -103,7 +104,7 @@ impl PrefetchKey {
         }
     }
 
-    /// Returns the inode that the query addresses; for a lookup, the directory.
+    /// Returns the inode that this FUSE request refers to. For a lookup, that is the parent directory.
     pub fn node(&self) -> u64 {
         match self {
             Self::Name(node, _)
@@ -217,7 +218,7 @@ pub struct PrefetchCache {
     /// The cache entries, by sequence number in order of arrival.
     held: BTreeMap<u64, CacheEntry>,
     numbers: HashMap<PrefetchKey, u64>,
-    /// Sequence numbers of the entries that concern each inode.
+    /// For each inode, the keys in `held` of the prefetched FUSE replies that concern that inode.
     by_inode: HashMap<u64, BTreeSet<u64>>,
     /// The keys in `held` of the prefetched lookup replies, by parent directory.
     names: HashMap<u64, BTreeSet<u64>>,
@@ -232,8 +233,8 @@ pub struct PrefetchCache {
 }
 
 impl PrefetchCache {
-    /// Caches a prefetched reply. Returns the inode references and file handles of any replies discarded in
-    /// the process, to be released at home.
+    /// Caches a FUSE reply that home has sent in advance. If any replies are evicted or rejected, returns
+    /// their inode references and file handles, which the caller must release at home.
     pub fn hold(
         &mut self,
         question: PrefetchKey,
@@ -248,8 +249,8 @@ impl PrefetchCache {
         })
     }
 
-    /// Caches a prefetched directory listing. Returns the inode references and file handles of anything
-    /// discarded in the process, to be released at home.
+    /// Caches a directory listing that home has sent in advance. If any cache entries are evicted or
+    /// rejected, returns their inode references and file handles, which the caller must release at home.
     pub fn hold_listing(&mut self, directory: u64, mut listing: Listing) -> Vec<HomeResource> {
         let own: Vec<u64> = listing
             .nodes()
@@ -402,8 +403,9 @@ impl PrefetchCache {
         Some(Ok(entry.as_bytes().to_vec()))
     }
 
-    /// Builds a `readdir` reply of at most `size` bytes from cookie `offset`. If `plus`, it includes inodes,
-    /// whose lookup references pass to the caller.
+    /// Builds a FUSE `READDIR` reply of at most `size` bytes from the prefetched listing of `directory`,
+    /// starting at `offset`. If `plus` is true, builds a `READDIRPLUS` reply, and the caller takes over the
+    /// lookup references of its inodes.
     pub fn list(&mut self, directory: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         let (number, listing) = self.listing(directory)?;
         let (body, given) = listing.read_entries(offset, size, plus)?;
@@ -416,7 +418,8 @@ impl PrefetchCache {
         Some(body)
     }
 
-    /// Returns home's handle for a file that home has opened speculatively.
+    /// Returns home's file handle for inode `node`, if home has opened that file in advance of a guest's
+    /// `open`.
     pub fn open_file(&self, node: u64) -> Option<u64> {
         let numbers = self.by_inode.get(&node)?;
         numbers

@@ -70,8 +70,8 @@ pub struct QueryCache {
     changes: u64,
 }
 
-/// The count of guests' file changes when a query was sent to home, used to detect a reply that raced with a
-/// change.
+/// The value of the counter of guests' attribute changes at the time an access check or extended attribute
+/// lookup was sent to home. If the counter has advanced when home replies, the reply is not cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueryGeneration(u64);
 
@@ -85,8 +85,8 @@ impl QueryCache {
             .map(|(_, errno)| *errno)
     }
 
-    /// Samples the count of guests' file changes, to detect a stale reply later. Call before sending a query
-    /// to home.
+    /// Returns the current value of the counter of guests' attribute changes. Call before sending home an
+    /// access check or extended attribute lookup, so that a stale reply can be detected.
     pub fn now(&self) -> QueryGeneration {
         QueryGeneration(self.changes)
     }
@@ -127,7 +127,7 @@ impl QueryCache {
         self.changes += 1;
     }
 
-    /// Invalidates the cached results of an inode.
+    /// Drops the cached access check and extended attribute results of inode `node`.
     pub fn forget(&mut self, node: u64) {
         self.of.remove(&node);
     }

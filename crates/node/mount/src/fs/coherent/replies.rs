@@ -1,4 +1,4 @@
-//! Updates the caches from home's replies and invalidations.
+//! Updates the node's file caches when home answers a FUSE request or reports that files have changed.
 
 use std::sync::{Arc, MutexGuard};
 

@@ -26,7 +26,8 @@ pub struct Revalidation {
 }
 
 impl Revalidation {
-    /// Records that the helper process that makes the kernel refresh file attributes is available.
+    /// Records that the revalidation helper is available. This helper process looks files up so that the
+    /// kernel refreshes their attributes.
     pub fn begin(&self) {
         self.begun.store(true, Ordering::SeqCst);
     }

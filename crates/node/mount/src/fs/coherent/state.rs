@@ -1,5 +1,5 @@
-//! The combined state of all caches, with the counters that detect races between home's replies and guests'
-//! changes.
+//! The state of the FUSE server's caches of home's files, with the counters that detect when a guest's change
+//! has made a reply from home stale.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -41,8 +41,8 @@ pub(super) struct InFlightRequest {
     pub(super) effect: ReplyEffect,
     /// The names and inodes that the request modifies.
     pub(super) touched: Modifications,
-    /// The logical clock of guests' changes and reads when the request was sent, used to detect a stale
-    /// reply.
+    /// The logical time (`State::changes`) at which this FUSE request was sent to home, used to detect a
+    /// stale reply.
     pub(super) changes: u64,
 }
 
@@ -51,7 +51,8 @@ pub(super) struct InFlightRequest {
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
-    /// Upper bound on the time of the last change or read of any inode that is not in `by_node`.
+    /// The logical time assumed for inodes that are not in `by_node`. It is an upper bound on the time of
+    /// their last change or read.
     others: u64,
 }
 
@@ -95,14 +96,14 @@ pub(super) struct State {
     pub(super) links: HashMap<u64, Box<[u8]>>,
     pub(super) links_bytes: usize,
     pub(super) sent: HashMap<u64, InFlightRequest>,
-    /// Requests waiting for home to open a file (for a lock or an asynchronous open), by session-local
-    /// handle.
+    /// The FUSE requests that wait for home to open their file, by node-allocated file handle. They wait if
+    /// the file was opened asynchronously or must be reopened for locking.
     pub(super) waiting: HashMap<u64, Vec<(Opcode, Vec<u8>)>>,
 }
 
 impl State {
-    /// Invalidates the cached state that a guest's request modifies. Call both when the request is sent and
-    /// when home replies.
+    /// Invalidates what the node has cached about the names and inodes in `touched`, which a guest's FUSE
+    /// request modifies. Call both when the request is sent and when home replies.
     pub(super) fn touch(&mut self, touched: &Modifications) -> Vec<HomeResource> {
         if !touched.modifies_anything() {
             return Vec::new();
@@ -127,7 +128,8 @@ impl State {
         !self.changed.is_after(node, changes)
     }
 
-    /// Records a guest's read. Call both when the request is sent and when home replies.
+    /// Records that a guest reads inode `node`, which may change the inode's access time. Call both when the
+    /// FUSE request is sent and when home replies.
     pub(super) fn read(&mut self, node: u64) {
         self.changes += 1;
         self.read.note(node, self.changes);

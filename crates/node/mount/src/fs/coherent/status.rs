@@ -12,7 +12,8 @@ use crate::fs::Request;
 /// Maximum number of cached birth times. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// The `statx` mask `STATX_BASIC_STATS`; `BIRTH` is `STATX_BTIME`.
+/// The `statx` mask bits for the basic attributes (`STATX_BASIC_STATS`) and for the birth time
+/// (`STATX_BTIME`).
 const BASIC: u32 = 0x7ff;
 const BIRTH: u32 = 0x800;
 

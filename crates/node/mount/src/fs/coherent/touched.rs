@@ -14,12 +14,13 @@ use crate::fs::Request;
 pub struct Modifications {
     /// The modified names, each with its directory.
     names: Vec<(u64, Box<[u8]>)>,
-    /// Inodes whose attributes change.
+    /// The inodes whose attributes change because the FUSE request links, unlinks or renames them.
     nodes: Vec<u64>,
-    /// The inodes that the FUSE request modifies directly, as `WRITE` and `SETATTR` do. Such a request may
-    /// return to the guest before home has executed it.
+    /// The inodes that the FUSE request modifies directly, such as the target of a `WRITE` or `SETATTR`. The
+    /// guest may continue before home has executed such a request.
     own: Vec<u64>,
-    /// The inode and end offset of a write at a known position.
+    /// If the FUSE request is a write at a known file offset, the file's inode and the offset at which the
+    /// write ends.
     written: Option<(u64, u64)>,
     /// The affected inodes are unknown, so everything must be invalidated.
     all: bool,
@@ -97,11 +98,9 @@ impl Modifications {
         }
     }
 
-    /// Marks the entry `name` in `directory` as modified by the FUSE request, along with its inode if that is
-    /// cached.
-    ///
-    /// `changes` is true if the request also changes that inode, as `unlink` does. In that case, an uncached
-    /// entry causes all inodes to be marked.
+    /// Records that the FUSE request modifies the entry `name` in `directory`, and the entry's inode if
+    /// known. If the inode is unknown but the request `changes` it, as `unlink` does, all inodes are treated
+    /// as modified.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {
@@ -116,7 +115,7 @@ impl Modifications {
         *self != Self::default()
     }
 
-    /// Returns all inodes whose attributes are known to change.
+    /// Returns all inodes whose attributes the FUSE request is known to change, including parent directories.
     pub fn nodes(&self) -> impl Iterator<Item = u64> {
         let directories = self.names.iter().map(|(directory, _)| directory);
         directories.copied().chain(self.targets())
@@ -127,13 +126,13 @@ impl Modifications {
         &self.names
     }
 
-    /// Returns the inodes that the FUSE request modifies, except for parent directories that only gain or
-    /// lose an entry.
+    /// Returns the inodes that the FUSE request modifies. A directory that only gains or loses an entry is
+    /// not included.
     pub fn targets(&self) -> impl Iterator<Item = u64> {
         self.nodes.iter().chain(&self.own).copied()
     }
 
-    /// Returns whether the only modification of `node` is a write at a known offset.
+    /// Returns whether the FUSE request modifies inode `node` only by writing at a known file offset.
     pub fn writes(&self, node: u64) -> bool {
         self.written.is_some_and(|(written, _)| written == node)
     }

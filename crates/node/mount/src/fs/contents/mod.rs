@@ -87,8 +87,8 @@ struct Table {
     /// The files that can be read from the cache, by inode.
     files: HashMap<u64, Arc<FileManifest>>,
     writers: Writers,
-    /// Number of file chunk hashes added to `files` since it was last cleared. Removing a single file does
-    /// not decrease this count.
+    /// Number of file chunk hashes stored since the `files` table was last cleared. Removing a single file
+    /// from the table does not decrease this count.
     hashes: usize,
 }
 
@@ -99,7 +99,8 @@ pub struct CachedRead {
     known: Arc<FileManifest>,
     offset: u64,
     size: usize,
-    /// The start offset of the request sent to home.
+    /// The file offset from which home is asked to read. It may be below `offset` if the guest's read was
+    /// expanded to whole cache chunks.
     from: u64,
     /// Indices of the file chunks requested from home; empty unless the read was expanded to chunk
     /// boundaries.
@@ -121,7 +122,8 @@ pub struct QueuedRead {
     request: Vec<u8>,
 }
 
-/// File data received from home. The data starts at index `head` of `bytes`.
+/// File data that has arrived from home and has yet to be hashed and cached. The data starts at index `head`
+/// of `bytes`, and belongs at file offset `from`.
 #[derive(Debug)]
 struct ReceivedData {
     flight: Fetch,
@@ -183,7 +185,8 @@ impl ContentCache {
         }
     }
 
-    /// Flags an `OPEN` request if the file's hashes are known, so that home does not send them again.
+    /// Sets `OPEN_HAS_HASHES` in a FUSE `OPEN` if the node has the hashes of all chunks of the file, so that
+    /// home does not send them again.
     pub fn annotate_open(&self, request: &mut Request<'_>) {
         let known = lock(&self.table).files.get(&request.header.node).cloned();
         if known.is_some_and(|known| known.is_complete())
@@ -268,7 +271,7 @@ impl ContentCache {
         self.queue_received(flight, 0, whole.to_vec(), 0);
     }
 
-    /// Queues received data to be hashed and cached.
+    /// Queues file data received from home for a worker thread, which hashes and caches it.
     fn queue_received(&self, flight: Fetch, from: u64, bytes: Vec<u8>, head: usize) {
         let weight = bytes.len();
         let came = ReceivedData {
@@ -283,7 +286,8 @@ impl ContentCache {
         }
     }
 
-    /// Retries the reads that were waiting for a fetch, whether it succeeded or failed.
+    /// Retries the guests' reads that were waiting for the file chunks in `flight`, whether or not the chunks
+    /// have arrived from home.
     fn complete_fetch(&self, flight: &Fetch) {
         if flight.pieces.is_empty() {
             return;
@@ -495,14 +499,16 @@ impl ContentCache {
         self.received.is_busy() || self.disk_writes.is_busy()
     }
 
-    /// Writes pending data to disk at the end of the session.
+    /// Writes all queued file chunks to the node's disk cache at the end of the session. Gives up after
+    /// `FINISH_TIME_MAX`.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;
         self.received.finish(until, |came| self.process_received(came));
         self.disk_writes.finish(until, |kept| self.write(&kept));
     }
 
-    /// Hashes received data, wakes the reads waiting for it, and queues it for the disk.
+    /// Hashes file chunks received from home, caches them in memory and wakes the reads that wait for them.
+    /// Also queues the chunks for the disk cache, unless the same file is installed on the node.
     fn process_received(&self, came: ReceivedData) {
         let ReceivedData {
             flight,
@@ -526,7 +532,8 @@ impl ContentCache {
         }
     }
 
-    /// Queues chunks for the disk cache. If the queue is full, they are fetched again when needed.
+    /// Queues file chunks to be written to the disk cache. If the queue is full, the chunks are not saved,
+    /// and are fetched from home again when needed.
     fn save(&self, batch: DiskBatch) {
         if batch.is_empty() || self.full.load(Ordering::Relaxed) {
             return;
@@ -572,7 +579,8 @@ impl Table {
     }
 }
 
-/// Invalidates the recorded size and hashes of a file whose entry has been dropped from the cache's table.
+/// Marks a file's recorded size and chunk hashes as invalid, after the file has been removed from the table
+/// of cached files.
 fn end(entry: Option<Arc<FileManifest>>) {
     if let Some(known) = entry {
         known.invalidate();

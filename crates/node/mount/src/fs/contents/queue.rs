@@ -81,8 +81,8 @@ impl<T> Queue<T> {
         }
     }
 
-    /// Drains the queue alongside the worker threads and waits for their current items. Gives up at `until`,
-    /// in case the disk hangs.
+    /// Processes the remaining queued items on the calling thread, and waits for the worker threads to finish
+    /// theirs. Gives up at the time `until`, in case the disk hangs.
     pub fn finish(&self, until: Instant, mut work: impl FnMut(T)) {
         let mut inside = lock(&self.inside);
         while inside.is_busy() {

@@ -23,8 +23,8 @@ use super::ContentCache;
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, lock};
 use crate::session::Shared;
 
-/// Maximum number of pending reads that ask home to confirm the node's copy of recently written data instead
-/// of sending it.
+/// Maximum number of pending conditional reads. Such a read carries the hash of data that guests recently
+/// wrote, and home sends the file's data only if it differs.
 const PREDICTIONS_MAX: usize = 64;
 
 /// File size above which a changed file is opened again at home, because getting its new chunk hashes in the
@@ -50,7 +50,8 @@ impl ContentCache {
         lock(&self.table).writers.confirm(node);
     }
 
-    /// Records the effect of a FUSE request that opens, changes or closes a writable file.
+    /// Updates the node's cache of file contents for a FUSE request that opens, changes or closes a writable
+    /// file.
     pub fn note(&self, shared: &Shared, request: &Request<'_>) {
         let node = request.header.node;
         let assembler = || lock(&self.written.assembler);
@@ -138,8 +139,8 @@ impl ContentCache {
         }
     }
 
-    /// Discards the content cache's copy of the data that guests have written to inode `node`. Called if the
-    /// node already stores that data outside this cache, or the kernel has forgotten the inode.
+    /// Discards the data that the cache of file contents has collected from guests' writes to inode `node`.
+    /// Called if the node stores that data elsewhere, or if the kernel has forgotten the inode.
     pub fn discard_written(&self, node: u64) {
         lock(&self.written.assembler).forget(node);
     }

@@ -22,8 +22,8 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long after a memory-mapped file is first read its cached pages survive messages from home that only
-/// concern another file's pages. This lets a program use several mapped files at once.
+/// How long a memory-mapped file's pages stay cached after its first read, provided that home's messages
+/// concern only other files' pages. This grace period lets a program use several mapped files at once.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for home to acknowledge other processes' writeback of mapped pages. Writeback
@@ -36,7 +36,8 @@ const BEHIND_BYTES_MAX: usize = 16 << 20;
 /// A session's state for memory-mapped files that were received from processes at home.
 #[derive(Debug, Default)]
 pub struct MappedObjects {
-    /// The inodes with pages in the kernel's cache, and when each was first read.
+    /// The memory-mapped files that have pages in the node's page cache, by inode, with the time at which
+    /// each file was first read.
     filled: Mutex<HashMap<u64, Instant>>,
     /// Set if the kernel may cache pages of any file in `filled`. Can be checked without locking that table.
     any: AtomicBool,
@@ -140,11 +141,11 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the inodes of the memory-mapped files to drop from the page cache before home's next message
-    /// is delivered, and records them as uncached.
+    /// Returns the inodes of the memory-mapped files whose cached pages must be dropped before home's next
+    /// message is delivered, and records those files as uncached.
     ///
-    /// If that message only answers a page read or writeback, `pages` is the inode of the file concerned.
-    /// That file and recently read files then stay cached.
+    /// If the message only completes a read or writeback of one file's pages, pass that file's inode as
+    /// `pages`. That file and recently read files then stay cached.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();
@@ -161,8 +162,8 @@ impl MappedObjects {
     }
 }
 
-/// Sends the writeback of mapped pages to home. Writeback has no caller, so the deputy of a process that has
-/// the file mapped performs it.
+/// Sends home the dirty pages of a memory-mapped file when the node's kernel writes them back. The FUSE
+/// `WRITE` names no process, so it goes to the deputy of a guest that has the file mapped.
 pub(super) fn write_back(shared: &Arc<Shared>, header: &RequestHeader, body: &[u8]) -> Result<Outcome, i32> {
     let (request, data) = WriteRequest::read_from_prefix(body).map_err(|_| libc::EINVAL)?;
     let handles = &shared.files.handles;

@@ -63,7 +63,7 @@ pub struct PendingOperation {
     interrupted: bool,
     /// The calling thread in the session's pid namespace.
     tid: i32,
-    /// The handle of the socket, pipe or file at home that the request operates on.
+    /// The ID under which the deputy holds open the socket, pipe or file for this FUSE request.
     handle: u64,
     kind: OperationKind,
 }
@@ -132,8 +132,8 @@ enum OperationKind {
     },
     Write {
         shared_offset: bool,
-        /// The write continues a long system call that the kernel has split. On failure the caller sees a
-        /// short count.
+        /// True if this FUSE write is a later part of a long system call that the kernel has split. If this
+        /// part fails, the guest sees a short count instead of the error.
         is_continuation: bool,
     },
     /// The deputy writes back `length` bytes of dirty mapped pages. If the node's kernel is waiting for the

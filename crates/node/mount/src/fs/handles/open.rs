@@ -102,8 +102,8 @@ pub(super) fn open_reply(unique: u64, handle: u64, stream: bool) -> Vec<u8> {
     data_reply(unique, &[reply.as_bytes()])
 }
 
-/// Opens a special file at home. FUSE does not pass `O_NOCTTY`, so it is read from the arguments of the
-/// caller's system call.
+/// Asks the deputy to open a device or FIFO at home. The FUSE `OPEN` request lacks `O_NOCTTY`, so that flag
+/// is read from the arguments of the guest's system call.
 pub(super) fn open_special(
     shared: &Arc<Shared>,
     header: &RequestHeader,

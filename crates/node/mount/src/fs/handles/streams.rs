@@ -31,17 +31,17 @@ use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 
-/// Maximum size of one read that the node makes directly on a socket passed by a home on the same machine.
-/// The next two constants limit the number and size of the buffers kept for such reads.
+/// Maximum size of a read that a node on home's machine makes directly from a guest's socket. `BUFFERS_MAX`
+/// and `BUFFER_BYTES_MAX` limit the number and size of the buffers pooled for such reads.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive socket writes that a node on home's machine makes synchronous in order to
-/// switch to direct writes.
+/// Maximum number of consecutive attempts by a node on home's machine to start writing directly to a guest's
+/// socket.
 ///
-/// It may write directly to the socket only once home has processed all earlier messages, which the reply to
-/// a synchronous write confirms. If this many attempts fail, other traffic is keeping home busy.
+/// Direct writes are allowed only once home has processed all earlier messages, so each attempt sends a write
+/// to home and waits for the reply. If this many attempts fail, other traffic is keeping home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
@@ -52,7 +52,7 @@ const HUP: u32 = libc::POLLHUP as u32;
 #[derive(Debug, Default)]
 pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
-    /// Total number of read-ahead bytes buffered for all streams.
+    /// Total number of bytes in the node's read-ahead buffers for all sockets and pipes at home.
     waiting: Arc<AtomicUsize>,
     /// Pooled buffers for reading from sockets whose descriptors a home on the same machine has passed to the
     /// node.
@@ -81,7 +81,7 @@ pub enum Read {
 pub struct ReadOptions {
     /// Require the full length (`MSG_WAITALL`).
     pub all: bool,
-    /// Leave the data in the stream (`MSG_PEEK`).
+    /// True if the read must not consume the data that it returns (`MSG_PEEK`).
     pub peek: bool,
 }
 
@@ -215,7 +215,8 @@ impl Streams {
         state.has_read_state().then_some(state.ready)
     }
 
-    /// Returns the cached `struct stat` of a job's output stream, if home has sent one.
+    /// Returns the cached `struct stat` of an output that the job inherited, such as its stdout pipe or
+    /// terminal. Returns `None` unless home has sent one that is still valid.
     pub(super) fn status(&self, handle: u64) -> Option<Vec<u8>> {
         let flow = self.flow(handle)?;
         let state = lock(&flow.state);
@@ -284,8 +285,9 @@ impl Streams {
         Read::Some(count)
     }
 
-    /// Reads directly from a socket whose descriptor home has passed to the node, up to the bytes that home
-    /// has reported as available. Consumes them only after `give` has succeeded.
+    /// Reads up to `count` bytes directly from a socket whose descriptor home has passed to the node. Home
+    /// must have reported those bytes as available. Passes the data to `give`, and removes it from the socket
+    /// only if `give` succeeds.
     fn take(
         &self,
         flow: &Flow,
@@ -344,8 +346,8 @@ impl Streams {
         }
     }
 
-    /// Stores each socket descriptor received from a home on the same machine in the state of its stream, so
-    /// that the node can use the socket directly.
+    /// Stores the descriptors for guests' sockets that a home on the same machine has passed to the node, so
+    /// that the node can read and write those sockets directly.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {

@@ -26,15 +26,15 @@ const HOME_FLAGS: u32 =
 /// The node's state for an object that is open at home, such as a socket, pipe or inherited file.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ObjectState {
-    /// The object is a stream and has no file offset.
+    /// True if the open file at home has no file offset, like a socket or pipe.
     pub(super) stream: bool,
     /// The status flags among [`HOME_FLAGS`] that are set on the open file at home.
     flags: u32,
     /// The file position in the node's kernel after the last operation that moved it. A read or write that
     /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
-    /// Several guests arrived on this node sharing this open file at home, and each has its own FUSE file for
-    /// it. These FUSE files do not see each other's offset changes.
+    /// True if several guests already shared this open file when they arrived on this node. Each then has a
+    /// separate FUSE file, whose offset does not follow the other guests' reads and writes.
     pub(super) several: bool,
     /// The file's size in bytes as last reported by home; unused for sockets and pipes. The node's kernel
     /// denies access to mapped pages beyond it.
@@ -322,7 +322,8 @@ impl Handles {
         self.known().get_mut(&handle).map(change)
     }
 
-    /// Drops the node's state for a socket, pipe or file at home, including its stream buffers and pollers.
+    /// Drops the node's state for a socket, pipe or file at home, including its read-ahead data and the list
+    /// of processes that poll it.
     pub fn forget(&self, handle: u64) {
         self.known().remove(&handle);
         self.streams.closed(handle);
@@ -343,7 +344,8 @@ impl Handles {
             .for_each(|handle| self.forget_if_unused(handle));
     }
 
-    /// Drops the node's state for an object at home, unless a guest has it open or is about to inherit it.
+    /// Drops the node's state for the socket, pipe or file `handle` at home, unless a guest has that handle
+    /// open or is about to inherit it.
     pub(super) fn forget_if_unused(&self, handle: u64) {
         let inherited = lock(&self.inherited);
         if !inherited.contains(&handle) && self.get(handle).is_some_and(|known| known.opens == 0) {
@@ -416,8 +418,9 @@ impl Handles {
         });
     }
 
-    /// Sets whether the node itself serves a guest's mailbox socket (`lent` is true) or forwards its
-    /// operations to home. Processes polling the socket must poll again when home takes over.
+    /// Sets whether calls on a guest's mailbox socket are answered by the node (`lent` is true) or forwarded
+    /// to home. This discards the cached poll events, so processes that poll the socket must poll again when
+    /// home takes over.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }

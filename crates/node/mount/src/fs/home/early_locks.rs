@@ -122,7 +122,8 @@ struct Table {
     /// Whether a program called `flock` right after it last created a file, by executable, access mode and
     /// permissions.
     predictions: HashMap<CreatePattern, bool>,
-    /// Whether the thread that releases expired speculative `flock` locks on new files is running.
+    /// True while a thread is running to release the expired `flock` locks that home took speculatively on
+    /// new files.
     watched: bool,
 }
 

@@ -53,7 +53,8 @@ impl LockedFiles {
         lock(&self.files).remove(&handle);
     }
 
-    /// Allocates an ID for a dummy lock test, whose FUSE request reveals the file handle behind a descriptor.
+    /// Allocates an ID for a dummy `GETLK` request on a guest's descriptor. The request's only purpose is to
+    /// show the FUSE server the descriptor's file handle.
     pub fn new_probe(&self) -> u32 {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
@@ -77,8 +78,8 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// Removes and returns the FUSE file handle of the descriptor on which the sandbox's init process made
-    /// the dummy `GETLK` request with ID `question`. Returns `None` unless that open file holds a lock.
+    /// Removes and returns the FUSE file handle found by probe `question`, a dummy `GETLK` request on a
+    /// guest's descriptor. Returns `None` unless the probed file holds a lock.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

@@ -329,7 +329,7 @@ impl Driver for Home {
 }
 
 impl Home {
-    /// Serves a request from the caches, or forwards it to home.
+    /// Answers a FUSE request on home's file tree from the node's caches, or forwards the request to home.
     pub(super) fn relay(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, i32> {
         let unique = request.header.unique;
         if let Some(reply) = self.answer_unflushed(shared, &request) {

@@ -44,8 +44,8 @@ pub enum PendingRequest {
     Open(PendingOpen),
     /// A synchronous write.
     Write {
-        /// Identifies the earlier asynchronous writes that home will have executed when it replies to this
-        /// one. `None` if the file is not tracked for write-behind.
+        /// Identifies the file's earlier asynchronous writes, which home's reply to this synchronous write
+        /// confirms. `None` if the node does not track asynchronous writes for the file.
         settling: Option<SyncPoint>,
         /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,

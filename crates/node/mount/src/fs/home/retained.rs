@@ -50,9 +50,10 @@ struct Retained {
     /// True if this temporary file is a compiler's assembly output (`.s`). Writes to such a file are reported
     /// to home in batches, so its modification time there may lag.
     is_assembly: bool,
-    /// True once copying this temporary file to home has begun, after which writes go to both copies. The
-    /// mutex is held while data is sent, so that older data never follows newer; the thread that delivers
-    /// replies does not take it.
+    /// True once the node has begun copying this temporary file to home; later writes go to both copies.
+    ///
+    /// The mutex is held while the file's data is sent, so that older data never follows newer. The thread
+    /// that delivers home's replies does not take this mutex.
     is_mirrored: Mutex<bool>,
     /// The number of lookups of this temporary file that the kernel has dropped with `FUSE_FORGET`. Home is
     /// not told while the node stores the file's data, so that the inode ID stays valid.
@@ -67,11 +68,11 @@ enum Awaited {
     },
     Truncate(Arc<Retained>, u64),
     Allocate(Arc<Retained>, AllocateRequest),
-    /// The request asks home for the link count of the temporary file with this inode. If it is 0, the file
-    /// was deleted, so free the node's copy of its data.
+    /// Home's reply carries the link count of the temporary file with this inode. A count of 0 means that the
+    /// file was deleted, so the node frees its copy of the data.
     LinkCount(u64),
-    /// The request finishes copying the temporary file with this inode to home. On success, free the node's
-    /// copy; in either case, send the errno or 0 to the channel.
+    /// Home's reply says whether it has stored the data of the temporary file with this inode. If so, the
+    /// node frees its own copy. The `Sender` is given the errno, or 0 on success.
     Spill(u64, Sender<i32>),
 }
 
@@ -380,8 +381,8 @@ impl RetainedFiles {
 }
 
 impl Retained {
-    /// Creates the node's backing file for a private temporary file. Returns `None` if the `count` existing
-    /// ones already use half of the descriptor limit.
+    /// Creates an unnamed file on the node to store the data of a guest's temporary file. Returns `None` on
+    /// error, or if `count`, the number of such files already open, has reached half of `RLIMIT_NOFILE`.
     fn new(count: usize, is_assembly: bool) -> Option<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
@@ -435,7 +436,8 @@ impl Retained {
         self.data.write_all_at(&data[..length], offset).map(|()| offset)
     }
 
-    /// Repeats the effect of a `fallocate` on the size and contents. Only home reserves space.
+    /// Applies a guest's `fallocate` to the size and contents of the node's copy of a temporary file. Disk
+    /// space is reserved only at home.
     fn allocate(&self, range: &AllocateRequest) -> io::Result<()> {
         let (mode, end) = (
             FallocateFlags::from_bits_retain(range.mode),

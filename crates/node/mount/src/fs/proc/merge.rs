@@ -16,7 +16,8 @@ pub enum Merged {
 /// processors.
 const NODE_FIELDS: [std::ops::RangeInclusive<usize>; 4] = [9..=15, 20..=21, 23..=37, 39..=51];
 
-/// The keys of `status` taken from the node, in addition to those that start with one of [`NODE_PREFIXES`].
+/// The fields of a guest's `/proc/PID/status` that come from the node's kernel rather than from home. Fields
+/// that start with one of [`NODE_PREFIXES`] also come from the node.
 const NODE_KEYS: [&str; 13] = [
     "FDSize",
     "HugetlbPages",
@@ -84,8 +85,9 @@ fn limits(home: &str, node: &str) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Chooses the process state to report. Stopped and dead states come from home, running and sleeping from the
-/// node. Stops by the tracer are shown as running.
+/// Chooses the process state to show in a guest's `/proc/PID` files: the deputy's (`home`) if it is stopped
+/// or dead, otherwise the guest's (`node`). A guest that is stopped only by the tracer, or is reading its
+/// `own` file, is shown as running.
 fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a str {
     match (home.as_bytes().first(), node.as_bytes().first()) {
         (Some(b'T' | b't' | b'Z' | b'X'), _) => home,

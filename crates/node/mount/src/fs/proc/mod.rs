@@ -29,8 +29,9 @@ pub use merge::Merged;
 /// The files in `/proc` that describe the node's CPUs and memory.
 pub const NODE_FACTS: [&str; 6] = ["cpuinfo", "meminfo", "stat", "loadavg", "vmstat", "uptime"];
 
-/// The entries of `/proc/PID` that the node's kernel serves. The first three are symbolic links in a real
-/// procfs too; `cwd` is followed on the node, but `readlink` on it is answered by home.
+/// The entries of a guest's `/proc/PID` that afield implements as symlinks into the node's procfs. The first
+/// three are symlinks in a real procfs too. The node resolves paths through `cwd`, but home answers a
+/// `readlink` of `cwd`.
 const NODE_ENTRIES: [&str; 32] = [
     "exe",
     "root",
@@ -66,8 +67,8 @@ const NODE_ENTRIES: [&str; 32] = [
     "wchan",
 ];
 
-/// Number of `/proc/PID` links (`exe` and `root`) for which `readlink` returns the target reported by the
-/// node's kernel. They come first in `NODE_ENTRIES`.
+/// Number of leading entries in `NODE_ENTRIES` (`exe` and `root`) for which a guest's `readlink` gets the
+/// link target from the node's procfs.
 const LINKS: usize = 2;
 
 /// Number of leading entries in `NODE_ENTRIES` that are natively symbolic links.
@@ -77,8 +78,8 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// Added to an index into [`NODE_ENTRIES`] to form the upper half of the inode ID of a `/proc/PID` symlink.
-/// The values 1 and 2 are taken by `/proc/self` and `/proc/thread-self`.
+/// The first number available for identifying a `/proc/PID` symlink in the upper half of its inode ID. Entry
+/// `i` of [`NODE_ENTRIES`] uses `FIRST_NAME + i`; `/proc/self` and `/proc/thread-self` use 1 and 2.
 const FIRST_NAME: u64 = 3;
 
 /// Maximum number of bytes fetched from a deputy's `/proc/PID/stat`, `status` or `limits` file, in a single
@@ -93,7 +94,7 @@ const KNOWN_MAX: usize = 1 << 16;
 /// regenerate the text.
 const TEXTS_MAX: usize = 4096;
 
-/// The FUSE driver for guests' `/proc` entries.
+/// The part of the FUSE server that serves `/proc/self` and guests' `/proc/PID` entries.
 #[derive(Debug, Default)]
 pub struct Proc {
     /// Home's inode ID of `/proc`, once it has been looked up.
@@ -105,7 +106,7 @@ pub struct Proc {
     texts: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
-/// Identifies the guest's `/proc/PID` directory or file that an inode ID from home refers to.
+/// What an inode in home's `/proc` represents: a guest's `/proc/PID` directory, or a file in that directory.
 #[derive(Debug, Clone, Copy)]
 enum ProcInode {
     /// The `/proc/PID` directory of the guest with this pid.
@@ -114,7 +115,7 @@ enum ProcInode {
     File(u32, Merged),
 }
 
-/// The `/proc` entry that a lookup forwarded to home will resolve.
+/// The `/proc` file or directory named by a FUSE lookup, remembered until home replies with its inode ID.
 #[derive(Debug, Clone, Copy)]
 pub struct ProcLookup(Target);
 
@@ -141,7 +142,7 @@ pub struct MergedRead {
 }
 
 impl MergedRead {
-    /// Returns the range of `whole` that this read requests.
+    /// Returns the bytes that this FUSE read asks for, given the `/proc` file's complete text `whole`.
     fn part<'a>(&self, whole: &'a [u8]) -> &'a [u8] {
         let start = usize::try_from(self.offset).map_or(whole.len(), |offset| offset.min(whole.len()));
         let end = start.saturating_add(self.size as usize).min(whole.len());
@@ -159,14 +160,15 @@ pub enum Read {
     Rest(Vec<u8>),
 }
 
-/// A `/proc` symlink that is served locally instead of by home. The value is encoded in the link's inode ID.
+/// A `/proc` symlink, such as `/proc/self`, that the node serves without asking home. The variant and its
+/// fields are encoded in the symlink's inode ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Link {
     Own,
     OwnThread,
     /// A thread's `/proc/TID` entry, which can be looked up but does not appear in listings of `/proc`.
     Thread(u32),
-    /// An entry of `/proc/PID`: the index into [`NODE_ENTRIES`] and the pid.
+    /// The symlink `/proc/PID/NAME`. The fields are the index of `NAME` in [`NODE_ENTRIES`], and the pid.
     Name(usize, u32),
 }
 
@@ -195,8 +197,8 @@ impl Link {
 }
 
 impl Proc {
-    /// Classifies a lookup if it is for `/proc`, a guest's `/proc/PID`, or its `stat`, `status` or `limits`
-    /// file.
+    /// Returns what a FUSE lookup names, if that is `/proc`, a guest's `/proc/PID` directory, or the `stat`,
+    /// `status` or `limits` file in such a directory.
     pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let node = request.header.node;
@@ -253,8 +255,8 @@ impl Proc {
         lock(&self.texts).remove(&handle);
     }
 
-    /// If a request reads a guest's `stat`, `status` or `limits` file, returns the guest's thread group
-    /// leader and which file it is.
+    /// If a FUSE request reads a guest's `/proc/PID/stat`, `status` or `limits`, returns the ID of that
+    /// guest's main thread and which of the three files is read.
     pub fn merged_file_of(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
@@ -272,8 +274,9 @@ impl Proc {
     /// Handles a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns `None` for other
     /// files.
     ///
-    /// The read is either served from cached text, or rewritten to fetch the deputy's whole file from home.
-    /// That file is later merged with `half`, the guest's file from the node's kernel.
+    /// These files combine fields of the deputy at home with fields of the guest; `half` is the guest's file
+    /// as read from the node's kernel. Unless cached text can serve the read, `request` is rewritten to fetch
+    /// the deputy's whole file.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -303,7 +306,8 @@ impl Proc {
         Some(Read::Merge(reading))
     }
 
-    /// Returns whether the `/proc` driver handles a lookup.
+    /// Returns whether a FUSE lookup names one of the `/proc` symlinks that the node serves itself, such as
+    /// `/proc/self`.
     pub fn wants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         self.link_of(shared, request).is_some()
     }
@@ -420,9 +424,11 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// If thread `tid` is in a system call that does not follow a final symlink, such as `lstat`, returns the
-/// address of the path argument. Ignores `readlink` if the `/proc` entry is natively a symlink (`is_link`),
-/// because the FUSE server answers that call itself.
+/// If thread `tid` is in `lstat` or another system call that does not follow a final symlink, returns the
+/// address of the path argument.
+///
+/// `is_link` means that the file being looked up is a symlink in a real procfs too. `readlink` then yields
+/// `None`, because the FUSE server answers that call itself.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;
@@ -436,7 +442,8 @@ fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     }
 }
 
-/// Returns the path address if the thread is opening a file with `O_NOFOLLOW`.
+/// If thread `tid` is in `open` or `openat` with `O_NOFOLLOW`, returns the address of the call's path
+/// argument.
 fn path_opened(tid: i32) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let (path, flags) = match number as i64 {
@@ -452,8 +459,9 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
     path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
 
-/// Sends the lookup `reply` for an `O_NOFOLLOW` open of a `/proc` file or directory that afield implements as
-/// a symbolic link. If that entry is the last path component, the tracer repeats the open without the flag.
+/// Sends the FUSE lookup `reply` for the `/proc` entry `name` during an `open` with `O_NOFOLLOW`. afield
+/// implements the entry as a symlink, so if it is the last path component, the tracer repeats the `open`
+/// without that flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -467,9 +475,9 @@ fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, pa
     }));
 }
 
-/// Looks up a `/proc/PID` entry that afield implements as a symbolic link, for a call such as `lstat` that
-/// does not follow links. If it is the last path component, the call gets home's entry instead, which has the
-/// real file type.
+/// Serves a FUSE lookup in `/proc/PID` for a system call that does not follow symlinks, such as `lstat`. If
+/// `name` is the last path component, home answers the lookup, so that the guest sees the real file type.
+/// Otherwise the result is afield's symlink into the node's procfs.
 fn look_up_unfollowed(
     shared: &Arc<Shared>,
     (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),
@@ -499,8 +507,9 @@ fn look_up_unfollowed(
     }));
 }
 
-/// Handles `READLINK`. Path resolution gets the target in the sandbox's procfs; an explicit `readlink` gets
-/// the target that it would see without afield.
+/// Serves a FUSE `READLINK` of one of afield's `/proc` symlinks. If the kernel is resolving a path, the
+/// target leads into the node's procfs. If the guest called `readlink`, it gets the same result as without
+/// afield.
 fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result<Outcome, i32> {
     let (tid, own) = shared.guests.find_inner(inner).ok_or(libc::ENOENT)?;
     let hidden = format!("/{HIDDEN_DIRECTORY}/{}", super::handles::HIDDEN_PROC);

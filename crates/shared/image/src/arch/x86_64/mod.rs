@@ -115,7 +115,7 @@ impl Registers {
         self.cs == CODE_64
     }
 
-    /// Returns registers with which the thread repeats its system call.
+    /// Returns a copy of these registers, rewound so that the thread executes its current system call again.
     #[must_use]
     pub fn before_call(&self) -> Self {
         Self {
@@ -126,7 +126,7 @@ impl Registers {
         }
     }
 
-    /// Returns registers with which the thread's system call has returned `result`.
+    /// Returns a copy of these registers, set up as if the thread's system call had returned `result`.
     #[must_use]
     pub fn after_call(&self, result: i64) -> Self {
         Self {

@@ -8,11 +8,12 @@ use crate::sys::memory::{self, Span};
 
 /// How far above the stack pointer to search for a signal frame.
 const SEARCH_BYTES: u64 = 32 << 10;
-/// Offsets in `struct rt_sigframe`, which starts with the handler's return address.
+/// Offset of the saved instruction pointer in `struct rt_sigframe`, counted from the signal handler's return
+/// address.
 const INSTRUCTION_POINTER: usize = 176;
 const STATE_POINTER: usize = 232;
 const SIGNAL_MASK: usize = 304;
-/// Offsets of `magic1` and `xstate_size` in the saved register state.
+/// Offset of the `magic1` field in the FPU state saved in a signal frame.
 const MAGIC: usize = 464;
 const STATE_BYTES: usize = 480;
 /// `FP_XSTATE_MAGIC1`, which the kernel writes into a signal frame's saved FPU state. Used to recognize

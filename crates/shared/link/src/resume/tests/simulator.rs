@@ -86,7 +86,7 @@ pub struct Faults {
 /// One simulated end: the state machine under test and its transport state.
 pub struct End {
     pub core: Option<Core>,
-    /// The index of the active connection.
+    /// The index of the simulated connection that this end of the session is using, if any.
     on: Option<usize>,
     /// The speed of this simulated machine's clock, in microseconds per simulated second.
     rate: u64,
@@ -107,8 +107,8 @@ pub struct End {
 pub struct Sender {
     pub ordered: u64,
     pub data: [u64; 4],
-    /// Number of bulk data frames sent before the last fence (a frame that overtakes nothing). The fence and
-    /// all later in-order frames must arrive after these data frames.
+    /// Number of bulk data frames sent before the latest `Class::Fence` frame. They must all arrive before
+    /// that frame and before any later in-order frame.
     fences: u64,
 }
 

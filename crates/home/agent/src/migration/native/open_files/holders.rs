@@ -29,8 +29,8 @@ pub(super) struct Holders {
 struct Scan {
     pipes: HashSet<Vec<u8>>,
     epolls: Vec<(Other, u32)>,
-    /// The scan could not read the descriptors of the parent or a descendant of the migrating process, so any
-    /// pipe may be shared.
+    /// Whether the search for other users of the migrating process's pipes failed to read the descriptors of
+    /// its parent or of a descendant. If so, any pipe may be shared.
     is_incomplete: bool,
 }
 

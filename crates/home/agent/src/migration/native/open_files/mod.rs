@@ -226,7 +226,8 @@ impl Entry {
         open_files::refuse(row, self.number, &self.link)
     }
 
-    /// If this descriptor is one of the process's own `/proc/PID` files, returns how the node reopens it.
+    /// If this descriptor refers to one of the migrating process's own `/proc/PID` files, returns the
+    /// information that the node needs to reopen the file.
     fn process_file(&self, pid: u32, image: &mut Image) -> Option<Inherited> {
         let name = str::from_utf8(&self.link)
             .ok()?

@@ -14,8 +14,8 @@ use super::tree::NEW_DURATION;
 /// home. The synchronous creations reveal other processes that compete for the same names. The threshold also
 /// spares programs that create few files the risk of late errors.
 const SYNCHRONOUS_CREATIONS: u32 = 8;
-/// The `Creator::score` from which a process is treated as an archive extractor, whose `mkdir`, `symlink` and
-/// `O_EXCL` opens need not wait for home.
+/// The minimum `Creator::score` at which a process counts as an archive extractor. Such a process need not
+/// wait for home in `mkdir`, `symlink` or an `O_EXCL` open.
 const UNPACKER_SCORE: u32 = 8;
 /// Maximum number of tracked processes. The table is cleared on overflow.
 const CREATORS_MAX: usize = 1024;
@@ -31,11 +31,12 @@ pub(super) enum Deferrable {
     /// The process need not wait for home when it creates a file with a write-only `open` that would succeed
     /// even if the file existed.
     Overwrites,
-    /// Like `Overwrites`, plus what an archive extractor needs: `mkdir`, `symlink`, write-only `O_EXCL`
-    /// opens, attribute changes and `copy_file_range`.
+    /// The process need not wait for home in the calls that an archive extractor makes: `mkdir`, `symlink`,
+    /// write-only `O_EXCL` opens, attribute changes and `copy_file_range`. Includes the `Overwrites` level.
     Unpacking,
-    /// Like `Unpacking`, plus creations with `O_RDWR`. If the process maps such a file, `/proc/PID/maps`
-    /// shows a placeholder instead of home's inode number.
+    /// The process need not wait for home even when it creates a file with `O_RDWR`. If it then maps the
+    /// file, `/proc/PID/maps` shows a placeholder instead of home's inode number. Includes the `Unpacking`
+    /// level.
     Everything,
 }
 
@@ -44,8 +45,8 @@ struct Creator {
     /// The program is known to unpack or copy trees.
     is_known: bool,
     creations: u32,
-    /// How much the process behaves like an archive extractor. Rises by two when it sets a modification time,
-    /// and falls by one when it creates a file.
+    /// A score of how much the process behaves like an archive extractor. Setting a file's modification time
+    /// adds two points, and creating a file subtracts one.
     score: u32,
     last_creation: Instant,
 }
@@ -99,7 +100,8 @@ impl Creators {
     }
 }
 
-/// Returns whether a file name suggests a lock, which even unpackers such as `git` take.
+/// Returns whether `name` looks like the name of a lock file. Even programs that create files in bulk, such
+/// as `git`, use lock files.
 pub(super) fn is_lock_name(name: &[u8]) -> bool {
     let name = name.to_ascii_lowercase();
     ["lock", ".lck", ".pid"]

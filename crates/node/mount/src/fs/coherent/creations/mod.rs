@@ -38,7 +38,8 @@ const NAME_BYTES_MAX: usize = 143;
 /// A FUSE request that the node has reported to the guest as successful, but that home has not answered yet.
 #[derive(Debug)]
 struct Unconfirmed {
-    /// The ID of the existing inode that the request changes.
+    /// The ID of the existing inode that this FUSE request changes. If the request creates a file, this is
+    /// the parent directory.
     changed: u64,
     /// The ID of the inode that this FUSE request creates, if any.
     created: Option<u64>,
@@ -80,11 +81,11 @@ impl Creations {
         }
     }
 
-    /// Handles home's reply to a synchronous `CREATE`, `MKDIR` or `SYMLINK`. The reply may grant a lease on a
-    /// directory, during which guests can create entries there without waiting for home.
+    /// Handles home's reply to a synchronous FUSE `CREATE`, `MKDIR` or `SYMLINK`. The reply may allow guests,
+    /// for a limited time, to create entries in a directory without waiting for home.
     ///
-    /// `fresh` holds the file attributes from the reply, except those that a concurrent request may have made
-    /// stale.
+    /// `fresh` holds the file attributes from the reply, except those that a concurrent FUSE request may have
+    /// made stale.
     pub(super) fn replied(&mut self, sent: &InFlightRequest, fresh: &[&PostOpAttributes]) {
         if !matches!(
             sent.opcode,
@@ -105,13 +106,14 @@ impl Creations {
         }
     }
 
-    /// Handles home's report that another process has changed an inode. Later requests on that inode wait for
-    /// home's reply.
+    /// Removes an inode from the table of newly created files when home reports that another process has
+    /// changed it. Later FUSE requests on that inode therefore wait for home's reply.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         self.tree.changed(change);
     }
 
-    /// Drops the record of an inode that the kernel has forgotten.
+    /// Removes inode `node` from the table of newly created files and directories, because the kernel has
+    /// forgotten the inode.
     pub(super) fn forget(&mut self, node: u64) {
         self.tree.remove(node);
     }
@@ -131,12 +133,12 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Stops rejecting home's prefetched replies about inode `node`, unless a guest has modified the inode
-    /// after logical time `changes`.
+    /// Accepts prefetched FUSE replies about inode `node` again, unless a guest has modified the inode after
+    /// logical time `changes`.
     ///
-    /// Call only once home has answered a FUSE request sent at that time, which proves that home has executed
-    /// all earlier write-behind requests. The answer must not have overtaken a cache invalidation, because
-    /// stale prefetched replies may be queued behind the invalidation.
+    /// Call only after home has answered a FUSE request sent at that time, which proves that home has
+    /// executed all earlier asynchronous changes. Home's answer must not have overtaken a cache invalidation,
+    /// because stale prefetched replies may be queued behind the invalidation.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -146,11 +148,12 @@ impl State {
         }
     }
 
-    /// Replaces predicted file attributes with the real ones when home replies to FUSE request `unique`. Does
-    /// nothing unless the node had already answered that request with a prediction. Failures and other
-    /// unexpected results need no handling here, because home reports them as cache invalidations.
+    /// Handles home's reply to FUSE request `unique`, if the node had already answered that request with
+    /// predicted file attributes: replaces them with the real ones. `passing` is true if the reply has
+    /// overtaken an unfinished cache invalidation.
     ///
-    /// `passing` is true if an earlier cache invalidation is still in progress.
+    /// Failures and other unexpected results need no handling here, because home reports them as cache
+    /// invalidations.
     pub(super) fn confirm_deferred(
         &mut self,
         files: &Files,
@@ -188,9 +191,11 @@ impl State {
 }
 
 impl Coherence {
-    /// Answers a lookup in a directory that a guest has created, or returns `None` if home must be asked.
-    /// `accepts_placeholders` returns true if a provisional inode number will do, because the guest's system
-    /// call can neither reveal it nor open the file.
+    /// Answers a FUSE lookup in a directory that a guest has created, or returns `None` if home must be
+    /// asked.
+    ///
+    /// The answer may contain a provisional inode number if `accepts_placeholders` returns true. That is safe
+    /// when the guest's system call neither reports the number nor opens the file.
     pub fn look_up_new(
         &self,
         request: &Request<'_>,

@@ -6,7 +6,7 @@
 
 use afield_abi::fuse::{EntryReply, ROOT_INODE};
 
-/// The latest replies to lookups of `/proc`, and of `/proc/PID` by that process.
+/// Home's latest replies to two FUSE lookups: that of `/proc`, and a guest's lookup of its own `/proc/PID`.
 #[derive(Debug, Default)]
 pub(in crate::fs::coherent) struct ProcPath {
     root: Option<EntryReply>,

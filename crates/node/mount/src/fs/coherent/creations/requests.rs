@@ -38,8 +38,7 @@ struct Creation<'a> {
     /// The file type and permissions, after applying the umask.
     mode: u32,
     size: u64,
-    /// The lowest `Deferrable` level that a process needs for this request to be acknowledged without waiting
-    /// for home.
+    /// The lowest `Deferrable` level at which a process may create this file without waiting for home.
     needs: Deferrable,
 }
 
@@ -89,11 +88,13 @@ impl<'a> Creation<'a> {
     }
 }
 
-/// An attempt to answer one FUSE request before home has executed it, made with the caches locked. Its
-/// methods return the body of the reply for the kernel, or `None` if the request must wait for home.
+/// The state for answering one FUSE request before home has executed it. The node's file caches stay locked
+/// meanwhile.
+///
+/// The methods return the body of the FUSE reply, or `None` if the guest must wait for home.
 struct Deferral<'a> {
     state: &'a mut State,
-    /// The header with which the request goes to home.
+    /// The header to put on this FUSE request when it is sent to home.
     header: RequestHeader,
     now: Instant,
     /// The inode references and file handles to release at home once the caches are unlocked. They come from

@@ -9,22 +9,25 @@ use afield_link::invalidation::Change;
 /// How long the node may acknowledge creations in a directory itself after home has reported ample free space
 /// there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long the record of a newly created inode stays usable after its `lease_until`, the time at which file
-/// creations must wait for home again.
+/// How long the node keeps using its record of a newly created file or directory after the record's
+/// `lease_until` time has passed.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
-/// Maximum number of inodes and names recorded. The record is cleared on overflow.
+/// Maximum total number of inodes and names in the table of newly created files and directories. The table is
+/// cleared on overflow.
 const RECORDS_MAX: usize = 1 << 17;
-/// Maximum number of names in a recorded directory; below every supported file system's limit on subdirectories.
+/// Maximum number of entries that the node tracks in one newly created directory. The value is below every
+/// supported file system's limit on subdirectories.
 const NAMES_MAX: usize = 30_000;
 
 /// A file, directory or symbolic link that a guest has created.
 #[derive(Debug)]
 pub(super) struct NewInode {
-    /// The inode ID of the directory in which it was created.
+    /// The inode ID of the directory in which the guest created this inode.
     pub(super) parent: u64,
-    /// Predicted attributes, which the kernel needs in replies but must not cache.
+    /// The attributes that the node predicts for this new inode. FUSE replies must contain attributes, but
+    /// the kernel must not cache these.
     pub(super) attributes: Attributes,
-    /// The time until which creations in this directory may be deferred.
+    /// The time until which guests may create entries in this directory without waiting for home.
     pub(super) lease_until: Instant,
     /// Every name that may exist in this directory, with its inode ID if that is known.
     pub(super) names: HashMap<Box<[u8]>, Option<u64>>,
@@ -34,13 +37,13 @@ pub(super) struct NewInode {
 #[derive(Debug, Default)]
 pub(super) struct NewTree {
     inodes: HashMap<u64, NewInode>,
-    /// Total number of names in all recorded directories.
+    /// Total number of directory entries tracked for all the newly created directories in `inodes`.
     names: usize,
 }
 
 impl NewTree {
-    /// Returns the record of an inode that a guest has created, unless its `lease_until` passed more than
-    /// `NEW_DURATION` ago.
+    /// Returns the record of the newly created inode `node`. Returns `None` if there is no record, or if the
+    /// record's `lease_until` time passed more than `NEW_DURATION` ago.
     pub(super) fn recent(&mut self, node: u64, now: Instant) -> Option<&mut NewInode> {
         self.inodes
             .get_mut(&node)
@@ -81,8 +84,8 @@ impl NewTree {
         }
     }
 
-    /// Extends the time during which creations in `directory` need not wait for home, if home reports ample
-    /// free space. Otherwise makes creations wait again in all directories.
+    /// Extends the time during which guests may create files in `directory` without waiting for home, if home
+    /// has reported ample free space (`is_ample`). Otherwise withdraws that permission for all directories.
     pub(super) fn renew(&mut self, directory: u64, is_ample: bool, now: Instant) {
         match self.recent(directory, now) {
             Some(inode) if is_ample => inode.lease_until = now + LEASE_DURATION,

@@ -49,7 +49,8 @@ pub(super) struct State {
     pub(super) direct: Option<DirectSocket>,
     /// True if the socket or pipe at home has more readable data than home has sent to the node so far.
     pub(super) more: bool,
-    /// Home has more data for this stream, but will send it only on request.
+    /// True if home has more data for this socket or pipe, but will send that data only when the node asks
+    /// for it.
     pub(super) held: bool,
     /// The cached poll events (`POLL*`) of the socket or pipe at home.
     pub(super) ready: u32,
@@ -88,8 +89,9 @@ impl std::fmt::Debug for Parked {
 #[derive(Debug)]
 pub(super) struct DirectSocket {
     pub(super) connection: Arc<Connection>,
-    /// Number of bytes that home has reported as readable on the socket, of which `taken` have been read.
-    /// Both counts restart when home sends the socket's full state instead of an incremental update.
+    /// Number of bytes that home has reported as readable on this socket; `taken` counts those that guests
+    /// have read. Both counts restart when home sends the socket's full state instead of an incremental
+    /// update.
     pub(super) announced: u64,
     pub(super) taken: u64,
 }
@@ -213,8 +215,9 @@ impl State {
             && self.spent.saturating_add(self.cost(bytes)) <= self.limit
     }
 
-    /// Returns how much a write of `bytes` bytes counts against home's flow-control limit. This includes
-    /// kernel buffer overhead, except for outputs that the job inherited.
+    /// Returns the flow-control credit that an asynchronous write of `bytes` bytes consumes. The cost
+    /// includes the buffer overhead in home's kernel, unless the write goes to an inherited output such as
+    /// stdout.
     pub(super) fn cost(&self, bytes: usize) -> u64 {
         match self.output {
             true => bytes as u64,
