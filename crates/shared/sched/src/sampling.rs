@@ -54,6 +54,12 @@ impl Sampler {
         let mut due: Vec<usize> = (0..self.nodes.len())
             .filter(|&node| self.nodes[node].due <= limit)
             .collect();
+        // With a uniform choice, some reports would get many times older than the average.
+        let candidates = QUERIES_MAX.max(self.nodes.len() / 8);
+        if !has_new && due.len() > candidates {
+            due.select_nth_unstable_by_key(candidates, |&node| self.nodes[node].due);
+            due.truncate(candidates);
+        }
         // A partial Fisher-Yates shuffle.
         for place in 0..due.len().min(QUERIES_MAX) {
             let other = place + self.random.index(due.len() - place);
