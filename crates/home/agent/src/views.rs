@@ -47,8 +47,8 @@ impl fmt::Debug for Grants {
 #[derive(Default)]
 pub(crate) struct Views {
     in_use: Mutex<InUse>,
-    /// The access limits last read from the configuration for each untrusted node. Used when no client
-    /// supplies a configuration, and while a configuration is invalid.
+    /// The access limits last read from a configuration file for each untrusted node. They stay in force when
+    /// a client, such as `afield run`, supplies no configuration or an invalid one.
     grants: Mutex<HashMap<Place, Grant>>,
     pub(crate) temporary: Arc<TemporaryNames>,
     /// The directories that jobs on restricted nodes have used as `TMPDIR`.
@@ -89,8 +89,9 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns the access allowed to a node that the client's or the agent's configuration restricts.
-    /// `environment` is the client's, or empty.
+    /// Returns what the node at `place` may access at home, or `None` if no configuration restricts that
+    /// node. Reads the configuration of home's daemon, and the one that a client's `environment` selects,
+    /// unless `environment` is empty.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;

@@ -27,13 +27,14 @@ const VERSION: u32 = 1;
 /// contents. The last such record is the valid one.
 const STATE: u64 = 0;
 
-/// Maximum size of a record, before or after compression.
+/// Maximum size of one record in a checkpoint file, both before and after compression.
 const RECORD_BYTES_MAX: u64 = 1 << 30;
 
 /// Maximum amount of data that [`Writer::defer`] keeps in memory.
 const DEFERRED_BYTES_MAX: usize = 256 << 20;
 
-/// Amount of data after which the disk starts writing, so that it works in parallel with the compressor.
+/// Number of bytes appended to a checkpoint file between requests to start writeback. Early writeback lets
+/// disk I/O overlap with compression.
 const WRITEBACK_BYTES: u64 = 16 << 20;
 
 /// The first 16 bytes of a BLAKE3 hash.
@@ -44,7 +45,7 @@ type Checksum = [u8; 16];
 struct Header {
     magic: [u8; 8],
     version: U32,
-    /// The offset at which the last committed record ends.
+    /// The length of the checkpoint file as of its last commit. Readers ignore any bytes beyond it.
     length: U64,
     checksum: Checksum,
 }
@@ -251,7 +252,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns whether the writer's path leads to its file, which the user may have removed or renamed.
+    /// Returns whether the checkpoint's path refers to the file that this writer has open. The user may have
+    /// removed or renamed that file.
     pub fn is_published(&self) -> bool {
         let identity = |status: rustix::fs::Stat| (status.st_dev, status.st_ino);
         rustix::fs::stat(&self.path).map(identity) == rustix::fs::fstat(&self.file).map(identity)
@@ -277,7 +279,7 @@ pub(crate) fn temporary_name() -> String {
 pub struct Reader {
     file: File,
     path: PathBuf,
-    /// Each record's header, and the offset of its data.
+    /// The header of each record in the checkpoint file, with the file offset of the record's data.
     records: Vec<(RecordHeader, u64)>,
 }
 
@@ -362,7 +364,9 @@ impl Reader {
         in_file(&self.path, decode())
     }
 
-    /// Passes the records of `stream` whose [indices](Writer::position) are in `range` to `sink`, in order.
+    /// Reads the checkpoint records that are tagged `stream` and have [indices](Writer::position) in `range`,
+    /// and passes their data to `sink` in order. The tag identifies the process or file whose contents a
+    /// record holds.
     pub fn read<E: From<FileError>>(
         &self,
         stream: u64,

@@ -25,7 +25,8 @@ const APPENDED_MAX: usize = 1 << 16;
 /// global because the file servers for all nodes write to it.
 static LOGS: Mutex<BTreeMap<u32, Weak<EffectLog>>> = Mutex::new(BTreeMap::new());
 
-/// When a file was opened for appending, in microseconds since the Unix epoch, with its path and length.
+/// A record of a job opening a file for appending: the time in microseconds since the Unix epoch, the file's
+/// path, and its length at that time.
 type Append = (u64, Vec<u8>, u64);
 
 /// The I/O that a job has done since its last checkpoint and that matters when it resumes: appending to
@@ -85,11 +86,11 @@ pub struct EffectLog {
 
 #[derive(Debug, Default)]
 struct LogState {
-    /// The open log that lets the job resume even if the agent dies. `None` until the job's first checkpoint.
+    /// The on-disk log of the job's checkpoint schedule and appended files, from which the job can resume
+    /// even if home's daemon dies. `None` until the job's first checkpoint.
     file: Option<File>,
     appends: Vec<Append>,
-    /// The files whose opening for appending has been recorded since the job was last stopped for a
-    /// checkpoint.
+    /// The paths already logged as opened for appending since the job was last stopped for a checkpoint.
     recent: HashSet<Vec<u8>>,
 }
 
@@ -108,14 +109,14 @@ impl EffectLog {
         log
     }
 
-    /// Forgets which appended files were recorded since the previous checkpoint, so that their lengths are
-    /// recorded again. Call while the job is stopped for a checkpoint.
+    /// Starts a new checkpoint interval: the next time the job opens any file for appending, the file's
+    /// length is logged again. Call while the job is stopped for a checkpoint.
     pub fn mark(&self) {
         lock(&self.state).recent.clear();
     }
 
-    /// Rewrites the file that lets the job resume after a failure. Call once the checkpoint taken at
-    /// `taken_us` is on disk.
+    /// Rewrites the job's on-disk log of appended files, which it needs to resume after a failure, without
+    /// the entries older than `taken_us`. Call once the checkpoint taken at that time is on disk.
     pub fn publish(&self, taken_us: u64) -> io::Result<()> {
         let (mut state, temporary) = (lock(&self.state), self.path.with_extension("new"));
         state.appends.retain(|(time, ..)| *time >= taken_us);
@@ -154,8 +155,8 @@ fn write_line(mut file: &File, value: &impl serde::Serialize) -> io::Result<()> 
     file.write_all((serde_json::to_string(value)? + "\n").as_bytes())
 }
 
-/// A handler in home's file server that logs a file's length in the job's [`EffectLog`] when the job opens it
-/// with `O_APPEND`, so that a restore can truncate it again.
+/// A layer of home's file server that records a file's length in the job's [`EffectLog`] whenever the job
+/// opens the file with `O_APPEND`. A restore from a checkpoint truncates the file to that length.
 #[derive(Debug)]
 pub struct AppendLayer;
 

@@ -1,5 +1,6 @@
-//! The stored form of pipes, socket pairs, eventfds, timerfds and signalfds. The link's encoding of them may
-//! change with any release, so it is not stored.
+//! The format in which a checkpoint stores pipes, socket pairs, eventfds, timerfds and signalfds.
+//!
+//! It is separate from the format that migrations use for these objects, which may change with any release.
 
 use std::os::fd::OwnedFd;
 

@@ -178,7 +178,8 @@ impl Process {
         self.image.threads.first().map_or(&[], |thread| &thread.name)
     }
 
-    /// Rewrites a path in the process's own `/proc` directory for its new pid.
+    /// Rewrites a path under this saved process's `/proc/PID` directory to use `pid`, its pid after the
+    /// restore. Returns other paths unchanged.
     pub(crate) fn renumber(&self, path: &[u8], pid: u32) -> Vec<u8> {
         match path.strip_prefix(format!("/proc/{}/", self.pid).as_bytes()) {
             Some(rest) => [format!("/proc/{pid}/").as_bytes(), rest].concat(),

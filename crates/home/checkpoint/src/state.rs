@@ -20,7 +20,7 @@ use crate::sockets::Socket;
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// When the processes were stopped, in microseconds since the Unix epoch.
+    /// The time at which the processes were stopped for the checkpoint, in microseconds since the Unix epoch.
     pub taken_us: u64,
     /// The pid of the process whose checkpoint was requested, or of its topmost saved ancestor. `afield
     /// restore` exits with this process's status.
@@ -43,7 +43,8 @@ pub struct Process {
     pub pid: u32,
     /// The command line, with a NUL after each argument.
     pub arguments: Vec<u8>,
-    /// The start time in clock ticks since boot, which tells whether the original still runs.
+    /// The time at which the checkpointed process started, in clock ticks since boot. Together with the pid,
+    /// it tells a restore whether that process is still running.
     pub(crate) start_time: u64,
     pub(crate) parent: u32,
     pub(crate) group: u32,
@@ -58,7 +59,8 @@ pub struct Process {
     /// The descriptor table, in ascending order.
     pub(crate) descriptors: Vec<(u32, Target)>,
     pub(crate) closed_on_exec: Vec<u32>,
-    /// POSIX record locks, each with the descriptor through which to take it.
+    /// The process's POSIX record locks, each with the number of the descriptor on which a restore takes the
+    /// lock again.
     pub(crate) locks: Vec<(u32, Lock)>,
     /// For each file that the process has mapped, its index in `State::files`; `None` for shared memory.
     pub(crate) mapped: Vec<Option<usize>>,
@@ -70,7 +72,8 @@ pub struct Process {
 /// process's pid belong to it.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct MemoryRecords {
-    /// The index of the first valid record of the process's memory. Earlier records are obsolete.
+    /// The index of the first record in the checkpoint file from which this process's memory is restored. The
+    /// process's earlier records are obsolete.
     pub first: u64,
     /// The index in the checkpoint file of the first memory record written after the process stopped. Earlier
     /// records were copied while it ran, and may contain pages that it has since freed.
@@ -153,7 +156,8 @@ pub(crate) struct SavedFile {
     /// to recognize the file before truncating it to its saved length.
     #[serde(default)]
     pub tail: Option<String>,
-    /// The number of the record stream in the checkpoint that holds a copy of this file's contents, if any.
+    /// The tag of the checkpoint records that hold a copy of this file's contents. `None` if the contents
+    /// were not saved.
     pub copy: Option<u64>,
     /// Pid and start time of the topmost ancestor of the saved processes whose standard output or error was
     /// also this file. Used to recognize an enclosing script's log, which a restore must not truncate.
@@ -182,9 +186,9 @@ impl SavedFile {
 }
 
 impl State {
-    /// Returns 0, 1 or 2 if the checkpoint's open file `description` was a saved process's standard input,
-    /// output or error. The first such process decides. If several numbers match, as for a terminal, chooses
-    /// `preferred` if possible.
+    /// Returns the descriptor number (0, 1 or 2) at which a saved process had the open file `description` as
+    /// standard input, output or error. Only the first such process counts. If it had the file at several of
+    /// these numbers, as is usual for a terminal, returns `preferred` if that is one of them.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
         self.processes.iter().find_map(|process| {
             let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);

@@ -22,8 +22,9 @@ const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// The start of the name of a directory that [`temporary_directory`] creates.
 const TEMPORARY_PREFIX: &str = "afield-tmp-";
 
-/// Toolchains outside the system's directories: the variable that locates each, its default location in the home
-/// directory, and the parts that hold no credentials.
+/// The toolchains that are installed outside the system directories. Each entry holds the environment
+/// variable that locates the toolchain, its default path under `$HOME`, and those of its subpaths that
+/// contain no credentials.
 const TOOLCHAINS: [(&str, Option<&str>, &str); 8] = [
     ("RUSTUP_HOME", Some(".rustup"), "."),
     (
@@ -142,8 +143,8 @@ impl Origin {
 
 impl Grant {
     /// Adds this untrusted node's access limits to a job's isolation settings `view`, unless they are already
-    /// included. Without `origin`, the job's working directory and environment, the node may access only what
-    /// it needs to set up an empty sandbox.
+    /// included. `origin` holds the job's working directory and environment. If it is `None`, the node may
+    /// access only what is needed to set up an empty sandbox.
     pub fn restrict(&self, view: &mut View, origin: Option<&Origin>) {
         if view
             .restrictions

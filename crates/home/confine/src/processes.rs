@@ -3,7 +3,7 @@
 
 use afield_home_sys::proc::stat_field;
 
-/// The field number of the parent's pid in `/proc/PID/stat`. The next constant is that of the process group.
+/// The field number of the parent's pid in `/proc/PID/stat`.
 const PARENT: usize = 4;
 const GROUP: usize = 5;
 

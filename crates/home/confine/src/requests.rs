@@ -84,7 +84,7 @@ pub fn allows_procedure(name: &str) -> bool {
 /// permit.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Pass the request to the deputy.
+    /// Forward the guest's system call or descriptor operation to its deputy.
     Forward,
     /// Report success to the guest without involving its deputy, because the access filter has executed the
     /// system call itself.

@@ -15,7 +15,7 @@ use zerocopy::{FromBytes, IntoBytes};
 /// The start of a `struct sockaddr_un`.
 pub const UNIX_FAMILY: [u8; 2] = (libc::AF_UNIX as u16).to_ne_bytes();
 
-/// The operation for which a request uses a path.
+/// What a guest's forwarded system call does with a path argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     ReadAttribute,
@@ -31,7 +31,7 @@ pub enum Purpose {
     MakeDevice,
 }
 
-/// A path argument of a forwarded request, and how the request uses it.
+/// A path argument of a system call that a guest has forwarded to home, and what the call uses the path for.
 #[derive(Debug, Clone, Copy)]
 pub struct Target<'a> {
     pub path: &'a [u8],
@@ -44,9 +44,9 @@ pub struct Target<'a> {
 /// rejects it with an errno.
 pub type Replace<'a> = dyn FnMut(Target<'_>) -> Result<Vec<u8>, i32> + 'a;
 
-/// Passes each path in a forwarded call or descriptor operation through `replace`. The request is also
-/// changed to follow symbolic links, since a new path may be one. Returns the new payload, or `None` if the
-/// request has no path.
+/// Replaces each path in a guest's forwarded call or descriptor operation with the result of `replace`. Also
+/// makes the call follow symbolic links, since a replacement path may be a link. Returns the rewritten
+/// `payload`, or `None` if it contains no path.
 pub fn rewrite(kind: Kind, payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
     match kind {
         Kind::Call => rewrite_call(payload, replace),

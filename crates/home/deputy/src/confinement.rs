@@ -1,7 +1,8 @@
 //! The deputy's part in enforcing its job's access rules, such as `--hide`.
 //!
-//! Home's daemon filters the guest's requests and opens the paths in them. The deputy uses those descriptors
-//! instead of the paths, never widens a descriptor's access mode, and runs under Landlock.
+//! Home's daemon checks the guest's forwarded calls and opens a descriptor for each path argument. The deputy
+//! uses those descriptors instead of the paths, never widens a descriptor's access mode, and runs under
+//! Landlock.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -49,8 +50,8 @@ struct State {
 /// An `O_PATH` descriptor of a file, or of a directory together with the name to create in it.
 type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
 
-/// `O_PATH` descriptors for the path arguments of pending requests, by request id. Home's daemon has opened
-/// them after checking the job's access rules.
+/// `O_PATH` descriptors for the path arguments of the guest's unanswered system calls, by request id. Home's
+/// daemon opened the descriptors after checking the job's access rules.
 #[derive(Debug, Default)]
 pub(crate) struct ResolvedPaths(Mutex<HashMap<u64, Vec<ResolvedPath>>>);
 
@@ -75,8 +76,9 @@ pub fn is_confined() -> bool {
     IS_CONFINED.load(Ordering::Relaxed)
 }
 
-/// Returns the isolation settings with which to start a job: `requested` or, if this deputy was confined in
-/// an earlier attempt, those of that attempt. Access limits of the nodes used then thus still apply.
+/// Returns the isolation settings with which to start a job, normally `requested`. If this deputy was
+/// confined in an earlier run of the job, returns that run's settings, so that the access limits of its nodes
+/// still apply.
 pub(crate) fn effective_view(requested: &View) -> View {
     let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
     View {
@@ -111,8 +113,9 @@ impl Deputy {
         state.view = view;
     }
 
-    /// Rewrites a request's path arguments to refer to the files that home's daemon has looked up and checked
-    /// for it. If one is missing, replies with an error and returns `false`.
+    /// Rewrites the paths in the guest's forwarded call `frame` to refer to the files that home's daemon has
+    /// opened and checked for the call. If the daemon supplied no file for a path, fails the call and returns
+    /// `false`.
     pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
         let mut state = lock(&STATE);
         let (Some(state), Kind::Call | Kind::Handle) = (&mut *state, frame.kind) else {

@@ -73,8 +73,8 @@ impl Handle {
         !is_socket(self.file.as_fd()) && flags.is_ok_and(|flags| flags & OFlags::RWMODE != OFlags::RDONLY)
     }
 
-    /// Saves an error that followed a partial transfer, so that the next operation returns it. Only errors
-    /// that the kernel reports just once are saved.
+    /// Saves an error that cut a read or write short, so that the guest's next I/O on this file returns the
+    /// error. Only errors that the kernel reports just once are saved.
     pub fn save_error(&self, errno: i32) {
         if is_reported_once(errno) {
             self.pending_error.store(errno, Ordering::SeqCst);

@@ -108,8 +108,8 @@ pub struct Deputy {
     pid: u32,
     /// The socket connected to the agent.
     channel: OwnedFd,
-    /// Held while writing frames, so that they do not interleave and so that a dequeued signal is sent before
-    /// any pending reply.
+    /// A lock held while sending frames to home's daemon. It keeps frames from interleaving, and keeps a
+    /// system call's reply from overtaking a signal that the deputy has already dequeued.
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
@@ -126,8 +126,8 @@ pub struct Deputy {
     resolved: confinement::ResolvedPaths,
     /// Memory shared with a node on the home machine, mapped on first use.
     area: Mutex<Option<Arc<Area>>>,
-    /// Read-locked by workers except while they block in a system call. The write lock thus guarantees that
-    /// no other thread is running deputy code.
+    /// A lock that pauses the deputy's worker threads. Each worker holds it for reading except while blocked
+    /// in a system call, so a thread that holds it for writing is the only one running deputy code.
     quiesce_lock: RwLock<()>,
     /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
     /// incomplete.
@@ -199,8 +199,8 @@ impl Deputy {
         Ok(deputy)
     }
 
-    /// Sends a frame after forwarding pending signals and readiness events. Errors are ignored, because the
-    /// main thread sees the channel close.
+    /// Sends a frame to home's daemon, after first forwarding the guest's pending signals and poll events.
+    /// Send errors are ignored, because the deputy's main thread notices when the socket closes.
     fn send(&self, kind: Kind, id: u64, parts: &[&[u8]]) {
         self.resolved.release(id);
         let _sending = lock(&self.send_lock);
@@ -317,12 +317,14 @@ impl Deputy {
         self.send(Kind::CallReply, id, &[head.as_bytes()]);
     }
 
-    /// Sends the reply to an operation on a handle.
+    /// Sends the node the `result` and `data` of request `id`, a guest's operation on a file that this deputy
+    /// holds open.
     fn answer_operation(&self, id: u64, result: Result<i64, i32>, data: &[u8]) {
         self.answer_operation_with(id, result, data, ReadinessSample::default());
     }
 
-    /// Sends the reply to an operation on a handle, including the file's current readiness.
+    /// Sends the node the `result` and `data` of a guest's operation on a file that this deputy holds open.
+    /// The reply includes `known`, the poll events that are ready on the file.
     fn answer_operation_with(&self, id: u64, result: Result<i64, i32>, data: &[u8], known: ReadinessSample) {
         let (result, data) = match result {
             Ok(value) => (value, data),

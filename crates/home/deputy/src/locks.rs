@@ -34,9 +34,9 @@ impl LockFiles {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
 
-    /// Updates the FUSE inode numbers of the guest's record-locked files after a migration, given `(old,
-    /// new)` pairs. Removes and returns the descriptors that get no entry under a new number: the guest now
-    /// uses those files through the deputy, or not at all.
+    /// Updates the FUSE inode IDs of the guest's record-locked files after a migration, given `(old, new)`
+    /// pairs. Removes and returns the descriptors that are left without an ID, because the guest now accesses
+    /// their files through the deputy instead of FUSE, or not at all.
     pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
         let mut unknown = Vec::new();
         for ((node, access), file) in std::mem::take(&mut self.files) {

@@ -21,8 +21,8 @@ pub struct Loss {
 }
 
 impl Loss {
-    /// Disconnects `deputy` from the agent and ends the calls that it is executing. Exits if that fails, or
-    /// if the deputy is not that of a job's first process.
+    /// Disconnects `deputy` from home's daemon, and interrupts the system calls that it is executing for its
+    /// lost guest. Exits if the calls do not return in time, or if the guest was not its job's first process.
     pub(crate) fn new(deputy: Arc<Deputy>, why: String) -> Self {
         // This also unblocks workers that are sending a reply.
         let _ = rustix::net::shutdown(&deputy.channel, Shutdown::Both);

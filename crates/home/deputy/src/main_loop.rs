@@ -44,7 +44,8 @@ pub(crate) enum Next {
 }
 
 impl MainLoop {
-    /// Creates the main loop's state. `incoming` is the channel's receiver and may already hold data.
+    /// Creates the state of a deputy's main loop. `incoming` buffers the frames from home's daemon, and may
+    /// already hold some.
     pub fn new(incoming: Incoming) -> Self {
         Self {
             incoming,
@@ -92,8 +93,8 @@ impl MainLoop {
         }
     }
 
-    /// Returns the agent's stated reason for closing the channel, if any. A send may fail before that message
-    /// has been read.
+    /// Returns the reason that home's daemon sent before closing its socket to this deputy, if any. Searches
+    /// the unread messages, since a failed send can reveal the close before the reason has been read.
     fn close_reason(&mut self, deputy: &Deputy) -> Option<String> {
         loop {
             while let Ok(Some(frame)) = self.incoming.next_frame() {

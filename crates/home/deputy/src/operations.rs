@@ -29,7 +29,7 @@ use crate::workers::{Work, Worker};
 /// Maximum size of one read: the data must fit in a frame together with the reply header.
 const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 
-/// A decoded request for an operation on an open handle.
+/// A guest's decoded request to read, write or control a file that its deputy holds open.
 pub(crate) struct Operation {
     id: u64,
     pub(crate) op: HandleOp,
@@ -46,18 +46,18 @@ pub(crate) struct Operation {
     pub(crate) nonblocking: bool,
     /// For terminals: which of `SIGTTIN` and `SIGTTOU` the caller neither blocks nor ignores.
     tty_signals: Set,
-    /// The frame payload: a header followed by the operation's data.
+    /// The node's request as received: a `HandleHeader`, followed by any data, such as the bytes to write.
     payload: Vec<u8>,
-    /// The mapping, offset and length of the operation's data, if it is in memory shared with the node rather
-    /// than in the frame.
+    /// The memory shared with the node, and the offset and length of the guest's I/O buffer in it. `None` if
+    /// the data travels in the request or reply instead.
     pub(crate) shared: Option<(Arc<Area>, usize, usize)>,
 }
 
-/// The result of an operation on a handle.
+/// The result of a guest's read, write or other operation on a file that its deputy holds open.
 pub(crate) struct Outcome {
     /// The return value or an errno.
     pub(crate) result: Result<i64, i32>,
-    /// Data to send with the reply.
+    /// The bytes to return to the guest with the result, such as the data of a read.
     pub(crate) data: Vec<u8>,
     /// The [`reply_flags`] bits to send with the result, for example to make the node raise `SIGPIPE`.
     pub(crate) notes: u32,
@@ -73,7 +73,7 @@ impl Outcome {
         }
     }
 
-    /// Creates a failed outcome.
+    /// Creates the result of a guest's descriptor operation that failed with `errno`.
     pub(crate) fn error(errno: i32) -> Self {
         Self::plain(Err(errno))
     }
@@ -138,7 +138,8 @@ impl Operation {
         self.handle.save_error(errno);
     }
 
-    /// Returns the handle that the operation targets.
+    /// Returns the id, in the deputy's table of open files, of the file on which the guest requested this
+    /// operation.
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
@@ -148,7 +149,7 @@ impl Operation {
         self.offset
     }
 
-    /// Returns whether the target file is of kind `sort` and was created by the guest.
+    /// Returns whether the open file on which this I/O acts is of kind `sort` and was created by the guest.
     pub(crate) fn is_guest_created(&self, sort: FileKind) -> bool {
         self.handle.guest_created && self.handle.kind == sort
     }
@@ -168,8 +169,8 @@ impl Operation {
 }
 
 impl Deputy {
-    /// Executes a handle operation, inline or on a worker thread. Every operation except `Close` gets a
-    /// reply.
+    /// Executes a guest's read, write or other operation on a file that this deputy holds open, on this
+    /// thread or a worker thread. The node gets a reply to every operation except `Close`.
     pub(crate) fn begin_operation(self: &Arc<Self>, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
         let (header, _) = wire::split::<HandleHeader>(&payload, "operation")?;
         let header = *header;
@@ -797,7 +798,8 @@ fn write_back_mapped(operation: &Operation) -> Outcome {
     Outcome::plain(Ok(length as i64))
 }
 
-/// Returns which of `SIGTTIN` and `SIGTTOU` the caller would receive, according to the request's `flags`.
+/// Returns which of `SIGTTIN` and `SIGTTOU` the guest's thread neither blocks nor ignores, according to the
+/// `flags` that the node sent with its I/O request.
 fn deliverable_tty_signals(flags: u32) -> Set {
     let mut set = 0;
     for (signal, deaf) in [

@@ -57,7 +57,8 @@ struct Watch {
 pub struct ReadinessSample {
     /// The ready events, as `POLL*` bits.
     pub ready: u32,
-    /// [`reply_flags::READY`] if `ready` holds a valid poll result, otherwise 0.
+    /// Flags for the deputy's reply to the node: [`reply_flags::READY`] if `ready` holds a valid poll result,
+    /// otherwise 0.
     pub notes: u32,
     /// Sequence number that orders this poll result among those sent to the node.
     pub sequence: u32,
@@ -88,8 +89,8 @@ impl Readiness {
             .is_some_and(|epoll| !ready_for(epoll, PollFlags::IN).is_empty())
     }
 
-    /// Polls `file` for the guest. With `notify`, arms a notification for those `events` that are not ready.
-    /// With `edge`, reports all events from now on.
+    /// Polls `file` for the guest. With `notify`, the node is notified later when `events` that are not ready
+    /// yet occur. With `edge`, the node is notified of every event on the file from now on.
     pub fn poll(
         &self,
         handle: u64,
@@ -118,8 +119,8 @@ impl Readiness {
         (ready, known)
     }
 
-    /// Polls `file`, so that the reply to an operation on `handle` can report its readiness. The sample is
-    /// empty if the deputy is not watching that handle for the node.
+    /// Polls `file`, the deputy's open file `handle`, so that the reply to a guest's I/O on it can include
+    /// the ready events. Returns an empty result unless the deputy is watching that file for the node.
     pub fn sample_for_reply(&self, handle: u64, file: BorrowedFd<'_>) -> ReadinessSample {
         if !self.is_pushed(handle) {
             return ReadinessSample::default();
@@ -132,8 +133,9 @@ impl Readiness {
         self.arm_missing(&mut watched, handle, file, ready)
     }
 
-    /// Starts watching `file` for the poll events not in `ready`, and returns `ready` with a sequence number.
-    /// Events that occurred since the poll fire immediately.
+    /// Makes epoll watch `file` for the events missing from `ready`, the result of a recent poll. Any that
+    /// have occurred since that poll fire at once. Returns `ready` with a sequence number, for sending to the
+    /// node.
     fn arm_missing(
         &self,
         watched: &mut Watched,
@@ -192,7 +194,8 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the deputy pushes the readiness of `handle` to the node unsolicited.
+    /// Returns whether the deputy reports poll events on its open file `handle` to the node without being
+    /// asked.
     fn is_pushed(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }
@@ -226,7 +229,8 @@ impl Readiness {
         }
     }
 
-    /// Moves a handle's watch to a new descriptor, since epoll entries are keyed by descriptor number.
+    /// Updates the deputy's epoll set after its open file `handle` has moved from descriptor `from` to `to`,
+    /// since epoll entries are keyed by descriptor number.
     pub fn moved(&self, handle: u64, from: BorrowedFd<'_>, to: BorrowedFd<'_>) {
         let watched = lock(&self.watched);
         if let (Some(epoll), Some(watch)) = (self.epoll.get(), watched.objects.get(&handle)) {
@@ -238,7 +242,8 @@ impl Readiness {
         }
     }
 
-    /// Drains pending events and returns the notifications to send. `file` maps a handle to its descriptor.
+    /// Reads the pending epoll events on the guest's files, and returns the messages that report them to the
+    /// node. `file` maps the id of an open file to its descriptor.
     pub fn take(&self, file: impl Fn(u64) -> Option<std::sync::Arc<OwnedFd>>) -> Vec<FromDeputy> {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {

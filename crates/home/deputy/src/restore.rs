@@ -251,8 +251,8 @@ impl PreparedExec {
         }
     }
 
-    /// Returns the `O_PATH` descriptor of the file behind the guest's descriptor `object`, if the process
-    /// holds record locks on that file.
+    /// Returns an `O_PATH` descriptor of the file that the guest's descriptor `object` refers to. Returns
+    /// `None` unless the guest holds POSIX record locks on that file.
     fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
         match *object {
             Inherited::Duplicate { number } => {

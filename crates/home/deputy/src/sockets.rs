@@ -1,7 +1,7 @@
-//! Sending and receiving socket messages on behalf of the guest.
+//! Sends and receives socket messages on behalf of the guest.
 //!
-//! Like other operations, these are first attempted without blocking. If the call would block, a worker
-//! thread resumes where the attempt stopped.
+//! The deputy first tries each send or receive without blocking. If the call would block, a worker thread
+//! continues from where that attempt stopped.
 
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
@@ -229,7 +229,7 @@ impl Deputy {
     }
 }
 
-/// Runs a blocking call, retrying on `EINTR` unless the request was cancelled.
+/// Runs a guest's blocking socket call, retrying on `EINTR` unless the call has been cancelled.
 fn wait<T: Interruptible>(worker: &mut Worker<'_>, mut call: impl FnMut(&Flag) -> T) -> T {
     loop {
         let outcome = worker.wait(&mut call);
@@ -301,8 +301,8 @@ impl SendState {
         self.counts.iter().flat_map(|count| count.to_le_bytes()).collect()
     }
 
-    /// Returns the outcome of a send that stopped with `errno`: the partial count if any, otherwise the
-    /// error.
+    /// Returns the result of a guest's socket send that stopped with `errno`: the number of bytes or messages
+    /// already sent, or the error if nothing was sent.
     fn outcome(&mut self, operation: &Operation, errno: i32) -> Outcome {
         if self.done > 0 {
             self.counts.push(std::mem::take(&mut self.done) as u32);
@@ -416,7 +416,8 @@ impl ReceiveState {
         Step::Done(libc::EAGAIN)
     }
 
-    /// Returns whether to wait for another message. `MSG_WAITFORONE` waits only for the first.
+    /// Returns whether the guest's socket receive should block for another message. With `MSG_WAITFORONE`, it
+    /// blocks only for the first.
     fn waits_for_more(&self, operation: &Operation) -> bool {
         self.messages.is_empty() || operation.argument as u32 & WAITFORONE == 0
     }

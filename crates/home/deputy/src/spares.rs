@@ -256,7 +256,8 @@ impl IdleSpare {
     }
 }
 
-/// Moves a descriptor to the number it has in the parent, or the next free one above.
+/// Moves `file` to descriptor `number`, where the parent deputy has it, or else to the next higher free
+/// number.
 fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
     if file.as_raw_fd() == number {
         return file;

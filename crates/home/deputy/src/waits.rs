@@ -1,7 +1,8 @@
-//! Waiting for children and accounting for their resource usage.
+//! Executes a guest's `wait` calls, and accounts for the resource usage of its children.
 //!
-//! Home's kernel knows parentage and exit status, but the resource usage it records is the deputy's. The
-//! agent therefore sends a deputy the usage of a child's guest before it lets that child's deputy exit.
+//! Home's kernel knows each child's parent and exit status, but measures the resource usage of the child's
+//! deputy, not of its guest. Home's daemon therefore sends the guest's usage to the parent deputy before it
+//! lets the child deputy exit.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -68,8 +69,8 @@ impl Children {
         lock(&self.table).signalled.insert(pid, (code, false)) != Some((code, true))
     }
 
-    /// Returns whether to send the guest this synthesized `SIGCHLD`, replacing one that the kernel dropped
-    /// because another was pending.
+    /// Returns whether the deputy should send its guest the `SIGCHLD` in `info`, because that state change of
+    /// the child has not been signalled yet. The kernel drops a `SIGCHLD` while another is pending.
     pub fn should_synthesize(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = parse_sigchld(info) else {
             return false;
@@ -97,7 +98,8 @@ impl Children {
         self.changed.notify_all();
     }
 
-    /// Forgets a child that has migrated home, since no usage report will arrive for it.
+    /// Stops expecting a resource usage report for child `pid`. The child has migrated home, so no node will
+    /// send one.
     pub fn mark_migrated_home(&self, pid: u32) {
         lock(&self.table).usages.remove(&pid);
         self.changed.notify_all();
@@ -117,13 +119,13 @@ impl Children {
         lock(&self.table).hidden.contains(&pid)
     }
 
-    /// Returns whether the usage report for child `pid` is still outstanding.
+    /// Returns whether the deputy has yet to receive the resource usage of child `pid` from the child's node.
     fn is_usage_pending(&self, pid: u32) -> bool {
         matches!(lock(&self.table).usages.get(&pid), Some(None))
     }
 
-    /// Removes a reaped child and, if it was a deputy, returns its guest's usage. Waits up to `USAGE_WAIT`
-    /// for the report.
+    /// Stops tracking the reaped child `pid`. If the child was a deputy, returns its guest's resource usage,
+    /// waiting up to `USAGE_WAIT` for the node to report it.
     fn reap(&self, pid: u32) -> Option<Usage> {
         let mut known = lock(&self.table);
         known.signalled.remove(&pid);
@@ -140,7 +142,8 @@ impl Children {
         Some(usage)
     }
 
-    /// Removes a child whose exit the guest already knows of. Returns `false` if `pid` is not a child.
+    /// Stops tracking the deputy's child `pid`, whose exit has already been reported to the guest, and adds
+    /// its resource usage to the total for reaped children. Returns `false` if `pid` is not a child.
     fn take(&self, pid: u32) -> bool {
         let mut known = lock(&self.table);
         known.signalled.remove(&pid);
@@ -286,8 +289,9 @@ impl Wait {
 }
 
 impl Deputy {
-    /// Reaps a child whose exit the guest already knows of. The child's deputy should be exiting now. If it
-    /// is stopped it is killed, since its status is never observed.
+    /// Reaps the child deputy `pid`, whose guest's exit has already been reported to this deputy's guest. If
+    /// the child does not exit promptly, for example because it is stopped, kills it; no process observes its
+    /// exit status.
     pub(crate) fn reap(&self, pid: u32) {
         if self.children.take(pid) {
             process::await_end(pid, EXIT_TIMEOUT);

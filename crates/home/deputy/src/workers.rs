@@ -23,7 +23,7 @@ pub type Work = Box<dyn FnOnce(&mut Worker<'_>) + Send>;
 /// A guest's potentially blocking call that is queued for, or running on, one of the deputy's worker threads.
 #[derive(Debug)]
 struct Task {
-    /// The request id, by which the request can be cancelled.
+    /// The id of the node's request that this task executes. A cancellation names the task by this id.
     id: u64,
     flag: Arc<Flag>,
     /// The worker's thread id, or 0 while the task is queued.
@@ -42,7 +42,7 @@ pub struct Workers {
 #[derive(Default)]
 struct Queue {
     waiting: VecDeque<(u64, Arc<Flag>, Work)>,
-    /// All unanswered requests, including queued ones.
+    /// All of the guest's calls that are queued for, or running on, worker threads.
     tasks: Vec<Task>,
     /// Number of idle workers, including those still starting.
     idle: usize,
@@ -78,7 +78,7 @@ impl Worker<'_> {
         result
     }
 
-    /// Whether the request was cancelled.
+    /// Returns whether the guest's call that this worker thread is executing has been cancelled.
     pub fn cancelled(&self) -> bool {
         self.flag.is_set()
     }
@@ -91,8 +91,8 @@ pub struct Hold<'a>(
 );
 
 impl Workers {
-    /// Locks the task queue until the guard is dropped, so that worker threads can neither start tasks nor
-    /// remove finished ones.
+    /// Locks the task queue of the deputy's worker threads. Until the returned guard is dropped, they can
+    /// neither start tasks nor remove finished ones.
     pub fn hold(&self) -> Hold<'_> {
         Hold(lock(&self.queue))
     }
@@ -159,8 +159,8 @@ impl Deputy {
         true
     }
 
-    /// Interrupts the blocked request `id`. An unknown id is ignored, since that request was already
-    /// answered.
+    /// Interrupts the guest's call `id`, which is queued for or blocked on a worker thread. An unknown id is
+    /// ignored, since that call has already been answered.
     pub(crate) fn cancel(&self, id: u64) {
         let queue = lock(&self.workers.queue);
         if let Some(task) = queue.tasks.iter().find(|task| task.id == id) {

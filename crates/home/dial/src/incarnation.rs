@@ -46,8 +46,8 @@ impl Incarnation {
         OURS.get().copied().unwrap_or(Self { home: 0, epoch: 0 })
     }
 
-    /// Increments the epoch, the count of agent starts stored in `directory`. Only one process at a time may
-    /// call this.
+    /// Increments the count of starts of home's daemon, which is stored in `directory`. Only one process at a
+    /// time may call this.
     fn begin(directory: &Path) -> io::Result<Self> {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }

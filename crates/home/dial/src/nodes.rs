@@ -42,8 +42,8 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connect timeout for a reconnect. It is shorter because further attempts follow.
 const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time for which a node must refuse all reconnects to count as gone. A tunnel or proxy in front of a running
-/// node refuses them too while it restarts.
+/// Time for which every attempt to reconnect must be refused before home considers a node gone. A single
+/// refusal proves nothing, since a tunnel or proxy in front of a running node may be restarting.
 const REFUSED_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Timeout for mutual authentication.
@@ -63,7 +63,7 @@ pub enum NodeError {
         /// The error from the kernel or resolver.
         source: io::Error,
     },
-    /// The node was reached, but setup failed at home, for example of the job's file access rules or
+    /// The node was reached, but home failed to set up its own side, such as the job's file access rules or
     /// copy-on-write directories.
     #[error("{0}")]
     Home(io::Error),
@@ -249,8 +249,8 @@ impl Dialer {
         Ok((stream, peer))
     }
 
-    /// Opens a new connection to the node to resume `session`. `refused_since` records since when all
-    /// attempts have failed with `ECONNREFUSED`; if that lasts too long, the node counts as gone.
+    /// Opens a new connection to the node to resume `session`. `refused_since` is the time at which the
+    /// current run of `ECONNREFUSED` failures began. If the run lasts too long, the node is considered gone.
     fn reconnect(
         &self,
         session: SessionId,

@@ -1,5 +1,7 @@
-//! Tracks sessions that are being established. An exiting agent must close these too, or the node would
-//! retain its side for the whole grace period.
+//! Tracks the connections to nodes that are still being set up.
+//!
+//! Home's daemon must close them when it exits. Otherwise each node would keep its end for the whole time
+//! allowed for reconnecting.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
@@ -19,7 +21,8 @@ pub struct PendingSessions {
 struct State {
     /// The agent is shutting down, so no new sessions may start.
     closed: bool,
-    /// The link of each pending session, once it exists, by number.
+    /// Maps the number of each session being set up to its connection to the node, or to `None` until that
+    /// connection exists.
     links: HashMap<u64, Option<Carrier>>,
     last: u64,
 }

@@ -61,7 +61,7 @@ impl TrustedNodes {
         })
     }
 
-    /// Returns the path that the list was loaded from.
+    /// Returns the path of the file from which the trusted nodes were loaded.
     pub fn path(&self) -> &Path {
         &self.path
     }

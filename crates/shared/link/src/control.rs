@@ -371,12 +371,12 @@ pub enum CpuNeed {
     NativeFlag(String),
 }
 
-/// A guest's connection to an `afield mail` message queue.
+/// A guest's connection to an afield mailbox.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailSocket {
     /// The pid of the process that connected to the `afield mail` mailbox.
     pub pid: u32,
-    /// The name of the `afield mail` message queue and this connection's role in it, as `NAME/ROLE`.
+    /// The name of the afield mailbox and this connection's role in it, as `NAME/ROLE`.
     pub endpoint: String,
     /// Lower bound on the number of messages written or read on this `afield mail` connection.
     pub messages: u64,

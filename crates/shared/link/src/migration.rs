@@ -84,7 +84,7 @@ pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 /// Maximum number of chunks of a migrating guest's memory that may be in flight between home and a node.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
-/// The node's state for a moving guest's connection to an `afield mail` message queue.
+/// The node's state for a moving guest's connection to an afield mailbox.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
@@ -124,7 +124,7 @@ pub struct MovedGuest {
     pub sigchld_disposition: (bool, u32),
     /// The guest may have requested a parent-death signal.
     pub death_signal: bool,
-    /// The guest's connections to `afield mail` message queues, whose messages can bypass home.
+    /// The guest's connections to afield mailboxs, whose messages can bypass home.
     pub mailboxes: Vec<MailConnection>,
     /// The checkpoint of the guest's threads and memory mappings, encoded by `afield-image`.
     #[serde(with = "serde_bytes")]

@@ -1,4 +1,5 @@
-//! Requests from the node that home has not answered yet.
+//! Tracks the forwarded system calls, file lock requests and other requests from a node until home answers
+//! them.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,7 +14,7 @@ use super::SessionError;
 use crate::files::record_locks::PendingLock;
 use crate::process::deputies::DeputyEntry;
 
-/// Maximum number of unanswered requests per session.
+/// Maximum number of requests from one node that may await home's reply at once.
 const OUTSTANDING_MAX: usize = 1 << 16;
 
 /// The bit that is set in request ids assigned by home, so that they never collide with the node's.
@@ -39,17 +40,18 @@ pub enum Outstanding {
     },
     /// A FUSE request that waits for a file lock, or for a deputy to finish a lock operation.
     File(PendingLock),
-    /// A request to a deputy for a duplicate of the descriptor with this handle, to pass to another guest.
+    /// Home's daemon has asked a deputy for a duplicate of the open file with this id, in order to pass it to
+    /// another guest.
     Share(Arc<DeputyEntry>, u64),
-    /// A request to a deputy for a duplicate of the descriptor with this handle, so that the agent can do
-    /// read-ahead and write-behind on it.
+    /// Home's daemon has asked a deputy for a duplicate of the open file with this id, in order to read ahead
+    /// and buffer writes on it for the guest.
     Stream(Arc<DeputyEntry>, u64),
-    /// A system call that works only in a process running at home. It stays unanswered while a guest migrates
-    /// home because of it.
+    /// A guest's system call that works only in a process running at home. Home withholds the reply during
+    /// the migration home that the call has triggered.
     Homeward(Arc<DeputyEntry>),
 }
 
-/// The unanswered requests of a session, by request id.
+/// The requests from one node that home has not answered yet, by request id.
 #[derive(Debug, Default)]
 pub struct PendingRequests {
     outstanding: Mutex<HashMap<u64, Outstanding>>,
@@ -73,15 +75,16 @@ impl PendingRequests {
         Ok(())
     }
 
-    /// Records a node's request as unanswered under a newly allocated id, and returns that id. Used if the
-    /// node supplied none.
+    /// Adds a request that has no node-assigned id to the table of unanswered requests. Returns the id that
+    /// home allocates for it.
     pub fn insert_unnumbered(&self, what: Outstanding) -> Result<u64, SessionError> {
         let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
         self.insert(id, what)?;
         Ok(id)
     }
 
-    /// Removes a request that the caller is about to answer.
+    /// Removes the node's request `id` from the table of unanswered requests, and returns it for the caller
+    /// to answer.
     pub fn remove(&self, id: u64) -> Option<Outstanding> {
         lock(&self.outstanding).remove(&id)
     }
@@ -92,7 +95,7 @@ impl PendingRequests {
         inspect(lock(&self.outstanding).get_mut(&id))
     }
 
-    /// Removes and returns all requests that wait for the deputy `entry`.
+    /// Removes and returns all of the node's unanswered requests that depend on the deputy `entry`.
     pub fn remove_all_of(&self, entry: &Arc<DeputyEntry>) -> Vec<(u64, Outstanding)> {
         let of_this = |what: &mut Outstanding| match what {
             Outstanding::Call(deputy, _)
@@ -144,7 +147,8 @@ impl PendingRequests {
         }
     }
 
-    /// Discards all requests. Their destructors run after the lock is released.
+    /// Discards all of the node's unanswered requests. They are dropped only after this table has been
+    /// unlocked.
     pub fn clear(&self) {
         let requests = std::mem::take(&mut *lock(&self.outstanding));
         drop(requests);

@@ -27,8 +27,8 @@ pub enum Ready {
     },
 }
 
-/// An epoll instance for deputy channels and for descriptors with read-ahead or write-behind. Other threads
-/// can wake it.
+/// An epoll instance that watches the sockets to deputies, and the descriptors whose I/O home buffers for
+/// guests. Other threads can interrupt a wait on it.
 #[derive(Debug)]
 pub struct Poller {
     epoll: OwnedFd,
@@ -60,7 +60,8 @@ impl Poller {
         )
     }
 
-    /// Watches a deputy's channel for input, and for buffer space if output is queued.
+    /// Adds the socket to a deputy to the epoll set. Watches for readability, and also for writability if
+    /// frames are queued for that deputy.
     pub fn add(&self, deputy: &DeputyEntry) -> Result<()> {
         epoll::add(
             &self.epoll,
@@ -70,7 +71,7 @@ impl Poller {
         )
     }
 
-    /// Sets whether a deputy's channel is also watched for buffer space.
+    /// Sets whether epoll watches the socket to a deputy for writability as well as readability.
     pub fn watch_writable(&self, deputy: &DeputyEntry, writable: bool) -> Result<()> {
         epoll::modify(&self.epoll, deputy.channel(), key(deputy), interest(writable))
     }
@@ -85,8 +86,8 @@ impl Poller {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Waits for events on deputy channels and streams. Returns no events if a timeout, a signal or another
-    /// thread's wakeup ends the wait.
+    /// Waits for events on the sockets to deputies, and on the descriptors whose I/O home buffers for guests.
+    /// Returns no events if a timeout, a signal or another thread ends the wait.
     pub fn wait(
         &self,
         buffer: &mut [MaybeUninit<Event>],

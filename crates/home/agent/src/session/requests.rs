@@ -56,7 +56,8 @@ impl Session {
         }
     }
 
-    /// Serves a file request while another thread reads the link. `reply` is a reusable buffer.
+    /// Executes and answers a FUSE request from the node, while another thread reads the node's next frames.
+    /// `reply` is a reusable buffer in which the answer is built.
     fn serve_file(self: &Arc<Self>, request: Frame, reply: &mut Vec<u8>) -> Result<(), SessionError> {
         reply.clear();
         let validity = self.files.begin();
@@ -166,8 +167,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Queues event log entries for the mailbox messages listed in `payload`. The node has delivered those
-    /// messages to its guests without going through home.
+    /// Queues an event log entry for each message listed in `payload`. Guests received these messages through
+    /// afield's mailboxes directly on the node, so home has not seen them.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -180,7 +181,8 @@ impl Session {
         Ok(())
     }
 
-    /// Counts a file request as a round trip if a guest waits for it.
+    /// Adds a FUSE request to the round-trip statistics of the guest that made it, if that guest waits for
+    /// the reply.
     fn count_file(&self, request: &Frame, reply: &[u8]) {
         let Some(deputy) = self.deputy(requester_pid(&request.payload)) else {
             return;
@@ -193,8 +195,8 @@ impl Session {
         }
     }
 
-    /// Registers a file lock request as pending before the next frame is read from the link. The request may
-    /// block, and a later cancellation must find it.
+    /// If `frame` is a FUSE lock request, records it as unanswered. Call before reading the node's next
+    /// frame: the request may block, and that frame may cancel it.
     fn note_file(&self, frame: &Frame) -> Result<(), SessionError> {
         if frame.id & FILE_ID == 0 {
             return Err(SessionError::Violation(format!(
@@ -448,7 +450,8 @@ impl Session {
         }
     }
 
-    /// Handles the node's cancellation of a request. The request still gets a reply.
+    /// Interrupts the guest's forwarded call or lock wait `id`, which the node has cancelled. Home still
+    /// sends a reply for `id`.
     pub(crate) fn cancel(&self, id: u64) -> Result<(), SessionError> {
         let is_homeward = |what: Option<&mut Outstanding>| matches!(what, Some(Outstanding::Homeward(_)));
         if self.pending.with(id, is_homeward) && self.pending.remove(id).is_some() {
@@ -474,9 +477,9 @@ impl Session {
     /// Forwards to a deputy a system call or descriptor operation that had to wait for the guest's buffered
     /// writes.
     ///
-    /// Does not wait for exiting deputies or pending releases of file locks. Earlier ones were awaited when
-    /// the request arrived, and waiting for later ones could deadlock, since this thread may have to complete
-    /// them.
+    /// Does not wait for other deputies to exit or for file locks to be released. The exits and releases that
+    /// preceded the guest's call were awaited on its arrival. Waiting for later ones could deadlock, since
+    /// this thread may have to complete them.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -601,8 +604,8 @@ impl Session {
         self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 
-    /// Sends a child's resource usage to its parent's deputy, even if the parent runs on another node.
-    /// Returns `true` only if the parent is a guest of this node.
+    /// Sends the resource usage of the exiting guest `pid` to the deputy of its parent, on whichever node the
+    /// parent runs. Returns `true` only if the parent runs on this session's node.
     fn send_usage(
         &self,
         parent: u32,
@@ -691,8 +694,8 @@ impl Session {
     }
 }
 
-/// Returns the protocol violation for a node that floods home with requests on one descriptor: more are
-/// waiting behind buffered writes than its guests could have issued.
+/// Returns the protocol error for a node that has sent too many requests on one descriptor: more requests are
+/// queued behind the descriptor's buffered writes than the node's guests could have issued.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }
@@ -716,7 +719,8 @@ pub(crate) fn changes_rights(number: u32) -> bool {
     )
 }
 
-/// Returns whether a call is a `prctl` that does not affect capabilities.
+/// Returns whether system call `number` is `prctl` with an `option` that leaves the guest's capabilities
+/// alone.
 fn is_harmless(number: u32, option: u64) -> bool {
     let rights = [
         libc::PR_CAPBSET_DROP,

@@ -1,4 +1,5 @@
-//! Home's RPC handlers for calls from the node. They run on the thread that reads the link, in link order.
+//! Home's handlers for RPCs from a node. They run in arrival order, on the thread that reads from the node's
+//! connection.
 
 use std::sync::Arc;
 
@@ -279,8 +280,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Queues an `event` that the node reported for the thread that serves mailboxes (afield's message
-    /// queues) at home. The event concerns mailbox connection `end`, whose messages bypass home.
+    /// Passes an `event` from the node to the thread that serves afield's mailboxes at home. The event
+    /// concerns `end`, a connection to such a queue on which messages travel without passing through home.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

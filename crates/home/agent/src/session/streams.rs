@@ -1,4 +1,5 @@
-//! Connects a session's read-ahead and write-behind streams ([`afield_streams::table`]) to its link and deputies.
+//! Passes messages between a node, its guests' deputies and the buffers in which home reads ahead and writes
+//! behind for those guests ([`afield_streams::table`]).
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
@@ -67,7 +68,8 @@ impl Session {
         self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
-    /// Starts read-ahead and write-behind on a descriptor that a deputy has sent.
+    /// Makes home's daemon start reading ahead and buffering writes for a guest on `file`, which the guest's
+    /// deputy has sent in reply to request `id`.
     pub(crate) fn begin_stream(
         &self,
         deputy: &Arc<DeputyEntry>,
@@ -124,8 +126,8 @@ impl Session {
         Ok(())
     }
 
-    /// Sends pending read-ahead and write-behind updates to the node, then processes the requests and guest
-    /// exits that no longer wait for buffered writes.
+    /// Sends the node new data and state changes of the descriptors whose I/O home buffers for guests. Then
+    /// processes the guests' calls and exits that were held back for buffered writes and can now proceed.
     pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {
@@ -150,7 +152,7 @@ impl Session {
         self.fail_call(id, 0)
     }
 
-    /// Fails a write to a shut-down connection with `EPIPE`.
+    /// Replies with `EPIPE` to a guest's write on a socket that has been shut down.
     pub(crate) fn break_pipe(&self, id: u64, payload: &[u8]) -> Result<(), SessionError> {
         let (header, _) = wire::split::<HandleHeader>(payload, "operation")?;
         let is_quiet = header.op.get() == HandleOp::Send as u32

@@ -69,8 +69,8 @@ pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
     }
 }
 
-/// Reports a guest's `execve` to the event log and any `--spread` scheduler, except the one that starts the
-/// job. `deputy` must already hold the new command line.
+/// Reports a guest's `execve` to the event log and any `--spread` scheduler. The `execve` that starts a job
+/// is not reported. `deputy` must already hold the new command line.
 pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
     let mut status = lock(&deputy.status);
     if !std::mem::take(&mut status.awaits_first_exec) {
@@ -163,7 +163,8 @@ pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
     }
 }
 
-/// Adds the entries that a job's supervisor sends to the event log, until it disconnects.
+/// Copies log entries from `socket` to the event log of home's daemon until the socket closes. They come from
+/// the process that schedules a job's programs.
 pub(crate) fn copy_to_log(agent: &Agent, socket: &UnixStream, mut incoming: Incoming) {
     let _ = socket.set_read_timeout(None);
     while let Ok(frame) = incoming.wait_frame(socket.as_fd()) {

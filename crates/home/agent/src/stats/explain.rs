@@ -26,7 +26,8 @@ const ENDED_JOBS_MAX: usize = 32;
 pub struct Job {
     /// Pid of the job's first process.
     pub pid: u32,
-    /// The supervisor that receives resource usage reports, if this program is part of a `--spread` job.
+    /// The process that schedules the `--spread` job to which this program belongs, if any. That process
+    /// receives reports of the program's resource usage.
     pub supervisor: Option<Arc<Supervisor>>,
     pub(crate) recovery: JobRecovery,
     pub(crate) denials: ShownDenials,
@@ -114,9 +115,9 @@ struct Ended {
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
-    /// Adds the round-trip statistics of an unregistered deputy to its job's totals. Records the job as ended
-    /// unless it is among `others`, the jobs of the remaining deputies. The caller must hold the deputy
-    /// table's lock.
+    /// Adds the round-trip statistics of a deputy that has just been removed to its job's totals. Records the
+    /// job as ended unless the job appears in `others`, the jobs of the remaining deputies. The caller must
+    /// hold the lock on the session's table of deputies.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {

@@ -14,8 +14,8 @@ use crate::error::{Context, Error};
 use crate::state::{SavedFile, shown, writes};
 use crate::{Writer, tree};
 
-/// Files that are mapped for writing are copied up to this size. Such files, like the JVM's performance
-/// counters, are often removed at exit or at boot.
+/// Maximum size of a file that is copied into a checkpoint because a process has it mapped for writing. Such
+/// files, like the JVM's performance counters, are often removed at exit or at boot.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// The lowest stream number that tags a checkpoint's records of file contents. Lower numbers are pids, and

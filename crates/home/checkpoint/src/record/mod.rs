@@ -188,7 +188,8 @@ impl Recorder {
         self.files.copy_volatile(writer)
     }
 
-    /// Does the slow work that needs no pause: hashing the mapped files, and flushing the written ones to disk.
+    /// Hashes the checkpointed processes' mapped files, flushes their written files to disk, and returns the
+    /// completed state. The processes may already run again during this slow work.
     pub fn finish(mut self, digests: &mut Digests) -> Result<State, Error> {
         self.state.files = self.files.finish(digests)?;
         Ok(self.state)

@@ -31,7 +31,7 @@ pub(super) fn first_mapped(process: &Process) -> u32 {
         .fold(3, u32::max)
 }
 
-/// Duplicates `file` to a number above all that the restored processes need.
+/// Duplicates `file` to a descriptor number higher than any that the restored processes need.
 pub(super) fn set_aside(state: &State, file: impl AsFd) -> Result<OwnedFd, Error> {
     let end = |process: &Process| first_mapped(process) as i32 + process.mapped.len() as i32;
     let base = state.processes.iter().map(end).fold(3, i32::max);
@@ -161,8 +161,9 @@ impl Opener<'_> {
             .context("dup")
     }
 
-    /// Reopens the checkpoint's open file description `index`, or reuses `survivor` if the deputy still has
-    /// it open. Returns `None` if standard input, output or error of `afield restore` replaces it.
+    /// Reopens the checkpoint's open file description `index`, or reuses `survivor`, a descriptor of that
+    /// file that the deputy still holds. Returns `None` if the restored process is to use the standard input,
+    /// output or error of `afield restore` instead.
     fn description(&mut self, index: usize, survivor: Option<OwnedFd>) -> Result<Option<OwnedFd>, Error> {
         let Description {
             flags,

@@ -63,7 +63,7 @@ impl Writers {
 /// names of files that were already unlinked at the checkpoint.
 pub(super) struct Files<'a> {
     saved: &'a [SavedFile],
-    /// The path by which to open each file.
+    /// The path at which the restore opens each entry of the checkpoint's file table.
     pub paths: Vec<PathBuf>,
     keeps_lengths: bool,
     pub writers: Writers,
@@ -121,7 +121,7 @@ impl<'a> Files<'a> {
         Ok(files)
     }
 
-    /// Opens file number `index` as a process had it open.
+    /// Opens entry `index` of the checkpoint's file table with a saved process's `flags` and `offset`.
     pub fn open(&self, index: usize, flags: u32, offset: i64) -> Result<OwnedFd, Error> {
         let (saved, path) = (item(self.saved, index)?, item(&self.paths, index)?);
         // Opening a FIFO for writing fails unless it has a reader.

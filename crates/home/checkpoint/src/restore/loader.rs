@@ -29,8 +29,8 @@ pub(super) struct Loader<'a> {
     /// ids change. In the same order as `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
-    /// True if files opened for appending must still be truncated to their size at the checkpoint. This waits
-    /// until the node is known to be reachable.
+    /// True if files opened for appending must still be truncated to their size at the checkpoint. The
+    /// truncation is postponed until the node for the restore is known to be reachable.
     pub rewinds_files: bool,
 }
 

@@ -1,5 +1,7 @@
-//! The restoring command as a parent that stands for a restored process: it forwards signals to that process
-//! and exits as it does. Its command name is `afield:PID`, by which other commands find the process.
+//! Makes `afield restore` a proxy for the restored process, which runs as its child: the proxy forwards
+//! signals and exits with the child's status.
+//!
+//! The proxy's command name is `afield:PID`, from which other afield commands find the restored process.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -21,7 +23,7 @@ const NAME_PREFIX: &str = "afield:";
 /// daemon, which needs this time to notify its nodes.
 const SHUTDOWN_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Maximum time that a command waits for the restore of the process that it acts on.
+/// Maximum time that an afield command waits if its target process is still being restored from a checkpoint.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(120);
 
 /// Forks a child that dies with the caller. Returns the child's pid, or `None` in the child.

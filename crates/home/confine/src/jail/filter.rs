@@ -77,8 +77,8 @@ fn call(number: u32) -> Test {
     word(offset_of!(seccomp_data, nr), BPF_JEQ, number)
 }
 
-/// Builds a seccomp comparison of `value` with the low 32 bits of system call argument `index`. That
-/// suffices, because the kernel ignores the high bits of every argument that this filter checks.
+/// Builds a seccomp comparison of `value` with the low 32 bits of system call argument `index`. The high bits
+/// need no check, because the kernel ignores them in every argument that this filter tests.
 fn argument(index: usize, operation: u32, value: u32) -> Test {
     word(offset_of!(seccomp_data, args) + 8 * index, operation, value)
 }

@@ -21,15 +21,15 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
         .is_some_and(|server| Some(server.id) == file_id(file))
 }
 
-/// Returns whether I/O on an inherited file must go through deputies instead of being streamed by the agent.
+/// Returns whether a deputy must do all I/O on an inherited file, so that home's daemon may not buffer it.
 /// This applies to make's job-server pipe, and to input that is being replayed to a restarted program.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
     is_job_server(file) || outstanding() > Some(0)
 }
 
-/// Records that the program has had a side effect that cannot be undone, and that a restart after a node
-/// failure would repeat. `reason` describes the effect.
+/// Records that the program has had an irreversible side effect, described by `reason`. Restarting the
+/// program after a node failure would repeat that effect.
 pub(crate) fn irreversible(reason: &str) {
     if let Some(journal) = journal() {
         journal.rule_out(Severity::Noticeable, reason);
@@ -44,8 +44,8 @@ fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
 }
 
 impl Operation {
-    /// Returns whether the operation is on a read-only regular file. Reads from it need no recording, since
-    /// the file can be rewound if the program is restarted.
+    /// Returns whether the guest's I/O is on a regular file opened read-only. Data read from such a file need
+    /// not be recorded for a restart of the program, since the file can be rewound.
     fn is_input_file(&self) -> bool {
         self.handle.kind == FileKind::Regular && !self.handle.is_writable_non_socket()
     }
@@ -62,9 +62,9 @@ impl Operation {
     }
 }
 
-/// Checks whether a restarted program is repeating I/O that it did before its node failed. If so, returns the
-/// outcome to reply with instead of executing the operation. If only the start of a write is repeated, stores
-/// that length in `operation.delivered`.
+/// Checks whether `operation` repeats I/O that the program did before a node failure forced its restart. If
+/// so, returns the result to give the guest without doing the I/O again. If a write repeats only its first
+/// bytes, stores their count in `operation.delivered`.
 pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     let journal = journal()?;
     let replayed = |is_input| {
@@ -111,8 +111,8 @@ pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     None
 }
 
-/// Logs the data that a completed operation read or wrote, in case the program is restarted after a node
-/// failure. Other side effects are logged as obstacles to a restart.
+/// Logs the data that the guest has just read or written, in case its program is restarted after a node
+/// failure. If `operation` had another side effect, logs that as a reason not to restart.
 pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
     let (Some(journal), Ok(count)) = (journal(), outcome.result.map(|count| count as usize)) else {
         return;

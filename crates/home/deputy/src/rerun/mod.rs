@@ -89,8 +89,8 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Writes `messages` to standard error, skipping the part that the guest has already written. Used when the
-/// guest was ended early in favour of another, completed run of the same command, which printed `messages`.
+/// Writes `messages` to standard error, skipping the part that the guest has already written. `messages` is
+/// the error output of another run of the same command, which finished first and so replaced the guest.
 pub fn finish_messages(messages: &[u8]) {
     let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
     for line in messages.split_inclusive(|&byte| byte == b'\n') {
@@ -100,7 +100,8 @@ pub fn finish_messages(messages: &[u8]) {
     }
 }
 
-/// Prints why the program `name` cannot run again after the loss described by `why`, and exits with 125.
+/// Prints that the program `name` cannot be restarted, and exits with status 125. `why` describes the failure
+/// that ended the program, and `reason` what prevents the restart.
 pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
     let pid = std::process::id();
     let line = format!(

@@ -26,14 +26,16 @@ pub struct Inventory {
     numbers: Vec<RawFd>,
 }
 
-/// The descriptors listed so far for a guest to inherit, by device and inode number, for detecting
-/// duplicates. Each entry pairs an id with the descriptor in this process. The id is the deputy's for the
-/// open file, or the guest's descriptor number if the file is reopened by path.
+/// An index for detecting duplicates among the descriptors that a guest inherits. Maps a device and inode
+/// number to pairs of an id and a descriptor in this process.
+///
+/// The id is the file's id in the deputy's table or, if the node reopens the file by path, the guest's
+/// descriptor number.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
-    /// Lists this process's descriptors, except close-on-exec ones, which belong to afield. Handles are
-    /// numbered from zero.
+    /// Lists this process's descriptors for a guest to inherit, except close-on-exec ones, which belong to
+    /// afield. The open files that stay with the deputy get ids starting at zero.
     pub fn take() -> io::Result<Self> {
         let mut numbers: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
@@ -181,8 +183,8 @@ impl Inventory {
         (handles, stderr)
     }
 
-    /// Returns the descriptors that duplicate another descriptor of a regular file. They must stay open,
-    /// since closing one could release record locks. Empty if this process holds no such locks.
+    /// Returns this process's duplicate descriptors of regular files, or nothing if it holds no POSIX record
+    /// locks. The duplicates must stay open, since closing one could release such a lock.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors

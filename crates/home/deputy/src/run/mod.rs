@@ -85,7 +85,8 @@ pub enum AlternativeStart {
     /// Run the command natively at home, because it was slow when last run on the node. Holds the time that
     /// it then spent waiting for round trips to home.
     AtHome(Duration),
-    /// Start again on any machine: the job was lost for the given reason, and [`Job::rerun`] allows it.
+    /// Restart the job on any machine, as [`Job::rerun`] allows after its node or home's daemon has failed.
+    /// Holds a description of the failure.
     Again(String),
     /// Put the job back in the job queue, because another job has taken a device, such as a GPU, that was
     /// assigned to this job.
@@ -122,7 +123,7 @@ enum RunError {
     /// ssh needs to prompt the user.
     #[error("{0}")]
     NeedsPrompt(String),
-    /// The session ended before the program was executed.
+    /// The connection to the node or to home's daemon ended before the job's program was executed.
     #[error("{0}")]
     SessionEnded(String),
     #[error("working directory: {0}")]
@@ -678,8 +679,8 @@ impl Title {
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,
-    /// The socket on which the parent receives the pid and seccomp listener of each process that migrates
-    /// home, in order to intercept its `execve` calls.
+    /// A socket to the afield process that is the job's parent. The parent receives on it the pid and seccomp
+    /// listener of each process that migrates home, in order to intercept that process's `execve` calls.
     pub channel: Arc<OwnedFd>,
 }
 

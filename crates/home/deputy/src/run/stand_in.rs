@@ -32,7 +32,7 @@ pub struct DeputyHandoff {
     /// The first of the ids by which the node refers to this process's open files at home. The ids in
     /// `inventory` are relative to it.
     pub handle_first: u64,
-    /// The command name for `ps`. `arguments` holds the NUL-terminated arguments.
+    /// The command name that `ps` is to show for the deputy.
     pub name: Vec<u8>,
     pub arguments: Vec<u8>,
     /// The agent's runtime directory.

@@ -244,7 +244,8 @@ fn deputy_exits_with_its_agent() {
     assert_eq!(process::reap(pid), Some(125 << 8));
 }
 
-/// When a guest dies with its node, home sees its descriptors close before it learns the reason.
+/// The deputy must still print why a guest died with its node, although the guest's standard error is closed
+/// before the reason arrives.
 #[test]
 fn job_end_reason_is_shown_after_guest_death() {
     for is_gone in [true, false] {

@@ -39,7 +39,8 @@ use afield_proto::place::Shell;
 use messages::Messages;
 use program::Program;
 
-/// Prefix of each line that the bootstrap script prints.
+/// Prefix of each line printed by the shell script that starts afield on a node. It distinguishes those lines
+/// from other login output.
 const MARK: &str = "afield-bootstrap ";
 
 /// Timeout for each line of output from the script that starts a node. It does not apply to the first line
@@ -148,7 +149,8 @@ pub struct Login {
     command: Command,
     stream: TcpStream,
     program: Program,
-    /// The bootstrap script to write to standard input; empty if it is passed as an argument.
+    /// The shell script that starts afield on the node, to be written to the login command's standard input.
+    /// Empty if the command gets the script as an argument.
     script: String,
     name: String,
     failed: Failed,
@@ -347,8 +349,8 @@ impl Bootstrap {
         self.line(Some(Instant::now() + time_max), &|_| Ok(()))
     }
 
-    /// Reads the bootstrap script's next line without consuming anything after it. Other output is retained,
-    /// as it may explain a failure.
+    /// Reads the next line from the script that starts afield on the node, without reading past that line.
+    /// Other login output is saved, as it may explain a failure.
     fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
         let mut line = Vec::new();
         let mut reported = 0;

@@ -45,12 +45,14 @@ pub struct Client {
 }
 
 impl Client {
-    /// Wraps a client that starts a job. Returns `None` if the agent is out of descriptors.
+    /// Returns an object that reports login progress to the `afield run` client on `socket`. Returns `None`
+    /// if home's daemon is out of descriptors.
     pub fn of_job(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
         Self::duplicate(socket, false)
     }
 
-    /// Wraps a client that migrates a process. Returns `None` if the agent is out of descriptors.
+    /// Returns an object that reports login progress to the `afield move` client on `socket`. Returns `None`
+    /// if home's daemon is out of descriptors.
     pub fn of_move(socket: BorrowedFd<'_>) -> Option<Arc<dyn Requester>> {
         Self::duplicate(socket, true)
     }
@@ -65,8 +67,8 @@ impl Client {
         poll(&mut polls, Some(&Timespec::default())).is_ok_and(|count| count > 0)
     }
 
-    /// Sends a message, or drops it if the client is not reading: a stopped job must not delay the login for
-    /// others.
+    /// Sends a login progress message to this client, such as `afield run`. Drops the message if the socket
+    /// is full, so that a stopped client cannot delay the login for others.
     fn send(&self, message: &impl serde::Serialize) {
         if self.is_ready(PollFlags::OUT) {
             let _ = channel::send_control(self.socket.as_fd(), 0, message, None);
@@ -224,7 +226,8 @@ impl Waiters {
         Ok(id)
     }
 
-    /// Records whether a running login command has yet to provide a shell.
+    /// Records whether the login command, such as ssh or `srun`, is running but has not yet started a shell
+    /// on the node.
     pub fn set_pending(&self, is_pending: bool) {
         lock(&self.state).is_pending = is_pending;
     }

@@ -32,16 +32,16 @@ pub use objects::{
 /// The result of a file operation. An error is returned to the guest.
 pub type Result<T> = std::result::Result<T, Errno>;
 
-/// A bit that a file-system layer can set in `stx_mnt_id`, so that one hard link of a file is treated as a
-/// separate inode, as if it were on a bind mount.
+/// A bit that a file-system layer can set in `stx_mnt_id` to make one hard link of a file look as if it were
+/// on a bind mount. Home's file server then treats that link as a separate inode.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
 /// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
 /// passes through the kinds in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Layers that record requests as guests make them, such as the audit log. This disables prefetching, so
-    /// that the first use of each file reaches home.
+    /// File-system layers that record file operations as guests make them, such as the audit log. Such a
+    /// layer disables prefetching, so that the first use of each file reaches home.
     Observe,
     /// Layers that decide which files guests can see.
     Visibility,
@@ -53,7 +53,8 @@ pub enum Level {
     Translate,
     /// Layers that decide where changes are stored, such as the copy-on-write layer.
     Store,
-    /// Layers that record requests as they reach home's file system, such as the undo log.
+    /// File-system layers that record file operations just before they reach home's file system, such as the
+    /// log used to undo a job's changes.
     Journal,
 }
 

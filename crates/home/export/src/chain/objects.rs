@@ -86,7 +86,8 @@ pub trait Contents {
     fn allocate(&self, mode: FallocateFlags, offset: u64, length: u64) -> Result<()>;
 }
 
-/// A name in a directory, which need not exist. It is a single path component other than `.` and `..`.
+/// A directory and a file name in it; no file of that name need exist. The name is a single path component
+/// other than `.` and `..`.
 #[derive(Debug, Clone)]
 pub struct Entry<'a> {
     /// The directory that contains the entry.
@@ -148,11 +149,12 @@ pub enum EntryIntent {
 /// A file to create without opening it. The calling thread has the guest's umask.
 #[derive(Debug, Clone, Copy)]
 pub enum NewFile<'a> {
-    /// A directory, as for `mkdir`.
+    /// A directory with this mode.
     Directory(Mode),
     /// A symbolic link with this target.
     Symlink(&'a CStr),
-    /// A FIFO, socket, device or empty regular file, as for `mknod`.
+    /// A FIFO, socket, device or empty regular file, with the type, mode and device number to pass to
+    /// `mknod`.
     Special(FileType, Mode, Dev),
 }
 

@@ -13,7 +13,7 @@ const LINKS_MAX: usize = 40;
 
 impl Next<'_> {
     /// Resolves a path from `root`. A symbolic link in the last component is followed only if `follow` is
-    /// set. The links in `/proc` are followed by their text, like all others.
+    /// set. Magic links in `/proc` are treated as ordinary symbolic links: their `readlink` text is resolved.
     pub fn resolve(self, root: &File, path: &[u8], follow: bool) -> Result<File> {
         let reversed =
             |path: &[u8]| -> Vec<_> { path.rsplit(|&byte| byte == b'/').map(<[u8]>::to_vec).collect() };

@@ -29,8 +29,8 @@ const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 /// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
 const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
-/// How old the mtime of another user's file must be to assume that it has no mmap writers. Continuous stores
-/// would have updated the mtime within this time.
+/// Time for which another user's file must be unmodified before home assumes that no process writes to it
+/// through `mmap`. Ongoing writes would have updated the mtime within this time.
 static AGE: LazyLock<Duration> = LazyLock::new(|| {
     let setting = |name| {
         let text = std::fs::read_to_string(format!("/proc/sys/vm/{name}")).ok()?;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Maximum number of file changes kept for resending to a node after the FUSE replies that they raced with.
-/// If a discarded change is needed, the node's whole cache is invalidated.
+/// Maximum number of file changes that home logs for one node. A change that raced with a FUSE request is
+/// resent after the reply; if it has already left the log, the node's whole file cache is invalidated.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -99,7 +99,8 @@ impl Log {
         self.between(end, begin, end.get(), payload);
     }
 
-    /// Appends the changes with sequence numbers in `begin..until` to `payload`.
+    /// Appends to `payload` a cache invalidation for each logged file change with a sequence number in
+    /// `begin..until`.
     pub fn between(&self, end: &NextSequence, begin: u64, until: u64, payload: &mut Vec<u8>) {
         let last = end.get();
         if until.min(last) <= begin {

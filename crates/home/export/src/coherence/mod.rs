@@ -111,9 +111,8 @@ const READS_MAX: usize = 1000;
 /// reached.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time for which a node's cached data of a file that other processes have open for writing survives reads of
-/// other such files. If each read invalidated the other files at once, a program that needs pages of several
-/// would livelock.
+/// Time for which a node keeps its cached pages of a file with outside writers when it reads another such
+/// file. If reading one invalidated the others at once, a program that needs pages of several would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Time that the thread that sends file cache invalidations to nodes sleeps between rounds, so that the
@@ -209,9 +208,9 @@ struct Listener {
     /// The files whose cached data the node must soon be told to drop, because other processes could change
     /// them without a fanotify event. Maps each inode ID to the time at which the data was sent.
     hot: HashMap<u64, Instant>,
-    /// The position in the log of file changes up to which invalidations are resent after a FUSE reply. It
-    /// excludes the precautionary invalidations just sent for `hot`, the files that can change without a
-    /// fanotify event.
+    /// The position in `log` at which home stops when it resends cache invalidations after a FUSE reply.
+    /// Stopping there skips the precautionary invalidations just sent for the files in `hot`, which can
+    /// change without a fanotify event.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -262,7 +261,8 @@ struct State {
     reset: Option<Instant>,
 }
 
-/// The agent's fanotify group and registry of watched inodes. See the module documentation.
+/// Watches the files that nodes cache, using one fanotify group, and tells those nodes when the files change
+/// at home. See the module documentation.
 pub struct Coherence {
     group: OwnedFd,
     /// Snapshot of the mount table.
@@ -327,7 +327,8 @@ impl Coherence {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Drains pending file and mount events into the sessions' change logs.
+    /// Reads all pending fanotify events and mount table changes, and queues cache invalidations for the
+    /// affected nodes.
     fn drain(&self, state: &mut State) {
         if self.marks.load(Ordering::SeqCst) == 0 {
             return;
@@ -512,8 +513,8 @@ impl Coherence {
         mark.set_writers(writers, doubts);
     }
 
-    /// Rechecks a directory's search permission after an attribute change, since it determines whether nodes
-    /// may cache the entries.
+    /// Checks again whether all guests may search a directory whose attributes have changed. The answer
+    /// determines whether nodes may cache the directory's entries.
     fn recheck_search(&self, state: &mut State, mark: &Arc<Mark>) {
         let before = mark.search();
         mark.invalidate_search();
@@ -597,8 +598,8 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns the session numbers of the nodes that may have caused the pending fanotify events: those with a
-/// running or completed FUSE request that modifies files. With `forget`, later calls ignore the requests
+/// Returns the session numbers of the nodes that may have caused the pending fanotify events, because home is
+/// modifying or has modified files for them. If `forget` is set, later calls ignore the modifications
 /// completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {

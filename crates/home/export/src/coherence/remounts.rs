@@ -50,8 +50,8 @@ impl Remounts {
         self.list.read_to_end(&mut self.text).map(drop)
     }
 
-    /// Rereads the mount table and invalidates the affected dentries. Returns false if a full invalidation is
-    /// needed.
+    /// Rereads home's mount table, and tells nodes to drop their cached dentries of the mount points that
+    /// changed. Returns false if nodes must drop their entire file caches instead.
     pub(super) fn invalidate_changed(&mut self, state: &mut State) -> bool {
         let (text, numbers) = (std::mem::take(&mut self.text), self.unique_ids.take());
         if self.reload().is_err() {
@@ -89,8 +89,8 @@ struct Difference {
 }
 
 impl Difference {
-    /// Returns the differences between two `mountinfo` snapshots. Returns `None` if they affect more cached
-    /// state than the mount points' dentries, as changed mount options do.
+    /// Returns the differences between two `mountinfo` snapshots. Returns `None` if invalidating the mount
+    /// points' dentries on nodes would not be enough, for example because mount options have changed.
     fn between(before: &[u8], now: &[u8]) -> Option<Self> {
         let by_number = |list| {
             parse(list)
@@ -172,8 +172,8 @@ fn are_mounted(state: &State, list: &[u8]) -> bool {
     state.records.keys().all(|key| there.contains(&key.file_system))
 }
 
-/// Invalidates a mount point's dentry for all watchers of its parent directory. Returns false if the parent
-/// cannot be identified.
+/// Invalidates a mount point's dentry on every node that caches the parent directory. Returns false if the
+/// parent cannot be identified.
 fn invalidate_mount_point(state: &mut State, point: &[u8]) -> bool {
     let Some(at) = point.iter().rposition(|byte| *byte == b'/') else {
         return false;

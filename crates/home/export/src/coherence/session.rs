@@ -60,13 +60,13 @@ pub struct Session {
     mixed_credentials: AtomicBool,
 }
 
-/// The position in a session's log of file changes when a request started. Later entries may have raced with
-/// the request.
+/// A position in a node's log of changes to home's files, taken when a FUSE request starts. Changes logged
+/// after it may have raced with that request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(u64);
 
-/// Guard held while a session's request may modify files, so that the resulting fanotify events can be
-/// attributed to that session.
+/// A guard held while home executes a node's FUSE request that may modify files, so that the resulting
+/// fanotify events can be attributed to that node.
 #[derive(Debug)]
 pub struct ChangeGuard<'a>(&'a WriteActivity);
 
@@ -150,8 +150,9 @@ impl Session {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
 
-    /// Starts watching inode `node` through its `O_PATH` descriptor, so that state read afterwards is
-    /// invalidated when it changes. Returns `None` if the inode cannot be watched.
+    /// Starts watching the inode with FUSE ID `node` through `file`, its `O_PATH` descriptor. From then on,
+    /// changes to the inode invalidate the node's cache of it. Returns `None` if fanotify cannot watch the
+    /// inode.
     pub fn watch(&self, node: u64, kind: u32, on: FileSystem, file: BorrowedFd<'_>) -> Option<Arc<Mark>> {
         let mask = match kind {
             libc::S_IFDIR => DIRECTORY_MASK,
@@ -218,8 +219,8 @@ impl Session {
         self.coherence.remove_watcher(&mut state, watcher, mark, file);
     }
 
-    /// Lets the node cache write permission on a watched directory until it becomes immutable (`chattr +i`).
-    /// Returns false if it is already immutable.
+    /// Lets the node cache write permission on a watched directory until the directory becomes immutable
+    /// (`chattr +i`). Returns false if the directory is already immutable.
     pub fn track_writable(&self, node: u64, directory: Arc<PathDescriptor>) -> bool {
         let mut state = self.coherence.lock();
         let Some(listener) = state.listeners.get_mut(&self.number) else {
@@ -259,8 +260,8 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether other processes may write to a watched file. `file` is the descriptor through which the
-    /// session's guests write; if it is the only open one, there are no other writers.
+    /// Tests whether processes other than this node's guests may write to a watched file. They cannot if
+    /// `file`, the descriptor through which the guests write, is the file's only open descriptor.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -278,8 +279,8 @@ impl Session {
         mark.set_writers(writers, doubts);
     }
 
-    /// Returns true if a lookup by one guest in a watched directory is valid for all guests. `directory` is
-    /// an `O_PATH` descriptor.
+    /// Returns true if the node may reuse one guest's name lookups in a watched directory for all guests,
+    /// which requires that all of them may search it. `directory` is an `O_PATH` descriptor.
     pub fn is_searchable_by_all(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
         if mark.case_insensitive {
             return false;

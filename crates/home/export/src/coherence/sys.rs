@@ -54,17 +54,17 @@ fn change_mark(group: BorrowedFd<'_>, flags: libc::c_uint, mask: u64, path: &CSt
     check(result.into()).map(drop)
 }
 
-/// Subscribes the group to the events in `mask` on the inode at `path`, following symlinks.
+/// Subscribes the fanotify `group` to the events in `mask` on the inode at `path`, following symlinks.
 pub fn add_mark(group: BorrowedFd<'_>, mask: u64, path: &CStr) -> Result<()> {
     change_mark(group, libc::FAN_MARK_ADD, mask, path)
 }
 
-/// Unsubscribes the group from the events in `mask` on the inode at `path`.
+/// Unsubscribes the fanotify `group` from the events in `mask` on the inode at `path`.
 pub fn remove_mark(group: BorrowedFd<'_>, mask: u64, path: &CStr) -> Result<()> {
     change_mark(group, libc::FAN_MARK_REMOVE, mask, path)
 }
 
-/// Removes all of the group's inode marks.
+/// Removes all inode marks from the fanotify `group`.
 pub fn remove_all_marks(group: BorrowedFd<'_>) -> Result<()> {
     change_mark(group, libc::FAN_MARK_FLUSH, 0, c"/")
 }

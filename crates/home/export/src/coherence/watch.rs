@@ -26,16 +26,16 @@ pub struct Mark {
     pub(super) case_insensitive: bool,
     /// Whether this process may take a lease on the file to probe for writers.
     pub(super) can_lease: bool,
-    /// Limits how often open events trigger a test for writers of this file. Holds the number of tests in the
-    /// current period, and when that period began.
+    /// Rate limit for testing, after fanotify open events, whether this file is open for writing. Holds the
+    /// number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,
     /// Sequence number of this fanotify mark. It tells whether the mark already existed when the inode's
     /// state was read; if not, a change in between raised no event.
     number: AtomicU64,
     /// Whether fanotify still watches the inode.
     alive: AtomicBool,
-    /// Whether other processes may write to the file, as a cached [`Writers`] value. `writers_generation`
-    /// counts its invalidations.
+    /// The cached answer to whether other processes may write to the file, encoded from a [`Writers`] value.
+    /// `writers_generation` advances whenever the answer is discarded.
     writers: AtomicU8,
     writers_generation: AtomicU64,
     /// Whether all guests may search the directory, as a cached [`Search`] value.
@@ -43,7 +43,7 @@ pub struct Mark {
     search_generation: AtomicU64,
 }
 
-/// Whether other processes can modify a file through a mapping, which raises no event.
+/// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
     /// The file has not yet been tested for writers.
@@ -129,8 +129,8 @@ impl Mark {
         self.writers_generation.load(Ordering::SeqCst)
     }
 
-    /// Forgets whether other processes have the file open for writing. Requires the lock on the shared
-    /// coherence state.
+    /// Discards the cached answer to whether other processes have the file open for writing. The caller must
+    /// hold the `Coherence::state` lock.
     pub(super) fn invalidate_writers(&self) {
         self.writers_generation.fetch_add(1, Ordering::SeqCst);
         self.writers.store(0, Ordering::SeqCst);

@@ -10,8 +10,8 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 
 use crate::files::PathDescriptor;
 
-/// Maximum number of directories that one node may cache as writable. Each is checked for the immutable flag
-/// before every message.
+/// Maximum number of directories for which one node may cache write permission. Home checks each directory's
+/// immutable flag before every message to that node.
 const DIRECTORIES_MAX: usize = 4;
 
 /// The directories that a session's node caches as writable, by inode ID.

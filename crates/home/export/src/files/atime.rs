@@ -75,8 +75,8 @@ impl Mounts {
         }
     }
 
-    /// Returns true if a mount is assumed never to be unmounted, such as `/` or `/home`. Idle handles must
-    /// not keep other mounts busy.
+    /// Returns true if a mount is assumed never to be unmounted, such as `/` or `/home`. Unused files may
+    /// stay open only on such mounts, since an open file prevents unmounting.
     pub fn is_permanent(&self, mount: u64, state: u64) -> bool {
         self.table(state)
             .get(&(mount & !SEPARATE_MOUNT))

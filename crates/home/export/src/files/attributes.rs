@@ -21,7 +21,7 @@ use crate::chain::Attribute;
 /// The `statx` flags that a request may pass through: the `AT_STATX_*` synchronization mode.
 const STATX_SYNC_FLAGS: u32 = 0x6000;
 
-/// `STATX_*` bits that a reply can carry.
+/// The `STATX_*` bits of the attributes that home can return in a FUSE `STATX` reply.
 const STATX_MASK: u32 = StatxFlags::BASIC_STATS.union(StatxFlags::BTIME).bits();
 
 /// `STATX_ATTR_AUTOMOUNT` and `STATX_ATTR_MOUNT_ROOT`, which describe home's mounts and are masked out.

@@ -37,7 +37,8 @@ use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 use crate::chain::Level;
 
-/// Maximum size of a file that is hashed during the open, at a one-time cost of a few milliseconds.
+/// Maximum size of a file of any age that home hashes for the node's content cache while a guest's `open`
+/// waits. Hashing that much costs a few milliseconds, once.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum size of a file that is hashed synchronously because a program is predicted to read it. Hashing
@@ -58,8 +59,8 @@ const FILES_MAX: usize = 1 << 18;
 /// it or an identical earlier file.
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// Maximum size of a file that is hashed during the open only because it is new. The program may read just a
-/// small part of it.
+/// Maximum size of a recently changed file that home hashes for the node's content cache while a guest's
+/// `open` waits. The size is limited because the guest may read only a small part of the file.
 const NEW_FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Signatures of large files that programs use on every run: ELF, `ar`, Rust metadata, GCC's and Clang's
@@ -79,14 +80,15 @@ const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
 const VERSIONS_MAX: usize = 4;
 const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Number of file versions that are remembered to enforce [`VERSIONS_MAX`].
+/// Maximum number of entries in the history of recently hashed files. The history enforces [`VERSIONS_MAX`],
+/// the rate limit on rehashing a changing file.
 const RECENT_MAX: usize = 256;
 
 /// Age that a file's ctime must reach before any further change is certain to alter it, whatever the kernel's
 /// tick rate.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
-/// Path prefix of files of which a node may have its own copy.
+/// The directory under which a node may have its own copies of home's files.
 const SYSTEM: &[u8] = b"/usr/";
 
 /// Metadata that identifies one version of a file's contents.
@@ -112,7 +114,8 @@ impl Stamp {
         }
     }
 
-    /// Returns true if any future change would produce a different ctime.
+    /// Returns true if this ctime is old enough that any further change to the file would produce a different
+    /// one.
     fn is_settled(&self) -> bool {
         self.is_older_than(CTIME_GRANULARITY)
     }
@@ -145,7 +148,8 @@ struct Table {
     hashes: usize,
     /// Files queued for background hashing.
     waiting: HashSet<Stamp>,
-    /// The file versions that were last hashed during opens, oldest first.
+    /// The files recently hashed while a guest's `open` waited, each with the time of hashing, oldest first.
+    /// Used to limit how often a changing file is rehashed.
     recent: VecDeque<(Instant, Stamp)>,
 }
 
@@ -259,7 +263,8 @@ fn settled_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     stamp.is_settled().then(|| current_hashes(stamp, file))?
 }
 
-/// Hashes a file. Returns `None` unless it matches `stamp` both before and after.
+/// Hashes a file's contents in chunks. Returns `None` if the file's metadata differs from `stamp` before or
+/// after hashing.
 fn current_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     let is_same = || stat_descriptor(file).is_ok_and(|stat| Stamp::of(&stat) == *stamp);
     if !is_same() {
@@ -339,7 +344,8 @@ enum OwnedContentInfo {
 }
 
 impl FileService {
-    /// Returns whether the node may keep written data on its disk, which rules out encrypted and private files.
+    /// Returns whether the node may store the data that guests write in its on-disk content cache. It may not
+    /// if the job uses encryption or private directories.
     pub(super) fn allows_storing_writes(&self) -> bool {
         let chain = &self.inodes.chain;
         self.sends_contents && !chain.has(Level::Translate) && !chain.has(Level::Redirect)

@@ -1,8 +1,8 @@
-//! Selects the credentials with which a request is executed.
+//! Selects the credentials with which home's file server executes a guest's FUSE request.
 //!
-//! An unprivileged service always acts as its own user. A service running as root impersonates the caller,
-//! using the caller's file-system IDs, supplementary groups and deputy's capabilities. This applies only to
-//! the serving thread and for one request.
+//! An unprivileged server always acts as its own user. A server running as root takes on the guest's
+//! file-system IDs and supplementary groups, and the capabilities of the guest's deputy. The change affects
+//! only the serving thread, and lasts for one request.
 
 use std::cell::{Cell, RefCell};
 
@@ -76,8 +76,8 @@ impl Credentials {
         &self.overrides
     }
 
-    /// Impersonates the caller on this thread until the guard is dropped. Returns `None` if the caller has
-    /// the service's credentials or the service is unprivileged.
+    /// Gives this thread the credentials of guest `pid` until the returned guard is dropped. Returns `None`
+    /// if the file server already has those credentials or does not run as root.
     pub fn assume(&self, uid: u32, gid: u32, pid: u32) -> Result<Option<Assumed<'_>>> {
         let noted = self.overrides.of(pid);
         let is_own = (uid, gid) == (self.uid, self.gid) && noted.is_none();
@@ -158,7 +158,7 @@ fn set_groups(groups: &[u32]) -> Result<()> {
     }
 }
 
-/// Guard that impersonates a caller on this thread until dropped.
+/// A guard under which this thread has a guest's credentials. Dropping it restores the file server's own.
 #[derive(Debug)]
 pub struct Assumed<'a> {
     own: &'a Credentials,

@@ -71,8 +71,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Passes a file's descriptor to a node on this machine for direct reads, provided that the file is open
-    /// read-only and the node will be notified of changes to it.
+    /// Passes a file's descriptor to a node on the home machine, so that the node can read the file directly.
+    /// Does so only if the file is open read-only and home can notify the node whenever the file changes.
     fn hand_over(&self, handle: u64, file: &OpenFile) -> bool {
         let is_direct = file.handle.is_fixed() && file.handle.contents().is_none();
         let may = is_direct && file.cached && !file.writes() && self.has_no_external_writers(file);
@@ -277,8 +277,8 @@ impl FileService {
     }
 }
 
-/// Enforces the `O_DIRECT` alignment that home's kernel would require, since the service itself uses buffered
-/// I/O. `both` is the bitwise OR of offset and length.
+/// Fails with `EINVAL` if a guest's `O_DIRECT` read or write is misaligned. Home's kernel does not check
+/// this, because the file server uses buffered I/O. `both` is the bitwise OR of offset and length.
 fn check_alignment(file: &OpenFile, flags: u32, both: u64) -> Result<()> {
     if !OFlags::from_bits_retain(flags).contains(OFlags::DIRECT) {
         return Ok(());

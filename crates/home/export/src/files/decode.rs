@@ -13,13 +13,14 @@ use super::Result;
 pub struct Request<'a> {
     /// The validated request header.
     pub header: RequestHeader,
-    /// The unparsed rest of the body, excluding extensions.
+    /// The part of the FUSE request's body that has not been parsed yet, without any trailing FUSE
+    /// extensions.
     body: &'a [u8],
 }
 
 impl<'a> Request<'a> {
-    /// Splits a request into header and body. Returns `Err(None)` if the header is incomplete, in which case
-    /// no reply is possible.
+    /// Splits a FUSE request into header and body. Returns `Err(None)` if the header is incomplete, in which
+    /// case home cannot even reply with an error.
     pub fn new(bytes: &'a [u8]) -> std::result::Result<Self, Option<RequestHeader>> {
         let Ok((header, body)) = RequestHeader::read_from_prefix(bytes) else {
             return Err(None);
@@ -74,7 +75,8 @@ impl<'a> Request<'a> {
         Ok(name)
     }
 
-    /// Takes the rest of the body, which must be exactly `size` bytes.
+    /// Consumes and returns the rest of the FUSE request's body. Fails with `EINVAL` unless exactly `size`
+    /// bytes remain.
     pub fn data(&mut self, size: u32) -> Result<&'a [u8]> {
         if self.body.len() != size as usize {
             return Err(Errno::INVAL);
@@ -83,19 +85,20 @@ impl<'a> Request<'a> {
     }
 }
 
-/// A FUSE reply to a node that is being built at the end of an output buffer.
+/// An unfinished FUSE reply, built at the end of an output buffer for sending to a node.
 #[derive(Debug)]
 pub struct Reply<'a> {
     /// The output buffer; its existing contents are preserved.
     buffer: &'a mut Vec<u8>,
-    /// Offset of this reply in the buffer.
+    /// The offset in `buffer` at which this FUSE reply's header starts.
     start: usize,
-    /// ID of the request being answered.
+    /// The ID of the FUSE request that this reply answers.
     unique: u64,
 }
 
 impl<'a> Reply<'a> {
-    /// Starts a reply, reserving space for its header.
+    /// Starts the reply to FUSE request `unique` at the end of `buffer`, reserving space for the reply
+    /// header.
     pub fn new(buffer: &'a mut Vec<u8>, unique: u64) -> Self {
         let start = buffer.len();
         buffer.extend_from_slice(&[0; size_of::<ReplyHeader>()]);
@@ -121,7 +124,7 @@ impl<'a> Reply<'a> {
         self.buffer.len() - self.start - size_of::<ReplyHeader>()
     }
 
-    /// Returns the underlying buffer, for appending to the body.
+    /// Returns the buffer that ends with this FUSE reply, so that the caller can append to the reply's body.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         self.buffer
     }
@@ -141,7 +144,7 @@ impl<'a> Reply<'a> {
         self.buffer[self.start..][..size_of::<ReplyHeader>()].copy_from_slice(header.as_bytes());
     }
 
-    /// Removes the partial reply from the buffer.
+    /// Discards this unfinished FUSE reply, truncating the output buffer to its earlier length.
     pub fn cancel(self) {
         self.buffer.truncate(self.start);
     }

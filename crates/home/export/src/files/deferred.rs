@@ -25,8 +25,8 @@ use super::decode::Request;
 use super::inodes::Identity;
 use super::{FileService, Result, write_behind};
 
-/// Minimum number of free inodes that a file system needs for nodes to acknowledge creations without waiting
-/// for home. A session has at most 1,024 such requests in flight.
+/// Minimum number of free inodes on a file system for a node to tell guests that a file was created before
+/// home has created it. A node has at most 1,024 such creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
 /// An unexpected result of a file request that the node has already reported to the guest as successful.
@@ -81,8 +81,9 @@ impl FileService {
         }
     }
 
-    /// If the node has acknowledged a `CREATE` without waiting for home, switches the open file and `reply`
-    /// to the FUSE file handle that the node chose.
+    /// Gives a newly created file the FUSE file handle that the node chose, both in home's table of open
+    /// files and in `reply`. Applies only to a `CREATE` that the node reported as successful without waiting
+    /// for home.
     pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
         if header.padding == DEFERRED
             && header.opcode == Opcode::Create as u32
@@ -95,9 +96,11 @@ impl FileService {
         }
     }
 
-    /// Checks the result that the node gave a guest in advance against home's actual `reply` to the FUSE
-    /// request, which was executed [in arrival order](Self::is_in_order). If they differ, invalidates the
-    /// node's cache of the affected inodes. Call before sending the reply or reading the node's next frame.
+    /// Compares home's `reply` to a FUSE request with the result that the node gave the guest in advance. If
+    /// they differ, invalidates the node's cache of the affected inodes.
+    ///
+    /// The request must have been executed [in arrival order](Self::is_in_order). Call before sending the
+    /// reply or reading the node's next frame.
     pub fn check_prediction(&self, request: &[u8], reply: &[u8]) -> Option<Misprediction> {
         let mut request = Request::new(request).ok()?;
         let header = request.header;

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Resource, getrlimit};
 
-/// Number of descriptors that a session's cache may keep open even when descriptors are scarce. It is enough
-/// for the directories of a typical path.
+/// Number of `O_PATH` descriptors that home may cache for each node even when descriptors are scarce. It is
+/// enough for the directories of a typical path.
 const SHARE_MIN: usize = 16;
 
 static CACHES: AtomicUsize = AtomicUsize::new(0);
@@ -21,9 +21,10 @@ static OPEN_IN_ALL_CACHES: AtomicUsize = AtomicUsize::new(0);
 pub struct DescriptorBudget {
     open: AtomicUsize,
     own_max: usize,
-    /// The number of descriptors that all caches share.
+    /// The number of `O_PATH` descriptors that home's daemon may cache for all nodes together.
     shared: usize,
-    /// Whether the agent was close to its limit when this cache last opened a descriptor.
+    /// Whether home's daemon was close to its limit on open files when it last cached an `O_PATH` descriptor
+    /// for this node.
     was_near_limit: AtomicBool,
 }
 
@@ -61,7 +62,7 @@ impl DescriptorBudget {
         self.open.load(Ordering::Relaxed)
     }
 
-    /// Returns the number of descriptors above which the cache must currently close some.
+    /// Returns the number of `O_PATH` descriptors that home may currently cache for this node's inodes.
     pub fn limit(&self) -> usize {
         if self.was_near_limit.load(Ordering::Relaxed) {
             return self.own_max.min(SHARE_MIN);

@@ -6,8 +6,8 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::coherence::FileSystem;
 
-/// Shift applied to a file system's index before it is XORed into inode numbers. This keeps them unique when
-/// guests see several of home's file systems as one.
+/// Number of bits by which a file system's index is shifted left before being XORed into its inode numbers.
+/// Inode numbers thus stay unique when guests see several of home's file systems as one.
 const INDEX_SHIFT: u32 = 48;
 
 /// Whether a file system reports reliable file sizes.
@@ -41,7 +41,8 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Creates the table. `first` is the device number of the root file system.
+    /// Creates a table of home's file systems that contains only the root file system, whose device number is
+    /// `first`.
     pub fn new(first: u64) -> Self {
         let device = Device {
             index: 0,
@@ -97,7 +98,8 @@ impl Devices {
         class
     }
 
-    /// Returns the file system that contains `file`, if it can be watched.
+    /// Returns the file system that contains `file`, or `None` if fanotify cannot report all changes on that
+    /// file system.
     pub fn watchable(&self, device: u64, file: impl AsFd) -> Option<FileSystem> {
         if let Some(known) = self.device(device).watchable {
             return known;

@@ -1,10 +1,9 @@
-//! Directory listing.
+//! Lists home's directories for a node's FUSE `READDIR` requests.
 //!
-//! Cookies come from home's file system unchanged, so any position can be resumed at any time, however large
-//! the directory. Entries that were read from the kernel but did not fit in a reply are buffered for the next
-//! sequential request.
-//!
-//! If a layer supplies the listing, the cookies are hashes of the names, which are just as stable.
+//! The `readdir` offsets (cookies) come from home's file system unchanged, so a listing can resume at any
+//! position at any time, however large the directory. Entries that do not fit in a reply are buffered for the
+//! next sequential request. If a file-system layer such as encryption supplies the entries, the offsets are
+//! hashes of the names, which are just as stable.
 
 use std::ffi::CStr;
 use std::hash::{DefaultHasher, Hasher};
@@ -44,8 +43,8 @@ pub struct OpenDirectory {
     pub node: Pin,
     /// Whether the node may cache the listing.
     pub cached: bool,
-    /// Whether home is listing this directory before the node has asked for it. Such a listing omits the
-    /// attributes of recently changed files.
+    /// Whether home is listing this directory as a prefetch, without a request from the node. A prefetched
+    /// listing omits the attributes of recently changed files.
     pub is_prefetch: AtomicBool,
     listing: Mutex<Listing>,
 }
@@ -79,7 +78,7 @@ impl AsFd for OpenDirectory {
 /// Read position and buffered entries of an open directory.
 #[derive(Debug, Default)]
 struct Listing {
-    /// Cookie of the next entry to return.
+    /// The `readdir` offset of the next directory entry to send to the node.
     position: u64,
     /// Buffered `getdents64` records; those before `start` have been consumed.
     records: Vec<u8>,
@@ -95,7 +94,7 @@ struct Listing {
 #[derive(Debug, Clone, Copy)]
 struct Record<'a> {
     inode: u64,
-    /// Cookie of the entry after this one.
+    /// The `readdir` offset of the next directory entry (`d_off`).
     next: u64,
     kind: u8,
     name: &'a CStr,
@@ -145,7 +144,7 @@ impl Listing {
         (self.position, self.start, self.ended) = (position, 0, true);
     }
 
-    /// Discards the buffered entries and seeks to a cookie.
+    /// Seeks `directory` to the `readdir` offset `position`, and discards the entries buffered from it.
     fn seek(&mut self, directory: BorrowedFd<'_>, position: u64) -> Result<()> {
         self.start = 0;
         self.records.clear();
@@ -155,7 +154,8 @@ impl Listing {
         Ok(())
     }
 
-    /// Refills the buffer if it is exhausted. Returns false at the end of the directory.
+    /// Reads more entries from `directory` with `getdents64` if all buffered ones have been consumed. Returns
+    /// false at the end of the directory.
     fn fill(&mut self, directory: BorrowedFd<'_>) -> Result<bool> {
         if self.start < self.records.len() {
             return Ok(true);

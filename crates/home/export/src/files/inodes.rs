@@ -159,7 +159,7 @@ pub struct Inode {
     descriptor: Mutex<Option<Arc<PathDescriptor>>>,
     /// The FUSE lookup count. Modified only while the `by_identity` shard that contains this inode is locked.
     lookups: AtomicU64,
-    /// Number of open files and directories that pin the descriptor against eviction.
+    /// Number of users, such as open files, that need this inode's cached `O_PATH` descriptor to stay open.
     pins: AtomicU32,
     /// Whether the inode's last link may have been removed. If so, its descriptor must stay open, because the
     /// inode could not be reopened by name.
@@ -178,7 +178,8 @@ pub struct Inode {
     /// True if this private temporary file lacks data at home, because the last attempt to write back the
     /// data held on the node failed.
     pub is_incomplete: AtomicBool,
-    /// Whether the file passes assembly text between the children of a compiler driver.
+    /// Whether this file holds intermediate assembly code, which one child of a compiler driver such as `gcc`
+    /// writes for another to read.
     pub is_intermediate: AtomicBool,
 }
 
@@ -336,7 +337,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl InodeTable {
-    /// Creates a table that contains only the root and caches about `budget` descriptors.
+    /// Creates an inode table that contains only the root directory. The table caches up to about `budget`
+    /// `O_PATH` descriptors.
     pub fn new(root: File, identity: Identity, budget: usize, devices: Arc<Devices>, chain: Chain) -> Self {
         let nodes = Self {
             chain,
@@ -499,8 +501,8 @@ impl InodeTable {
         }
     }
 
-    /// Increments the lookup count of the inode with this identity, if it is known and has a cached
-    /// descriptor.
+    /// Returns the inode that `identity` identifies, and increments its FUSE lookup count. Returns `None`
+    /// unless the inode is in this table and has a cached `O_PATH` descriptor.
     pub fn enter_resident(&self, identity: &Identity, place: (u64, &CStr)) -> Option<Arc<Inode>> {
         let shard = self.identities(identity);
         let node = Arc::clone(shard.get(identity)?);
@@ -572,7 +574,8 @@ impl InodeTable {
         }
     }
 
-    /// Stats an inode through its cached descriptor, or else by name.
+    /// Returns an inode's attributes. Uses its cached `O_PATH` descriptor, or else its last known name in its
+    /// parent directory.
     pub fn stat(&self, node: &Arc<Inode>, credentials: &Credentials) -> Result<Statx> {
         let layers = self.chain.enter(0, credentials);
         if let Some(descriptor) = node.resident() {
@@ -622,8 +625,8 @@ impl InodeTable {
         lock(&node.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
     }
 
-    /// Keeps an inode's descriptor open before one of its names is removed, since it may be impossible to
-    /// reopen afterwards. Does nothing if the inode is not in the table.
+    /// Keeps an inode's `O_PATH` descriptor open, since the inode may be impossible to reopen after an
+    /// unlink. Call before removing one of its names. Does nothing if the inode is not in this table.
     pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Inode>> {
         let node = self.find(identity)?;
         self.descriptor(&node, credentials).ok()?;
@@ -637,8 +640,9 @@ impl InodeTable {
         node.nameless.store(true, Ordering::Relaxed);
     }
 
-    /// Closes descriptors unused since the second-to-last call. Call every few seconds, so that an idle
-    /// session does not pin mounts or deleted files.
+    /// Closes the cached `O_PATH` descriptors that have gone unused for two intervals between calls of this
+    /// method. Call every few seconds, so that an idle node does not keep home's mounts busy or deleted files
+    /// open.
     pub fn trim(&self) {
         let mut trimmed = lock(&self.trimmed);
         let limit = trimmed[0];
@@ -654,8 +658,8 @@ impl InodeTable {
         close(node);
     }
 
-    /// Returns true if the `O_PATH` descriptor cache is less than half full, so that more descriptors may be
-    /// kept open for long.
+    /// Returns true if the cache of `O_PATH` descriptors is less than half full, and so has room for more
+    /// long-lived descriptors.
     pub fn has_capacity(&self) -> bool {
         self.open_count() < self.budget.limit() / 2
     }
@@ -684,7 +688,8 @@ impl InodeTable {
         all
     }
 
-    /// Returns the inodes whose descriptors are evictable and were last used before `limit`.
+    /// Returns the inodes whose cached `O_PATH` descriptors may be closed and were last used before the
+    /// logical time `limit`. Each inode is paired with the time of its last use.
     fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
         let mut all = Vec::new();
         for shard in &self.by_id {
@@ -698,7 +703,8 @@ impl InodeTable {
         all
     }
 
-    /// Closes the least recently used quarter of the descriptors, except that of `spared`.
+    /// Closes the least recently used quarter of the cached `O_PATH` descriptors, but never the descriptor of
+    /// the inode `spared`.
     fn evict(&self, spared: &Inode) {
         let mut candidates = self.candidates(u64::MAX);
         candidates.retain(|(_, node)| node.id != spared.id);

@@ -35,7 +35,7 @@ impl Peers {
     }
 }
 
-/// Tells the file service about the guests of its session.
+/// Lets home's file server ask about the guests that run on the node that it serves.
 pub trait Occupancy: Send + Sync {
     /// Returns true if any guest runs on the session's node.
     fn has_guests(&self) -> bool;
@@ -45,7 +45,8 @@ pub trait Occupancy: Send + Sync {
 }
 
 impl FileService {
-    /// Sets the session that this service belongs to.
+    /// Links this file server to home's session with the node that it serves, so that the server can ask
+    /// about that node's guests.
     pub fn set_owner(&self, session: Weak<dyn Occupancy>) {
         let _ = self.inodes.owner.set(session);
     }
@@ -160,7 +161,8 @@ impl FileService {
         })
     }
 
-    /// If `link` is `/proc/PID/cwd` and a layer stores that directory elsewhere, returns the path that guests see.
+    /// Returns the target that guests should see for `link`, if it is `/proc/PID/cwd`. Returns `None` unless
+    /// a file-system layer, such as copy-on-write, stores that working directory under another path.
     pub(super) fn shown_working_directory(&self, link: &Inode) -> Option<PathBuf> {
         if !self.inodes.chain.redirects() || link.name()?.as_c_str() != c"cwd" {
             return None;
@@ -179,8 +181,10 @@ impl FileService {
     }
 
     /// Tells the other nodes that share these file-system layers to drop their cache of an inode's contents,
-    /// or of its directory entry `name`. fanotify may miss the change for them, because their marks are on
-    /// the original file and only a copy-on-write copy has changed.
+    /// or of its directory entry `name`.
+    ///
+    /// fanotify alone may not notify those nodes: it may still be watching the original file for them, while
+    /// the change went to a copy-on-write copy.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {

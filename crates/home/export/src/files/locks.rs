@@ -24,11 +24,11 @@ const EMPTY_REPLY_BYTES: u32 = size_of::<ReplyHeader>() as u32;
 /// A record lock operation for a deputy to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockKind {
-    /// `F_GETLK`; the reply is [`get_lock_reply`].
+    /// Test for a conflicting lock (`F_GETLK`). Build the FUSE reply with [`get_lock_reply`].
     Get,
-    /// `F_SETLK`; the reply is [`status_reply`].
+    /// Take or release a lock without waiting (`F_SETLK`). Build the FUSE reply with [`status_reply`].
     Set,
-    /// `F_SETLKW`; the reply is [`status_reply`].
+    /// Take a lock, waiting if necessary (`F_SETLKW`). Build the FUSE reply with [`status_reply`].
     SetWait,
     /// An asynchronous unlock; there is no reply.
     Unlock,
@@ -54,8 +54,8 @@ impl LockWait {
         self.unique
     }
 
-    /// Waits for the lock and appends the reply. Run this on a dedicated thread; a signal to that thread,
-    /// handled without `SA_RESTART`, ends the wait with `EINTR`.
+    /// Blocks until the guest's file lock is acquired, then appends the FUSE reply to `reply`. Run this on a
+    /// dedicated thread; a signal to that thread, handled without `SA_RESTART`, ends the wait with `EINTR`.
     pub fn run(mut self, reply: &mut Vec<u8>) {
         let result = self.open.lockable().and_then(|file| match &mut self.what {
             PendingLock::Flock(operation) => rustix::fs::flock(file, *operation),
@@ -65,7 +65,8 @@ impl LockWait {
     }
 }
 
-/// Whether a request is about a record lock, which the caller's deputy takes.
+/// Returns whether a FUSE request tests, takes or releases a POSIX record lock. The guest's deputy executes
+/// such requests.
 pub fn is_record_lock(request: &[u8]) -> bool {
     let Ok(mut request) = Request::new(request) else {
         return false;
@@ -221,7 +222,7 @@ pub fn get_lock_reply(unique: u64, found: &libc::flock) -> Vec<u8> {
     bytes
 }
 
-/// Builds a reply that carries only an errno, or 0 for success.
+/// Builds a reply to FUSE request `unique` that carries only `errno`, which is 0 for success.
 pub fn status_reply(unique: u64, errno: i32) -> [u8; size_of::<ReplyHeader>()] {
     let header = ReplyHeader {
         length: EMPTY_REPLY_BYTES,

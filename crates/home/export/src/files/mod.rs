@@ -94,14 +94,15 @@ use working_directory::StartPaths;
 pub use working_directory::WorkingDirectoryPin;
 pub use write_behind::{WriteTimer, allows_write_behind};
 
-/// Result type of the service. Errors are returned to the caller on the node.
+/// The result of a file operation in home's file server. An errno is returned to the guest that requested the
+/// operation.
 type Result<T> = std::result::Result<T, Errno>;
 
 /// Maximum size of one read, write or directory listing.
 pub const DATA_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of bytes copied per request, which bounds how long a thread is busy. Callers continue after
-/// a short copy.
+/// Maximum number of bytes that home copies for one `copy_file_range` call, to bound how long a thread is
+/// busy. After a short copy, the guest calls again for the rest.
 const COPY_BYTES_MAX: u64 = 128 << 20;
 
 /// Linux's maximum size of an xattr value or list.
@@ -126,7 +127,7 @@ pub enum Outcome {
     /// The deputy keeps `descriptor` open until a [`Flush`](Self::Flush) with the same `owner` and `node`.
     /// Closing it then releases the locks.
     RecordLock {
-        /// ID of the request.
+        /// The ID of the node's FUSE lock request, which the reply must carry.
         unique: u64,
         /// Home pid of the caller.
         pid: u32,
@@ -134,7 +135,7 @@ pub enum Outcome {
         owner: u64,
         /// Inode ID of the file.
         node: u64,
-        /// The open file on which the call was made.
+        /// A descriptor of the open file on which the guest called `fcntl`.
         descriptor: OwnedFd,
         /// The lock operation.
         kind: LockKind,
@@ -170,8 +171,8 @@ pub enum Outcome {
         /// directory.
         occupied: WorkingDirectoryPin,
     },
-    /// The lock request must block; no reply was appended. Call [`LockWait::run`] on a dedicated thread to
-    /// produce the reply.
+    /// The guest must wait for a file lock, so there is no FUSE reply yet. Call [`LockWait::run`] on a
+    /// dedicated thread to wait and build the reply.
     Wait(LockWait),
 }
 
@@ -192,7 +193,8 @@ pub struct FileService {
     rights_differ: AtomicBool,
     /// The subscription to changes in the files that the node caches; `None` if caching is disabled.
     session: Option<coherence::Session>,
-    /// Whether open replies carry file hashes or contents, which they do if the node has a content cache.
+    /// Whether home attaches a file's hashes or contents to its FUSE `OPEN` replies. True if the node has a
+    /// content cache.
     sends_contents: bool,
     /// Shared memory that carries the data of file reads and writes, if the node runs on the home machine.
     area: Option<Area>,
@@ -216,7 +218,8 @@ impl FileService {
         Self::layered(root, coherence, Chain::default())
     }
 
-    /// Like [`new`](Self::new), but passes all requests through the layers of `chain`.
+    /// Creates a file server for the directory `root`, like [`new`](Self::new). All file operations pass
+    /// through the file-system layers in `chain`, such as encryption.
     pub fn layered(root: &Path, coherence: Option<&Arc<Coherence>>, chain: Chain) -> io::Result<Self> {
         let files = raise_limit(Resource::Nofile);
         raise_limit(Resource::Fsize);

@@ -39,7 +39,7 @@ impl State {
         }
     }
 
-    /// Times out guests' reads on message queue sockets whose `SO_RCVTIMEO` deadline has passed. Returns the
+    /// Times out guests' reads on mailbox sockets whose `SO_RCVTIMEO` deadline has passed. Returns the
     /// earliest remaining deadline.
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let mut waiting = Vec::new();

@@ -59,7 +59,7 @@ pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
     }
 }
 
-/// Lists a stopped guest's connections to afield message queues, for the node to which it is migrating. Omits
+/// Lists a stopped guest's connections to mailboxes, for the node to which it is migrating. Omits
 /// those that only home may serve, such as sockets shared with other guests.
 pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {

@@ -51,7 +51,7 @@ use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
 use crate::{SupervisorState, calls};
 
-/// Maximum number of guests' sockets connected to afield message queues that a session tracks. Further ones
+/// Maximum number of guests' sockets connected to mailboxes that a session tracks. Further ones
 /// are served only by home.
 const SOCKETS_MAX: usize = 4096;
 
@@ -59,17 +59,17 @@ const SOCKETS_MAX: usize = 4096;
 /// before the connection can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An action on guests' connections to afield message queues, deferred until the connections' state is
+/// An action on guests' connections to mailboxes, deferred until the connections' state is
 /// unlocked.
 ///
-/// Guests' calls are identified by frame id. Message queue connections and node-to-node connections are
+/// Guests' calls are identified by frame id. Mailbox connections and node-to-node connections are
 /// identified by numbers that home assigns.
 #[derive(Debug)]
 enum Task {
     /// Answer a guest's call on a mailbox socket without involving the deputy. Holds the call's frame kind
     /// and id, and the encoded reply.
     Answer(Kind, u64, Vec<u8>),
-    /// Ask home to interrupt a guest's forwarded call on a message queue socket. Holds the call's frame id.
+    /// Ask home to interrupt a guest's forwarded call on a mailbox socket. Holds the call's frame id.
     Cancel(u64),
     /// Notify home that the node has started serving the message queue connection with this number, and has
     /// received all earlier messages on that connection.
@@ -82,7 +82,7 @@ enum Task {
     /// Tell home that a guest has read a message from an afield mailbox. Holds the connection number and the
     /// message's size in bytes. The report must reach home before anything that the guest does next.
     ReportRead(u64, u32),
-    /// Forward a guest's call on a message queue socket to home. Holds the kind, id and payload of the frame
+    /// Forward a guest's call on a mailbox socket to home. Holds the kind, id and payload of the frame
     /// to send.
     Send(Kind, u64, Vec<u8>),
     /// Ask home to relay a numbered marker to a peer node. The peer delays later node-to-node messages until
@@ -92,13 +92,13 @@ enum Task {
     ChannelClosed(u64),
     /// Send the messages queued on this connection to another node.
     Flush(Arc<Channel>),
-    /// Wake the guest threads that are polling the message queue socket with this handle.
+    /// Wake the guest threads that are polling the mailbox socket with this handle.
     Wake(u64),
     /// At this time, wake the thread that times out guests' reads on mailbox sockets.
     WakeAt(Instant),
 }
 
-/// A session's state for passing the messages of afield message queues directly between guests, on this node
+/// A session's state for passing the messages of mailboxes directly between guests, on this node
 /// or another, instead of through home.
 #[derive(Debug, Default)]
 pub struct Circuits {
@@ -268,7 +268,7 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     is_here
 }
 
-/// Updates a message queue socket's state if `frame` is home's reply to a guest's call on that socket.
+/// Updates a mailbox socket's state if `frame` is home's reply to a guest's call on that socket.
 /// Returns true if the reply must not reach the guest, because the node itself cancelled the call.
 pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);

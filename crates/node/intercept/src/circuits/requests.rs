@@ -81,10 +81,10 @@ pub(super) enum RequestKind {
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
     SetBlocking(bool),
-    /// An operation on a message queue socket that only home can execute. If the node is serving the socket,
+    /// An operation on a mailbox socket that only home can execute. If the node is serving the socket,
     /// it first hands it back to home, and may serve it again later.
     NeedsRecall,
-    /// An operation after which only home may ever serve this message queue socket, because the socket may
+    /// An operation after which only home may ever serve this mailbox socket, because the socket may
     /// become shared or behave in a way that the node does not emulate. The node hands it back to home first.
     EndsLending,
 }

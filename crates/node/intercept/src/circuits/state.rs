@@ -1,4 +1,4 @@
-//! Tracks guests' sockets that are connected to afield message queues (mailboxes), and decides whether the
+//! Tracks guests' sockets that are connected to mailboxes (mailboxes), and decides whether the
 //! node or home answers each operation on them.
 
 use std::collections::{HashMap, VecDeque};
@@ -43,7 +43,7 @@ pub(super) struct Socket {
     pub lent: Option<Loan>,
 }
 
-/// A guest's call on a message queue socket, forwarded to home and awaiting a reply.
+/// A guest's call on a mailbox socket, forwarded to home and awaiting a reply.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub request: Request,
@@ -103,7 +103,7 @@ pub(super) struct Loan {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Guests' sockets that are connected to afield message queues, by the id under which their deputies hold
+    /// Guests' sockets that are connected to mailboxes, by the id under which their deputies hold
     /// them open.
     pub sockets: HashMap<u64, Socket>,
     /// For each message queue connection that this node serves in place of home, maps the number that home
@@ -240,7 +240,7 @@ impl State {
         self.request_recall(handle);
     }
 
-    /// Queues a guest's call on the message queue socket `handle` for sending to home. If a reply is
+    /// Queues a guest's call on the mailbox socket `handle` for sending to home. If a reply is
     /// expected, records the call as pending.
     fn send(&mut self, handle: u64, mut request: Request) {
         let frame = match request.read {
@@ -262,7 +262,7 @@ impl State {
         }
     }
 
-    /// Records that call `id` on a message queue socket has been sent to home. Returns true if the call was
+    /// Records that call `id` on a mailbox socket has been sent to home. Returns true if the call was
     /// cancelled while it waited to be sent, so that the caller must now send a cancellation.
     pub fn note_sent(&mut self, id: u64) -> bool {
         let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.pending);
@@ -273,7 +273,7 @@ impl State {
         asked.needs_cancel()
     }
 
-    /// Interrupts request `id` on a message queue socket because its thread has a signal. A request waiting
+    /// Interrupts request `id` on a mailbox socket because its thread has a signal. A request waiting
     /// on the node fails with `EINTR`. Returns false if the caller must still send home a cancellation.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
@@ -300,7 +300,7 @@ impl State {
         false
     }
 
-    /// Processes home's reply to a guest's request on a message queue socket. Returns true if the reply must
+    /// Processes home's reply to a guest's request on a mailbox socket. Returns true if the reply must
     /// not reach the guest, because the node itself cancelled the request, on a timeout or to serve it
     /// locally.
     pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
@@ -341,7 +341,7 @@ impl State {
         is_own
     }
 
-    /// Handles home's offer to let this node answer the reads and writes on a guest's message queue socket,
+    /// Handles home's offer to let this node answer the reads and writes on a guest's mailbox socket,
     /// so that messages bypass home. Declines the offer unless exactly one socket matches `wanted`.
     pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(supervisor);
