@@ -106,6 +106,20 @@ mod tests {
     }
 
     #[test]
+    fn no_report_gets_much_older_than_one_cycle() {
+        let mut sampler = Sampler::new(100 * QUERIES_MAX, 1);
+        let mut last_round = vec![0; 100 * QUERIES_MAX];
+        for round in 0..1000 {
+            let now = Sampler::INTERVAL * round;
+            for node in sampler.round(now) {
+                sampler.answered(node, now);
+                last_round[node] = round;
+            }
+        }
+        assert!(last_round.iter().all(|&round| round > 700));
+    }
+
+    #[test]
     fn failing_nodes_are_asked_less_often() {
         let (mut sampler, mut times) = (Sampler::new(1, 1), Vec::new());
         for now in (0..200).map(Duration::from_secs) {
