@@ -124,7 +124,7 @@ pub struct MovedGuest {
     pub sigchld_disposition: (bool, u32),
     /// The guest may have requested a parent-death signal.
     pub death_signal: bool,
-    /// The guest's connections to afield mailboxs, whose messages can bypass home.
+    /// The guest's connections to afield mailboxes, whose messages can bypass home.
     pub mailboxes: Vec<MailConnection>,
     /// The checkpoint of the guest's threads and memory mappings, encoded by `afield-image`.
     #[serde(with = "serde_bytes")]

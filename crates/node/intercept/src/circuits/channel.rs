@@ -61,7 +61,7 @@ pub(super) struct Channel {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
-    /// The number of the message queue connection to deliver this message to. The value 0 instead announces
+    /// The number of the mailbox connection to deliver this message to. The value 0 instead announces
     /// that the sending node is ready.
     end: U64,
     mark: U64,

@@ -55,7 +55,7 @@ use crate::{SupervisorState, calls};
 /// are served only by home.
 const SOCKETS_MAX: usize = 4096;
 
-/// Maximum time to wait for home to take back a message queue connection from this node. Home must do so
+/// Maximum time to wait for home to take back a mailbox connection from this node. Home must do so
 /// before the connection can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -71,7 +71,7 @@ enum Task {
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a guest's forwarded call on a mailbox socket. Holds the call's frame id.
     Cancel(u64),
-    /// Notify home that the node has started serving the message queue connection with this number, and has
+    /// Notify home that the node has started serving the mailbox connection with this number, and has
     /// received all earlier messages on that connection.
     Lent(u64),
     /// Ask home to take back the mailbox connection with this number, whose reads and writes it had delegated
@@ -106,7 +106,7 @@ pub struct Circuits {
     /// from afield mailboxes.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
-    /// True once any guest has connected a socket to an afield message queue. While it is false, guests'
+    /// True once any guest has connected a socket to an afield mailbox. While it is false, guests'
     /// calls are forwarded to home without locking `state`.
     in_use: AtomicBool,
     state: Mutex<State>,
@@ -183,7 +183,7 @@ pub fn track_connect(
     }
 }
 
-/// Takes over a guest's read, write or other file operation on a socket connected to an afield message queue,
+/// Takes over a guest's read, write or other file operation on a socket connected to an afield mailbox,
 /// so that the node can answer it where possible. Returns false for any other file; the caller must then send
 /// the operation to home.
 pub fn intercept_operation(
@@ -224,7 +224,7 @@ pub fn intercept_operation(
 }
 
 /// Takes over a system call that is about to be forwarded to home, if its socket is connected to an afield
-/// message queue, so that the node can answer it where possible. Returns false if the caller must forward it
+/// mailbox, so that the node can answer it where possible. Returns false if the caller must forward it
 /// as usual.
 pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
@@ -257,7 +257,7 @@ pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &
 }
 
 /// Interrupts a guest's request `id` because its thread has a signal, if the request is on a socket connected
-/// to an afield message queue. Returns false if the caller must still send home a cancellation.
+/// to an afield mailbox. Returns false if the caller must still send home a cancellation.
 pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -295,7 +295,7 @@ pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket,
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Handles home's request to take back message queue connection `number`, whose reads and writes this node
+/// Handles home's request to take back mailbox connection `number`, whose reads and writes this node
 /// has been answering. Sends home the connection's remaining state.
 pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
@@ -334,7 +334,7 @@ fn close_channel(supervisor: &Arc<SupervisorState>, way: u64) {
     run_tasks(supervisor, state, ThreadKind::Unrestricted);
 }
 
-/// Handles home's confirmation that it has taken back message queue connection `number`, including its
+/// Handles home's confirmation that it has taken back mailbox connection `number`, including its
 /// buffered messages. Forwards to home the guests' calls that were held during the handover.
 pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();

@@ -32,7 +32,7 @@ const SO_SNDTIMEO_NEW: i32 = 67;
 const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 
-/// A guest's read, write or other operation on a socket connected to an afield message queue. Includes the
+/// A guest's read, write or other operation on a socket connected to an afield mailbox. Includes the
 /// encoded request, in case it must be forwarded to home.
 #[derive(Debug)]
 pub(super) struct Request {
@@ -251,7 +251,7 @@ fn answer_with(result: i64, notes: u32) -> Vec<u8> {
 }
 
 /// Returns `NAME/ROLE` if `address` is a UNIX socket path ending in `mail/NAME/ROLE`, through which programs
-/// connect to the afield message queue `NAME`.
+/// connect to the afield mailbox `NAME`.
 pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     let (family, path) = address.split_first_chunk::<2>()?;
     let path = path.split(|byte| *byte == 0).next()?;
@@ -263,7 +263,7 @@ pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     is_one.then(|| format!("{name}/{role}"))
 }
 
-/// Returns the role that a client has in an afield message queue, given the file name of the socket that it
+/// Returns the role that a client has in an afield mailbox, given the file name of the socket that it
 /// connects to: `send`, `receive`, `call` or `serve`.
 pub(super) fn role_of(name: &str) -> Option<Role> {
     match name {

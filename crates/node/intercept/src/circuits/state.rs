@@ -1,4 +1,4 @@
-//! Tracks guests' sockets that are connected to mailboxes (mailboxes), and decides whether the
+//! Tracks guests' sockets that are connected to mailboxes, and decides whether the
 //! node or home answers each operation on them.
 
 use std::collections::{HashMap, VecDeque};
@@ -15,12 +15,12 @@ use super::channel::{PeerMessage, PeerRoute};
 use super::requests::{Read, ReceiveTimeout, Request, RequestKind, answer, ready, role_of};
 use crate::SupervisorState;
 
-/// The node's state for a guest's socket that is connected to an afield message queue (mailbox).
+/// The node's state for a guest's socket that is connected to a mailbox.
 #[derive(Debug)]
 pub(super) struct Socket {
     /// The process that connected the socket.
     pub pid: u32,
-    /// The last two components of the socket's address: the message queue's name and the client's role, as in
+    /// The last two components of the socket's address: the mailbox's name and the client's role, as in
     /// `jobs/send`.
     pub place: String,
     /// The guest's calls on this socket that were forwarded to home and still await a reply.
@@ -90,7 +90,7 @@ pub(super) struct Loan {
     /// Number of the node-to-node connection that leads to the guest with which this socket exchanges
     /// messages, or 0 if that guest is in this session.
     pub route: u64,
-    /// True once the other end of this message queue connection has announced that it is ready for messages
+    /// True once the other end of this mailbox connection has announced that it is ready for messages
     /// that bypass home.
     pub is_peer_open: bool,
     /// True once the node has asked home to take back this mailbox connection.
@@ -106,7 +106,7 @@ pub(super) struct State {
     /// Guests' sockets that are connected to mailboxes, by the id under which their deputies hold
     /// them open.
     pub sockets: HashMap<u64, Socket>,
-    /// For each message queue connection that this node serves in place of home, maps the number that home
+    /// For each mailbox connection that this node serves in place of home, maps the number that home
     /// assigned to it to its key in `sockets`.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
@@ -414,7 +414,7 @@ impl State {
         self.announce_open(supervisor, number);
     }
 
-    /// Sends an empty packet that tells the other end of message queue connection `number` that this end is
+    /// Sends an empty packet that tells the other end of mailbox connection `number` that this end is
     /// ready for messages that bypass home. Once both ends are ready, they exchange their queued messages.
     fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
@@ -428,7 +428,7 @@ impl State {
         }
     }
 
-    /// Sends `packet` to the other end of message queue connection `number`, on this node or another. Does
+    /// Sends `packet` to the other end of mailbox connection `number`, on this node or another. Does
     /// nothing until that end has announced that it is ready.
     fn send_to_peer(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {

@@ -24,7 +24,7 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// True while this thread sends home frames that only manage message queue connections. Messages sent
+    /// True while this thread sends home frames that only manage mailbox connections. Messages sent
     /// directly between nodes may overtake such frames, so they are left out of the traffic count.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
@@ -38,13 +38,13 @@ pub struct Traffic {
 }
 
 /// Buffered reports that tell home which messages guests have received directly from other guests, bypassing
-/// home's message queues.
+/// home's mailboxes.
 #[derive(Debug, Default)]
 struct PendingReports {
     /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
     /// sent to home.
     passed: Vec<u8>,
-    /// The time by which home must be told which messages guests have read from message queues. Sending the
+    /// The time by which home must be told which messages guests have read from mailboxes. Sending the
     /// reports earlier does not clear this deadline.
     due: Option<Instant>,
 }
@@ -60,13 +60,13 @@ impl Traffic {
     }
 
     /// Subtracts one frame from the count of traffic with home, which direct node-to-node messages must not
-    /// overtake. Used for frames that only manage message queue connections and have no effect visible to
+    /// overtake. Used for frames that only manage mailbox connections and have no effect visible to
     /// guests.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Queues a report to home that a guest has read a message of size `bytes` on message queue connection
+    /// Queues a report to home that a guest has read a message of size `bytes` on mailbox connection
     /// `end`. Returns when to call [`flush_reports`](Self::flush_reports), or `None` if no further call needs
     /// scheduling.
     pub(super) fn record_read(
