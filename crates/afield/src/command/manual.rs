@@ -2,11 +2,13 @@
 
 use std::io;
 
+// The files are included through symbolic links, so that `cargo package` copies them into the crate.
+
 /// The source of afield-config(5), and of the ENVIRONMENT and FILES sections of all other pages.
-const CONFIGURATION: &str = include_str!("../../../../docs/configuration.md");
+const CONFIGURATION: &str = include_str!("../../docs/configuration.md");
 
 /// Examples and further sections, under one `## afield COMMAND` heading for each command.
-const EXAMPLES: &str = include_str!("../../../../docs/examples.md");
+const EXAMPLES: &str = include_str!("../../docs/examples.md");
 
 const SOURCE: &str = concat!("afield ", env!("CARGO_PKG_VERSION"));
 
