@@ -86,7 +86,8 @@ fn a_denial_is_reported_once_with_the_setting_that_allows_it() {
         r#"
         sleep 600 & other=$!; trap 'kill $other' EXIT
         for command in 'cat ~/.ssh/id' 'touch ~/new' 'python3 -c "import socket; socket.socket()"' "kill -CONT $other"; do
-            fails 'in [node.node]' afield run --on node sh -c "$command; $command"
+            # The command's own message is written in pieces, and afield's may arrive between them.
+            fails 'in [node.node]' afield run --on node sh -c "($command; $command) 2> /dev/null"
             test $(echo "$out" | grep -c '^afield:') = 1
             grant "$(echo "$out" | grep '^afield:' | cut -d'`' -f2)"
             afield run --on node sh -c "$command"
