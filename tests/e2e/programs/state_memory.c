@@ -2,6 +2,7 @@
 #include "state.h"
 
 #include <dlfcn.h>
+#include <linux/mempolicy.h>
 #include <linux/userfaultfd.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
@@ -281,5 +282,40 @@ PROBE(KERNEL_MEMORY__secret) {
     char *memory = strcpy((char *)MUST(mmap(NULL, PAGE, READ_WRITE, MAP_SHARED, fd, 0)), "kept");
     close(fd);
     move_here();
+    puts(memory);
+}
+
+PROBE(HUGETLB) {
+    char *memory = (char *)OPTIONAL(mmap(NULL, 2 << 20, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB, -1, 0));
+    strcpy(memory + PAGE, "kept");
+    move_here();
+    puts(memory + PAGE);
+}
+
+// Needs no reserved huge pages.
+PROBE(HUGETLB__untouched) {
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_HUGETLB | MAP_NORESERVE;
+    char *memory = (char *)OPTIONAL(mmap(NULL, 2 << 20, READ_WRITE, flags, -1, 0));
+    move_here();
+    CALL(mprotect(memory, 2 << 20, PROT_READ));
+}
+
+static void print_policy(void *address) {
+    int mode;
+    unsigned long nodes[16];
+    MUST(syscall(SYS_get_mempolicy, &mode, nodes, 1024L, address, address ? MPOL_F_ADDR : 0L));
+    printf("mode %#x, nodes %#lx\n", mode, nodes[0]);
+}
+
+PROBE(NUMA) {
+    unsigned long first = 1;
+    char *memory = map(2, 0);
+    OPTIONAL(syscall(SYS_set_mempolicy, MPOL_INTERLEAVE, &first, 64L));
+    MUST(syscall(SYS_mbind, memory, PAGE, MPOL_BIND | MPOL_F_STATIC_NODES, &first, 64L, 0L));
+    strcpy(memory, "kept");
+    move_here();
+    print_policy(NULL);
+    print_policy(memory);
+    print_policy(memory + PAGE);
     puts(memory);
 }

@@ -17,6 +17,7 @@
 #include <sys/fsuid.h>
 #include <sys/personality.h>
 #include <sys/prctl.h>
+#include <sys/times.h>
 #include <sys/ptrace.h>
 #include <sys/rseq.h>
 #include <sys/socket.h>
@@ -354,6 +355,106 @@ PROBE(CLOCKS) {
     long monotonic = now_ns(CLOCK_MONOTONIC), boot = now_ns(CLOCK_BOOTTIME);
     move_here();
     HOLDS(now_ns(CLOCK_MONOTONIC) >= monotonic && now_ns(CLOCK_BOOTTIME) >= boot);
+}
+
+static void burn_until(long milliseconds) {
+    while (now_ns(CLOCK_THREAD_CPUTIME_ID) < milliseconds * 1000000)
+        for (volatile int i = 0; i < 10000; i++) {
+        }
+}
+
+static long used_us(int who) {
+    struct rusage usage;
+    MUST(getrusage(who, &usage));
+    timeradd(&usage.ru_utime, &usage.ru_stime, &usage.ru_utime);
+    return usage.ru_utime.tv_sec * 1000000 + usage.ru_utime.tv_usec;
+}
+
+static void read_thread_clock(void) {
+    clockid_t own;
+    pthread_getcpuclockid(pthread_self(), &own);
+    burn_until(50);
+    long before = now_ns(own);
+    await_move();
+    HOLDS(now_ns(CLOCK_THREAD_CPUTIME_ID) >= before && now_ns(own) >= before);
+}
+
+PROBE(CPU_CLOCKS) {
+    burn_until(200);
+    long process = now_ns(CLOCK_PROCESS_CPUTIME_ID), thread = now_ns(CLOCK_THREAD_CPUTIME_ID);
+    move_with_thread(read_thread_clock);
+    HOLDS(now_ns(CLOCK_PROCESS_CPUTIME_ID) >= process && now_ns(CLOCK_THREAD_CPUTIME_ID) >= thread);
+    if (MUST(fork()) == 0) {
+        struct timespec raw;
+        long shown = now_ns(CLOCK_PROCESS_CPUTIME_ID);
+        MUST(syscall(SYS_clock_gettime, CLOCK_PROCESS_CPUTIME_ID, &raw));
+        HOLDS(shown <= raw.tv_sec * 1000000000 + raw.tv_nsec);
+        exit(0);
+    }
+    MUST(wait(NULL));
+}
+
+// Returns the user and system time from /proc/self/stat.
+static long stat_ticks(void) {
+    long user = 0, system = 0;
+    FILE *file = fopen("/proc/self/stat", "r");
+    MUST(fscanf(file, "%*d (%*[^)]) %*c %*d %*d %*d %*d %*d %*u %*u %*u %*u %*u %ld %ld", &user, &system));
+    fclose(file);
+    return user + system;
+}
+
+PROBE(USAGE) {
+    struct rusage before, after;
+    struct tms ticks;
+    int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_POPULATE;
+    MUST(munmap(mmap(NULL, 64 << 20, PROT_READ | PROT_WRITE, flags, -1, 0), 64 << 20));
+    burn_until(200);
+    MUST(getrusage(RUSAGE_SELF, &before));
+    long process = used_us(RUSAGE_SELF), thread = used_us(RUSAGE_THREAD), shown = stat_ticks();
+    move_here();
+    MUST(getrusage(RUSAGE_SELF, &after));
+    times(&ticks);
+    HOLDS(used_us(RUSAGE_SELF) >= process && used_us(RUSAGE_THREAD) >= thread);
+    HOLDS(after.ru_maxrss >= before.ru_maxrss && after.ru_minflt >= before.ru_minflt);
+    HOLDS(ticks.tms_utime + ticks.tms_stime >= shown && stat_ticks() >= shown);
+}
+
+static volatile bool done;
+
+static void *watch_clocks(void *unused) {
+    bool clocks_advance = true;
+    for (long process = 0, thread = 0; !done;) {
+        long next_process = now_ns(CLOCK_PROCESS_CPUTIME_ID), next_thread = now_ns(CLOCK_THREAD_CPUTIME_ID);
+        clocks_advance &= next_process >= process && next_thread >= thread;
+        process = next_process, thread = next_thread;
+    }
+    HOLDS(clocks_advance);
+    return NULL;
+}
+
+// The move usually stops the second thread in the middle of reading a clock.
+PROBE(CPU_CLOCKS__busy) {
+    pthread_t thread;
+    pthread_create(&thread, NULL, watch_clocks, NULL);
+    move_here();
+    done = true;
+    pthread_join(thread, NULL);
+}
+
+PROBE(KERNEL_STATISTICS) {
+    char text[6] = "";
+    close(OPTIONAL(open("/proc/self/io", O_RDONLY)));
+    move_here();
+    MUST(read(MUST(open("/proc/self/io", O_RDONLY)), text, 5));
+    puts(text);
+}
+
+PROBE(CORE_SCHEDULING) {
+    unsigned long cookie = 0;
+    OPTIONAL(prctl(PR_SCHED_CORE, PR_SCHED_CORE_CREATE, 0, 0, 0));
+    move_here();
+    MUST(prctl(PR_SCHED_CORE, PR_SCHED_CORE_GET, 0, 0, &cookie));
+    HOLDS(cookie != 0);
 }
 
 static void *timed_sleep(void *unused) {

@@ -120,3 +120,36 @@ fn java_with_an_unpacked_library() {
         &script(text).setup(setup).tools(&["javac"]).seconds(300),
     );
 }
+
+#[test]
+fn cpu_time_survives_further_moves() {
+    let text = r#"
+        probe() {
+            rm -f out; $BIN/state_process $1 > out & p=$!
+            await test -s out; go $p "${@:2}"
+            kill -PWR $p; wait $p; echo $?; grep -v @ out
+        }
+        probe CPU_CLOCKS node2 home $far node2 home
+        probe CPU_CLOCKS__busy node2 home node2 home
+        probe USAGE node2 $far node2
+        rm -r out probe-*"#;
+    check("cpu_time", &script(text).with_program("state_process"));
+}
+
+/// The program sleeps once it has reached its limit, so the node's kernel alone would never signal it.
+#[test]
+fn the_cpu_limit_includes_time_on_earlier_machines() {
+    let text = r#"
+        mkfifo in; python3 -c '
+import resource, signal, time
+def burn(seconds):
+    while time.process_time() < seconds: pass
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGXCPU])
+burn(1.5); print(flush=True); input()
+resource.setrlimit(resource.RLIMIT_CPU, (1, 1000))
+burn(time.process_time() + 0.3)
+print(signal.sigwaitinfo([signal.SIGXCPU]).si_code)' < in > out & p=$!
+        exec 3> in; await test -s out; go $p node2; echo >&3
+        wait $p; cat out; rm in out"#;
+    check("cpu_limit", &script(text));
+}

@@ -185,3 +185,20 @@ END
         &("wait4 1 1\n".repeat(2) + &"getrusage 1 1\ngetrusage 2 0\n".repeat(2)),
     );
 }
+
+#[test]
+fn time_includes_usage_before_a_move() {
+    let script = r#"cat > burn.py <<'END'
+import os, time
+while time.process_time() < 0.5: pass
+with open('burned', 'w') as burned: print(os.getpid(), file=burned)
+open('moved').read()
+END
+        mkfifo burned moved
+        # The program may have started at home or on either node.
+        mover() { read pid < burned; for to in node node2 $1; do afield move $pid $to > /dev/null 2>&1 || :; done; : > moved; }
+        gnu() { mover $1 & /usr/bin/time -f '%U %S' /usr/bin/python3 burn.py 2>&1 | awk '{ print ($1 + $2 > 0.45) }'; wait; }
+        export -f mover gnu
+        spread python3 'sent python3 gnu node; sent python3 gnu home'"#;
+    check(&["time", "python3"], script, "1\n1\n");
+}

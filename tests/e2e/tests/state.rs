@@ -129,6 +129,7 @@ fn check_route(arena: &Arena, job: &Job, row: &Row, route: Route, native: &Trial
     match (expected, &moved) {
         (Outcome::Impossible, None) if [SETUP_FAILED, UNSUPPORTED].contains(&ended) => return Ok(()),
         (Outcome::Carried, Some(Ok(()))) => {}
+        (Outcome::Reset, Some(Ok(()))) if ended == native.ended => return Ok(()),
         // The second text is that of a refusal that was retried until the time ran out.
         (Outcome::Refused, Some(Err(why))) if why.contains(row.what) && !why.contains("gave up after") => {}
         _ => return Err(format!("expected {expected:?}, got {moved:?}; {ended}\n{output}")),

@@ -170,21 +170,9 @@ impl Accounting {
 }
 
 /// Adds `usage` to the `struct rusage` at `address` in a stopped thread's memory.
-fn add_to_rusage(thread: u32, address: u64, mut usage: Usage) -> io::Result<()> {
-    /// Byte range of the `struct rusage` fields that [`Usage`] lacks, such as the block I/O counts.
-    const OTHER_FIELDS: std::ops::Range<usize> = 80..128;
+fn add_to_rusage(thread: u32, address: u64, usage: Usage) -> io::Result<()> {
     let mut bytes = [0; RUSAGE_BYTES];
     sys::read_memory(thread, address, &mut bytes)?;
-    let word = |at: usize| bytes[at..].first_chunk().copied().map_or(0, u64::from_ne_bytes);
-    let microseconds = |at| word(at).saturating_mul(1_000_000).saturating_add(word(at + 8));
-    usage.add(&Usage {
-        user_us: microseconds(0),
-        system_us: microseconds(16),
-        resident_kib_max: word(32),
-        faults: (word(64), word(72)),
-        switches: (word(128), word(136)),
-    });
-    let mut sum = usage.to_rusage();
-    sum[OTHER_FIELDS].copy_from_slice(&bytes[OTHER_FIELDS]);
-    sys::write_memory(thread, address, &sum)
+    usage.add_to_rusage(&mut bytes);
+    sys::write_memory(thread, address, &bytes)
 }

@@ -46,6 +46,8 @@ pub struct Process {
     /// Whether the process has armed a timer in the node's kernel, whose signal arrives without passing
     /// through home.
     pub timers: bool,
+    /// The resources that the process used before it moved to this node.
+    pub earlier_usage: afield_abi::usage::Usage,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
     /// Hash of the command line that home shows for the process.
@@ -196,6 +198,15 @@ impl Guests {
     /// Returns the tid of a guest's thread group leader.
     pub fn leader_of(&self, pid: u32) -> Option<i32> {
         self.lock().process(pid).map(|process| process.leader)
+    }
+
+    /// Returns the resources that the process of thread `tid` used before it moved to this node.
+    pub fn earlier_usage(&self, tid: i32) -> afield_abi::usage::Usage {
+        let registry = self.lock();
+        let process = registry
+            .thread(tid)
+            .and_then(|thread| registry.process(thread.pid));
+        process.map(|process| process.earlier_usage).unwrap_or_default()
     }
 
     /// Returns the home pid and leader tid of every guest.
@@ -390,6 +401,7 @@ impl Registry {
                 threads: vec![leader],
                 executed,
                 timers: false,
+                earlier_usage: Default::default(),
                 shares_descriptors: false,
                 duplicates: Duplicates::default(),
                 sigchld: SigchldDisposition::default(),

@@ -128,7 +128,7 @@ pub(super) fn finish(
     }
     Ok(Some(Box::new(move |supervisor| {
         if call.number == nr::TIMES {
-            add_own_times(&call, &mut reply.data);
+            add_own_times(supervisor, &call, &mut reply.data);
         }
         if let Err(errno) = write_outputs(&call, &reply.data) {
             reply.result = -i64::from(errno);
@@ -170,7 +170,7 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
 
 /// Writes the guest's own user and system CPU time into the `struct tms` that `times` returned at home. Home
 /// knows only the times of the guest's children.
-fn add_own_times(call: &Call, times: &mut [u8]) {
+fn add_own_times(supervisor: &SupervisorState, call: &Call, times: &mut [u8]) {
     let Ok(text) = afield_link::machine::read_proc(format!("/proc/{}/stat", call.tid)) else {
         return;
     };
@@ -183,8 +183,9 @@ fn add_own_times(call: &Call, times: &mut [u8]) {
         .skip(11)
         .take(2)
         .filter_map(|ticks| ticks.parse::<i64>().ok());
-    for (slot, ticks) in times.chunks_exact_mut(8).zip(own) {
-        slot.copy_from_slice(&ticks.to_ne_bytes());
+    let earlier = supervisor.mount.guests.earlier_usage(call.tid).ticks();
+    for ((slot, ticks), earlier) in times.chunks_exact_mut(8).zip(own).zip(earlier) {
+        slot.copy_from_slice(&ticks.saturating_add_unsigned(earlier).to_ne_bytes());
     }
 }
 

@@ -116,6 +116,8 @@ pub enum Correction {
     /// Overwrite `f_type` and `f_flags` in a `statfs` result with these values from home, which FUSE cannot
     /// pass on.
     FileSystem { kind: u32, flags: u32 },
+    /// Add the resources that the guest used on earlier machines to the result of `getrusage`.
+    Usage(Box<afield_abi::usage::Usage>),
 }
 
 /// Size of the kernel's `struct stat` on x86-64.

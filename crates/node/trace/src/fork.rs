@@ -114,6 +114,7 @@ impl Tracer {
         };
         match registers.orig_rax as i64 {
             libc::SYS_rt_sigtimedwait => return self.signal_wait(tid, registers.rsi),
+            libc::SYS_getrusage => return self.usage_call(tid, &registers),
             libc::SYS_flock => return self.lock_call(tid, registers),
             libc::SYS_signalfd | libc::SYS_signalfd4 => return self.signal_descriptor(tid, registers),
             libc::SYS_lseek => return self.watched_call(tid, Watch::Seeks, &registers),
@@ -321,6 +322,7 @@ impl Tracer {
                     executed: true,
                     held: born.held,
                     pauses: parent.map(|parent| parent.pauses.clone()).unwrap_or_default(),
+                    has_usage_filter: parent.is_some_and(|parent| parent.has_usage_filter),
                     reads_stop: parent.is_some_and(|parent| parent.reads_stop),
                     writes_stop: parent.is_some_and(|parent| parent.writes_stop),
                     watches: parent.map(|parent| parent.watches).unwrap_or_default(),

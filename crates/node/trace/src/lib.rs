@@ -39,6 +39,7 @@ mod signalfd;
 mod signals;
 mod spares;
 mod starts;
+mod usage;
 mod watches;
 
 use std::collections::{HashMap, HashSet};
@@ -119,6 +120,8 @@ struct Thread {
     cpu_request: cpu::CpuRequest,
     /// The current system call drops `CAP_IPC_OWNER` if it succeeds.
     drops_ipc_owner: bool,
+    /// The resources that the thread used before it moved to this node.
+    earlier_usage: Usage,
 }
 
 impl Thread {
@@ -145,6 +148,7 @@ impl Thread {
             dying: false,
             cpu_request: cpu::CpuRequest::None,
             drops_ipc_owner: false,
+            earlier_usage: Usage::default(),
         }
     }
 }
@@ -222,12 +226,19 @@ struct Process {
     /// The scheduling priorities that the process's threads had when it migrated here, before the node
     /// imposed its own.
     priorities: OwnPriorities,
+    /// Whether the process has the seccomp filter that stops `getrusage` in the tracer.
+    has_usage_filter: bool,
+    /// The resources that the process has used on other nodes since it left home.
+    usage_on_other_nodes: Usage,
 }
 
 impl Process {
     /// Returns the number of seccomp filters that afield has installed in the process.
     fn afield_filter_count(&self) -> usize {
-        1 + usize::from(self.reads_stop) + usize::from(self.writes_stop) + self.watches.count()
+        1 + usize::from(self.reads_stop)
+            + usize::from(self.writes_stop)
+            + usize::from(self.has_usage_filter)
+            + self.watches.count()
     }
 }
 
@@ -288,6 +299,8 @@ pub struct Tracer {
     /// The pids of guests that are marked as paused, but whose threads the tracer has yet to stop.
     pausing: HashSet<u32>,
     quiesce_request: Option<quiesce::QuiesceRequest>,
+    /// The time of the next `RLIMIT_CPU` check for each guest that has used CPU time on other machines, by pid.
+    cpu_limit_checks: HashMap<u32, Instant>,
 }
 
 impl Tracer {
@@ -318,6 +331,7 @@ impl Tracer {
             quiesced: HashSet::new(),
             pausing: HashSet::new(),
             quiesce_request: None,
+            cpu_limit_checks: HashMap::new(),
         }
     }
 
@@ -352,6 +366,7 @@ impl Tracer {
                 return;
             }
             self.check_timers();
+            self.check_cpu_limits();
             self.check_frozen();
             self.check_pausing();
             self.check_quiesced();
@@ -669,6 +684,7 @@ impl Tracer {
         self.set_parent_thread(tid, None);
         self.debugger_ended(pid);
         self.mount.guests.lock().remove_process(pid);
+        self.cpu_limit_checks.remove(&pid);
         self.handle.siginfos.forget(pid);
         self.mount.facts.forget(pid);
         match self.processes.remove(&pid) {
@@ -679,7 +695,9 @@ impl Tracer {
             }
             Some(process) if process.executed => {
                 self.flush_closes();
-                self.session.ended(pid, status, usage_of(&usage));
+                let mut usage = usage_of(&usage);
+                usage.add(&process.usage_on_other_nodes);
+                self.session.ended(pid, status, usage);
             }
             process => {
                 self.session.forget(pid);

@@ -102,6 +102,7 @@ impl Tracer {
             false => CaptureError::Never(error.to_string()),
         })?;
         self.priorities.withdraw(&mut image, &process.priorities);
+        self.add_earlier_usage(process, &ids, &mut image);
         let is_for_it = |signal: &Signal| {
             !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)
                 || self.handle.siginfos.has(pid, signal.number())
@@ -234,9 +235,17 @@ impl Tracer {
         }
         self.restore_read_filter(pid, &mut restore)
             .map_err(|error| format!("installing the filter for its signalfd: {error}"))?;
+        self.restore_usage(pid, &mut restore)
+            .map_err(|error| format!("installing the filter for getrusage: {error}"))?;
+        let usages: Vec<_> = restore
+            .image_mut()
+            .threads
+            .iter()
+            .map(|thread| thread.usage)
+            .collect();
         let threads = self.mount.guests.inject(pid, || restore.finish());
         let threads = threads.map_err(|refusal| refusal.to_string())?;
-        for ThreadId { outer, .. } in threads {
+        for (ThreadId { outer, .. }, usage) in threads.into_iter().zip(usages) {
             if let Entry::Vacant(new) = self.threads.entry(outer) {
                 new.insert(Thread::new(pid));
                 self.mount.guests.lock().add_thread(pid, outer);
@@ -244,6 +253,7 @@ impl Tracer {
             self.park(outer, Resume::Run(0));
             if let Some(thread) = self.threads.get_mut(&outer) {
                 thread.at_safe_point = true;
+                thread.earlier_usage = usage;
             }
         }
         Ok(())

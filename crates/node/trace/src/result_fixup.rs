@@ -106,6 +106,9 @@ impl Tracer {
         if let Correction::Link { former } = correction {
             return read_at_home(tid, registers, former);
         }
+        if let Correction::Usage(earlier) = correction {
+            return super::usage::add_to_result(tid, &registers, earlier);
+        }
         if let Correction::Opening = correction {
             self.note_opening(tid, registers);
             return Ok(());
@@ -161,7 +164,10 @@ impl Tracer {
                 shown[uid_at..uid_at + 4].copy_from_slice(&uid.to_ne_bytes());
                 shown[gid_at..gid_at + 4].copy_from_slice(&gid.to_ne_bytes());
             }
-            Correction::Link { .. } | Correction::Opening | Correction::FileSystem { .. } => {}
+            Correction::Link { .. }
+            | Correction::Opening
+            | Correction::FileSystem { .. }
+            | Correction::Usage(_) => {}
         }
         memory::write(tid, place, &shown)
     }

@@ -100,11 +100,21 @@ impl Tracer {
         {
             return Ok(());
         }
+        self.restore_filter(pid, restore, &READS.map(|number| number as u32))?;
+        if let Some(process) = self.processes.get_mut(&pid) {
+            process.reads_stop = true;
+        }
+        Ok(())
+    }
+
+    /// Installs a seccomp filter that stops `calls` in the tracer, in a guest that is migrating here.
+    pub(crate) fn restore_filter(&self, pid: u32, restore: &mut Restore, calls: &[u32]) -> io::Result<()> {
+        let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
         let on_scratch = Registers {
             rsp: restore.scratch() + SCRATCH_BYTES,
             ..ptrace::registers(leader)?
         };
-        let call = filter_call(leader, &on_scratch, &READS.map(|number| number as u32))?;
+        let call = filter_call(leader, &on_scratch, calls)?;
         let install = || {
             restore.call(
                 libc::SYS_seccomp as u64,
@@ -114,9 +124,6 @@ impl Tracer {
         let result = self.mount.guests.inject(pid, install).map_err(io::Error::other)?;
         if result != 0 {
             return Err(io::Error::from_raw_os_error(-result as i32));
-        }
-        if let Some(process) = self.processes.get_mut(&pid) {
-            process.reads_stop = true;
         }
         Ok(())
     }

@@ -325,7 +325,8 @@ impl Tracer {
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
         let still = (self.awaits_quiescence() || self.awaits_attached())
             .then_some(super::quiesce::QUIESCE_POLL_INTERVAL);
-        frozen.into_iter().chain(timer).chain(still).min()
+        let limits = (!self.cpu_limit_checks.is_empty()).then_some(super::usage::CPU_LIMIT_INTERVAL);
+        frozen.into_iter().chain(timer).chain(still).chain(limits).min()
     }
 
     /// Interrupts forwarded calls whose thread has a pending timer signal.

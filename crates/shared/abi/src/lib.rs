@@ -9,3 +9,4 @@ pub mod siginfo;
 pub mod sockets;
 pub mod state;
 pub mod syscalls;
+pub mod usage;

@@ -3,6 +3,7 @@
 use std::fs::File;
 
 use afield_abi::state::process as rows;
+use afield_abi::usage::{RUSAGE_BYTES, Usage};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::arch::{self, Call, ExtendedState, Registers};
@@ -13,13 +14,14 @@ use crate::image::{
 };
 use crate::injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, succeeded};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
+use crate::numa::MemoryPolicy;
 use crate::origin::{self, Origin};
 use crate::procfs::{self, Status};
 use crate::rescue::Injection;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 use crate::waits::{self, SleepSamples};
-use crate::{checks, pages, settings};
+use crate::{checks, cpu_clocks, pages, settings};
 
 /// `MEMBARRIER_CMD_GET_REGISTRATIONS`, which returns the barrier types that a process has registered for.
 const BARRIER_REGISTRATIONS: u64 = 1 << 9;
@@ -306,6 +308,8 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.executable = executable;
             image.vdso = vdso;
             capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
+            cpu_clocks::add_earlier_time(leader.tid, &mut image);
+            capture_memory_policies(&mut injector, &leader, &scratch, &mut image.mappings)?;
             origin::drop_retired_vdso(&mut image);
             image.keep_copies(leader.tid)?;
             Ok(image)
@@ -381,7 +385,7 @@ fn capture_process_state(
     let leader = callers[0];
     injector.place_stub(&leader, scratch.start, RECORDS)?;
     let caught = (1..=64u8).filter(|signal| status.caught & 1 << (signal - 1) != 0);
-    // Also without a handler it may say what becomes of children.
+    // `SA_NOCLDWAIT` and `SA_NOCLDSTOP` apply even without a handler.
     let mut asked: Vec<u8> = caught.chain([libc::SIGCHLD as u8]).collect();
     asked.sort_unstable();
     asked.dedup();
@@ -399,6 +403,7 @@ fn capture_process_state(
     let first_clock = answers.add(&[libc::CLOCK_MONOTONIC, libc::CLOCK_BOOTTIME], |&clock, place| {
         Call::new(libc::SYS_clock_gettime, [clock as u64, place])
     });
+    let cpu_clock = answers.add_clock(libc::CLOCK_PROCESS_CPUTIME_ID);
     let others = answers.add(&[(); 3], |(), _| Call::new(libc::SYS_brk, [0]));
     answers.calls[others + 1] = Call::new(libc::SYS_membarrier, [BARRIER_REGISTRATIONS, 0, 0]);
     answers.calls[others + 2] = Call::new(libc::SYS_prctl, [libc::PR_GET_DUMPABLE as u64]);
@@ -489,6 +494,9 @@ fn capture_process_state(
         interval_timers,
         timers,
         clocks,
+        cpu_time_ns: answers.read_clock(cpu_clock)?,
+        usage: usage(injector, &leader, libc::RUSAGE_SELF, scratch)?,
+        usage_on_nodes: Usage::default(),
         future_locks: future_locks(injector, &leader, scratch)?,
         keys: allocated_keys(injector, &leader)?,
         ids: Ids::read(injector, &leader, scratch.results)?,
@@ -548,6 +556,38 @@ fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error
     Ok(allocated.fold(0, |keys, (key, _)| keys | 1 << key))
 }
 
+/// Makes a stopped thread call `getrusage`, and returns the result.
+fn usage(injector: &mut Injector, caller: &Caller, who: i32, scratch: &Scratch) -> Result<Usage, Error> {
+    const STEP: &str = "resource usage";
+    injector.call_checked(
+        caller,
+        STEP,
+        Call::new(libc::SYS_getrusage, [who as u64, scratch.results]),
+    )?;
+    let mut bytes = [0; RUSAGE_BYTES];
+    memory::read(caller.tid, scratch.results, &mut bytes).step(STEP)?;
+    Ok(Usage::from_rusage(&bytes))
+}
+
+fn capture_memory_policies(
+    injector: &mut Injector,
+    leader: &Caller,
+    scratch: &Scratch,
+    mappings: &mut [Mapping],
+) -> Result<(), Error> {
+    for mappings in mappings.chunks_mut(RECORDS) {
+        let mut answers = CallBatch::new(scratch);
+        answers.add(mappings, |mapping, place| {
+            MemoryPolicy::query(Some(mapping.span.start), place)
+        });
+        answers.make(injector, leader)?;
+        for (index, mapping) in mappings.iter_mut().enumerate() {
+            mapping.memory_policy = answers.read_policy(index);
+        }
+    }
+    Ok(())
+}
+
 fn capture_threads(
     injector: &mut Injector,
     frozen: &[FrozenThread],
@@ -564,21 +604,21 @@ fn capture_threads(
         } = thread;
         let tid = caller.tid;
         let mut answers = CallBatch::new(scratch);
-        let all = answers.add(&[(); 3], |(), place| Call::new(libc::SYS_sigaltstack, [0, place]));
+        let all = answers.add(&[(); 2], |(), place| Call::new(libc::SYS_sigaltstack, [0, place]));
         let address = libc::PR_GET_TID_ADDRESS as u64;
         answers.calls[all + 1] = Call::new(libc::SYS_prctl, [address, scratch.result(all + 1)]);
-        let monotonic = libc::CLOCK_MONOTONIC as u64;
-        answers.calls[all + 2] = Call::new(libc::SYS_clock_gettime, [monotonic, scratch.result(all + 2)]);
+        let now = answers.add_clock(libc::CLOCK_MONOTONIC);
+        let cpu_clock = answers.add_clock(libc::CLOCK_THREAD_CPUTIME_ID);
+        let policy = answers.add(&[()], |(), place| MemoryPolicy::query(None, place));
         answers.make(injector, caller)?;
         let [stack, flags, size, _] = answers.read(all, "a signal stack")?;
         // `PR_GET_TID_ADDRESS` may be configured out of the kernel.
         let clear_tid = answers.read(all + 1, "the address of a thread's id")?[0];
-        let [seconds, nanoseconds, ..] = answers.read(all + 2, "the time")?;
 
         let state = ptrace::extended_state(tid).step("extended registers")?;
         let state = ExtendedState::parse(&state).ok_or(Error::Malformed("extended registers"))?;
         let sequences = ptrace::rseq_area(tid).step("restartable sequences")?;
-        let now_ns = seconds * 1_000_000_000 + nanoseconds;
+        let now_ns = answers.read_clock(now)?;
         checks::by_injection(injector, caller, scratch.results)?;
         let settings = settings::read(injector, caller, image.threads.is_empty())?;
         image.threads.push(Thread {
@@ -595,6 +635,9 @@ fn capture_threads(
             clear_tid,
             cpus: crate::affinity::restriction(tid),
             wait: waits::wait_of(tid, &caller.registers, *slept_ns, now_ns),
+            cpu_time_ns: answers.read_clock(cpu_clock)?,
+            usage: usage(injector, caller, libc::RUSAGE_THREAD, scratch)?,
+            memory_policy: answers.read_policy(policy),
         });
         let frame = image
             .threads
@@ -631,6 +674,24 @@ impl<'a> CallBatch<'a> {
         let calls = calls.map(|(index, of)| call(of, self.scratch.result(first + index)));
         self.calls.extend(calls);
         first
+    }
+
+    fn add_clock(&mut self, clock: libc::clockid_t) -> usize {
+        self.add(&[()], |(), place| {
+            Call::new(libc::SYS_clock_gettime, [clock as u64, place])
+        })
+    }
+
+    /// Returns the time, in nanoseconds, that the injected `clock_gettime` at `index` has reported.
+    fn read_clock(&self, index: usize) -> Result<u64, Error> {
+        let [seconds, nanoseconds, ..] = self.read(index, "the time")?;
+        Ok(seconds * 1_000_000_000 + nanoseconds)
+    }
+
+    fn read_policy(&self, index: usize) -> Option<MemoryPolicy> {
+        self.read(index, "a NUMA policy")
+            .ok()
+            .and_then(MemoryPolicy::parse)
     }
 
     fn make(&mut self, injector: &mut Injector, caller: &Caller) -> Result<(), Error> {

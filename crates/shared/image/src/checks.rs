@@ -5,6 +5,7 @@ use std::io::ErrorKind;
 
 use afield_abi::state::memory::MEMFD_EXECUTABLE;
 use afield_abi::state::process as rows;
+use rustix::thread::{CoreSchedulingScope, Pid, core_scheduling_cookie};
 
 use crate::arch::{self, Call};
 use crate::credentials::Privileges;
@@ -29,6 +30,10 @@ pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), 
     let ids = Privileges::of(leader)?.ids();
     for &ThreadId { outer, inner } in threads {
         let refuse = |row| Err(Refusal::state(row, format!("thread {inner}")));
+        // A cookie that afield shares belongs to the surrounding container, not to the program.
+        if core_cookie(outer).is_some_and(|cookie| Some(cookie) != core_cookie(std::process::id() as i32)) {
+            return refuse(rows::CORE_SCHEDULING);
+        }
         if ptrace::has_user_dispatch(outer) {
             return refuse(rows::USER_DISPATCH);
         }
@@ -58,4 +63,10 @@ pub(crate) fn by_injection(injector: &mut Injector, caller: &Caller, scratch: u6
         return Err(Refusal::state(rows::REAL_TIME, ""));
     }
     arch::check_thread(injector, caller, scratch)
+}
+
+/// Returns a thread's core-scheduling cookie, or `None` if it has none.
+fn core_cookie(tid: i32) -> Option<u64> {
+    let cookie = core_scheduling_cookie(Pid::from_raw(tid)?, CoreSchedulingScope::Thread).ok()?;
+    (cookie != 0).then_some(cookie)
 }

@@ -6,6 +6,7 @@
 //! Checkpoint files store these types as JSON, which later releases must read: a new field needs
 //! `#[serde(default)]`, and a renamed one `#[serde(alias)]`.
 
+use afield_abi::usage::Usage;
 use serde::{Deserialize, Serialize};
 
 use crate::arch::{ExtendedState, Registers, SignalFrame};
@@ -18,7 +19,7 @@ use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
 /// Image format version. Must change whenever the encoding does.
-const VERSION: u32 = 3;
+const VERSION: u32 = 4;
 
 /// Page size in bytes.
 pub const PAGE_BYTES: u64 = 4096;
@@ -79,6 +80,16 @@ pub struct Image {
     pub timers: Vec<Timer>,
     /// The process's monotonic and boot-time clocks at the time of capture.
     pub clocks: crate::Clocks,
+    /// The value of the process's `CLOCK_PROCESS_CPUTIME_ID`.
+    #[serde(default)]
+    pub cpu_time_ns: u64,
+    /// The process's resource usage, as `getrusage` reports it.
+    #[serde(default)]
+    pub usage: Usage,
+    /// The resources that the process has used on nodes since it last left home. Home's kernel has not counted
+    /// them.
+    #[serde(default)]
+    pub usage_on_nodes: Usage,
     /// The flags of `mlockall` that apply to future mappings.
     pub future_locks: u32,
     /// The allocated protection keys, one bit each.
@@ -250,6 +261,15 @@ pub struct Thread {
     pub cpus: Vec<u16>,
     /// An interrupted timed wait whose `restart_syscall` state must be recreated in the target's kernel.
     pub wait: Option<Wait>,
+    /// The value of the thread's `CLOCK_THREAD_CPUTIME_ID`.
+    #[serde(default)]
+    pub cpu_time_ns: u64,
+    /// The thread's resource usage, as `getrusage` reports it.
+    #[serde(default)]
+    pub usage: Usage,
+    /// The NUMA policy set with `set_mempolicy`.
+    #[serde(default)]
+    pub memory_policy: Option<crate::MemoryPolicy>,
 }
 
 /// An interrupted system call with a timeout.

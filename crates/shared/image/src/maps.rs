@@ -27,6 +27,9 @@ pub struct Mapping {
     pub content: Content,
     /// Guard regions (`MADV_GUARD_INSTALL`).
     pub guards: Vec<Span>,
+    /// The NUMA policy set with `mbind`.
+    #[serde(default)]
+    pub memory_policy: Option<crate::MemoryPolicy>,
 }
 
 /// The backing of a mapping.
@@ -99,10 +102,12 @@ pub mod flags {
 
 /// The two-letter `VmFlags` names in `/proc/PID/smaps` that are saved in a process image, each with its flag
 /// bit.
-const NAMES: [(&str, u32); 17] = [
+const NAMES: [(&str, u32); 18] = [
     ("gd", flags::GROWS_DOWN),
     ("lo", flags::LOCKED),
     ("hg", flags::HUGE_PAGES),
+    // Transparent huge pages replace `MAP_HUGETLB`, which needs pages that the administrator has reserved.
+    ("ht", flags::HUGE_PAGES),
     ("nh", flags::NO_HUGE_PAGES),
     ("dc", flags::NOT_FORKED),
     ("wf", flags::WIPED_ON_FORK),
@@ -122,8 +127,8 @@ const NAMES: [(&str, u32); 17] = [
 
 /// `VmFlags` that need not be saved: they follow from the protection, backing file or guard regions, or are
 /// kernel bookkeeping. Any flag that is neither here nor in [`NAMES`] prevents migration.
-const DERIVED: [&str; 13] = [
-    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "ht", "mm", "gu", "sd",
+const DERIVED: [&str; 12] = [
+    "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "mm", "gu", "sd",
 ];
 
 /// Whether this kernel is known to show in `VmFlags` which mappings contain `MADV_GUARD_INSTALL` regions. If
@@ -363,6 +368,7 @@ impl Maps {
             protection: protection_of(head.permissions),
             flags: 0,
             key: 0,
+            memory_policy: None,
             written: false,
             content,
             guards: Vec::new(),

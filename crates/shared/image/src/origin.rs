@@ -2,8 +2,8 @@
 //!
 //! The record has to be inherited by `fork`, discarded by `execve` and independent of any daemon, so it lives
 //! in the process's memory: in the *origin page*, directly below the vDSO that the program found at startup.
-//! The first move to another kernel build or CPU turns that vDSO into ordinary memory and creates the page
-//! (see `restore::vdso`). A process without the page has only run on machines like the current one.
+//! The first move turns that vDSO into ordinary memory and creates the page (see `restore::vdso`), which also
+//! holds the [offsets of the CPU-time clocks](crate::cpu_clocks).
 
 use afield_abi::arch::native::cpu::{Cpu, Features};
 use afield_abi::arch::native::portable;

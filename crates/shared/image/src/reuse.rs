@@ -84,6 +84,7 @@ mod tests {
             protection: 3,
             flags: 0,
             key: 0,
+            memory_policy: None,
             written: true,
             content: Content::Anonymous { name: None },
             guards: Vec::new(),

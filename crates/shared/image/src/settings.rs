@@ -11,6 +11,7 @@ use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};
 use crate::image::Image;
 use crate::injector::{Caller, Injector};
+use crate::numa::MemoryPolicy;
 use crate::sys::memory;
 
 /// A scalar setting of a process or thread, such as its nice value. Settings are restored in the order of
@@ -185,6 +186,8 @@ pub struct NodePriorities {
     inherited: [(Setting, i64); 3],
     /// Whether the node runs all its guests under `SCHED_IDLE`.
     is_idle: bool,
+    /// The NUMA policy that a new guest inherits from the node.
+    memory_policy: Option<MemoryPolicy>,
 }
 
 /// The scheduling and OOM priorities that a guest's threads had before the node imposed its own, by thread
@@ -204,6 +207,7 @@ impl NodePriorities {
                 (Setting::Policy, crate::sys::process::own_policy().into()),
             ],
             is_idle,
+            memory_policy: MemoryPolicy::parse(crate::sys::process::own_memory_policy()),
         }
     }
 
@@ -230,6 +234,9 @@ impl NodePriorities {
     /// values that the process arrived with. Values that the process has since changed itself are kept.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
+            thread
+                .memory_policy
+                .take_if(|policy| Some(*policy) == self.memory_policy);
             for (setting, floor) in self.inherited {
                 let arrived = own.0.get(&(thread.id, setting)).copied();
                 let imposed = arrived.map_or(floor, |value| floor.max(value));

@@ -5,6 +5,7 @@
 //! against the frame, counts against the limits defined here.
 
 use afield_abi::arch::native::cpu::Cpu;
+pub use afield_abi::usage::{RUSAGE_BYTES, Usage};
 use afield_rpc::Offer;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
@@ -260,61 +261,6 @@ pub struct Spawn {
     pub devices: Option<DeviceNumbers>,
     /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,
-}
-
-/// Resource usage of a guest's own threads, excluding its children.
-#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
-pub struct Usage {
-    /// Time in user mode, microseconds.
-    pub user_us: u64,
-    /// Time in the node's kernel, microseconds.
-    pub system_us: u64,
-    /// Peak resident set size in KiB.
-    pub resident_kib_max: u64,
-    /// Minor and major page faults.
-    pub faults: (u64, u64),
-    /// Voluntary and involuntary context switches.
-    pub switches: (u64, u64),
-}
-
-/// Size of a `struct rusage` in bytes.
-pub const RUSAGE_BYTES: usize = 144;
-
-impl Usage {
-    /// Adds `other` to this resource usage, as the kernel does for a process's children: times and counters
-    /// are summed, and the larger peak memory is kept.
-    pub fn add(&mut self, other: &Self) {
-        self.user_us = self.user_us.saturating_add(other.user_us);
-        self.system_us = self.system_us.saturating_add(other.system_us);
-        self.resident_kib_max = self.resident_kib_max.max(other.resident_kib_max);
-        for (sum, part) in [
-            (&mut self.faults.0, other.faults.0),
-            (&mut self.faults.1, other.faults.1),
-            (&mut self.switches.0, other.switches.0),
-            (&mut self.switches.1, other.switches.1),
-        ] {
-            *sum = sum.saturating_add(part);
-        }
-    }
-
-    /// Encodes the usage as a `struct rusage`.
-    pub fn to_rusage(&self) -> [u8; RUSAGE_BYTES] {
-        let mut bytes = [0; RUSAGE_BYTES];
-        for (offset, value) in [
-            (0, self.user_us / 1_000_000),
-            (8, self.user_us % 1_000_000),
-            (16, self.system_us / 1_000_000),
-            (24, self.system_us % 1_000_000),
-            (32, self.resident_kib_max),
-            (64, self.faults.0),
-            (72, self.faults.1),
-            (128, self.switches.0),
-            (136, self.switches.1),
-        ] {
-            bytes[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
-        }
-        bytes
-    }
 }
 
 /// Why a guest could not be started.

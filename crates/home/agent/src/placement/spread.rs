@@ -112,8 +112,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
-    /// Reports the resource usage of an exiting guest and its children to the supervisor of its `--spread`
-    /// job. The supervisor adds it to the child usage that the guest's ancestors see.
+    /// Reports the resource usage of a guest and its children to the supervisor of its `--spread` job, when the
+    /// guest exits or moves home. The supervisor adds it to the child usage that the guest's ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         // Processes above the supervisor are outside the job, and their usage is not corrected.

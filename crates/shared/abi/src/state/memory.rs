@@ -15,6 +15,9 @@ rows! {
     MEMFD_EXECUTABLE: REFUSED, "a memfd as its executable", "execute it from a file";
     ADVICE: CARRIED, "`madvise` flags, `MAP_NORESERVE`, `MAP_GROWSDOWN` or `MAP_DROPPABLE`",
         "as far as the target's kernel has them";
+    HUGETLB: CARRIED, "private `MAP_HUGETLB` memory", "as transparent huge pages";
+    NUMA: CARRIED, "NUMA policies (`set_mempolicy`, `mbind`)",
+        "a target that has none of the named NUMA nodes uses all of its own";
     GUARDS: CARRIED, "guard pages (`MADV_GUARD_INSTALL`)", "before Linux 6.13 they become `PROT_NONE`";
     LOCKS: CARRIED, "memory locks (`mlock`, `mlockall`)", "";
     LOCKS_BEYOND_LIMIT: REFUSED, "memory locks beyond `RLIMIT_MEMLOCK` on the target",

@@ -52,6 +52,8 @@ pub enum Outcome {
     Carried,
     /// This state prevents migration, so the process continues where it is.
     Refused,
+    /// After the migration, this counter shows only what the process has used on its new machine.
+    Reset,
     /// The case cannot arise: a process cannot have this kind of state on the migration's source machine.
     Impossible,
 }
@@ -105,7 +107,7 @@ impl Row {
     /// Returns the [error message](Self::refusal) unless migration preserves the state.
     pub fn check(&self, route: Route, detail: impl Display) -> Result<(), String> {
         match self.outcome(route) {
-            Outcome::Carried => Ok(()),
+            Outcome::Carried | Outcome::Reset => Ok(()),
             Outcome::Refused | Outcome::Impossible => Err(self.refusal(detail)),
         }
     }
@@ -158,6 +160,7 @@ pub fn markdown() -> String {
             let outcomes = row.outcomes.map(|outcome| match outcome {
                 Outcome::Carried => "carried",
                 Outcome::Refused => "**refused**",
+                Outcome::Reset => "**reset**",
                 Outcome::Impossible => "n/a",
             });
             let _ = writeln!(text, "| {} | {} | {} |", row.what, outcomes.join(" | "), row.note);

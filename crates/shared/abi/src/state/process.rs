@@ -1,6 +1,6 @@
 //! Lists which state of processes and threads survives migration, and which prevents it.
 
-use super::Outcome::{Carried, Impossible, Refused};
+use super::Outcome::{Carried, Impossible, Refused, Reset};
 use super::{CARRIED, HOME_ONLY, REFUSED};
 
 rows! {
@@ -25,6 +25,12 @@ rows! {
     SLEEP: CARRIED, "a thread in a timed wait", "the wait may end later, but never earlier";
     AFFINITY: CARRIED, "a CPU affinity", "as a number of CPUs";
     CLOCKS: CARRIED, "read `CLOCK_MONOTONIC` or `CLOCK_BOOTTIME`", "they never go backwards";
+    CPU_CLOCKS: CARRIED, "read a CPU-time clock (`clock`, `clock_gettime`)",
+        "for the process and its 168 busiest threads, until `execve`. Raw system calls, absolute timers on these clocks \
+         and processes with `PR_SET_MDWE` use the current machine's count";
+    USAGE: [Carried, Carried, Reset], "CPU time, peak memory and page faults in `getrusage`, `times` or `/proc/PID/stat`",
+        "the CPU time also counts against `RLIMIT_CPU`";
+    KERNEL_STATISTICS: [Reset; 3], "other statistics, such as `/proc/PID/io` and `VmHWM`", "";
 
     IDS: CARRIED, "real, effective, saved and file-system ids, and supplementary groups",
         "more than one user or group needs a node that runs as root or has subordinate ids";
@@ -55,6 +61,7 @@ rows! {
     POLICY: CARRIED, "the policy `SCHED_BATCH` or `SCHED_IDLE`, or `SCHED_RESET_ON_FORK`",
         "a node with `priority=idle` imposes `SCHED_IDLE` until the process leaves";
     REAL_TIME: HOME_ONLY, "a real-time scheduling policy", "change it with `chrt --other`";
+    CORE_SCHEDULING: REFUSED, "a core-scheduling cookie (`PR_SCHED_CORE`)", "another machine would not enforce it";
     OOM_SCORE: CARRIED, "an `oom_score_adj`", "while on a node, at least that of the node daemon";
     TUNING: CARRIED,
         "a timer slack, `coredump_filter`, `PR_SET_THP_DISABLE`, `PR_SET_MEMORY_MERGE`, `PR_MCE_KILL` or speculation controls",

@@ -1,11 +1,24 @@
 //! Keeps the [clocks](crate::clocks) of a restored process from going backwards.
 
+use zerocopy::IntoBytes;
+
 use crate::arch::Call;
 use crate::clocks::Clocks;
 use crate::error::{Error, Step};
+use crate::injector::Caller;
 use crate::restore::Restore;
+use crate::sys::memory;
 
 impl Restore {
+    /// Makes a thread of the restored process read `clock`. Returns the time in nanoseconds.
+    pub(super) fn read_clock(&mut self, caller: &Caller, clock: libc::clockid_t) -> Result<u64, Error> {
+        let (place, mut now) = (self.layout.data(), [0u64; 2]);
+        let call = Call::new(libc::SYS_clock_gettime, [clock as u64, place]);
+        self.injector.call_checked(caller, "the time", call)?;
+        memory::read(caller.tid, place, now.as_mut_bytes()).step("the time")?;
+        Ok(now[0] * 1_000_000_000 + now[1])
+    }
+
     /// Ensures that the restored process's clocks are not behind the values in its image. Sleeps through a
     /// small lag, and otherwise moves the process into a new time namespace.
     ///

@@ -2,10 +2,11 @@
 
 use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};
-use crate::image::{ADDRESS_END, Image, PAGE_BYTES};
+use crate::image::{ADDRESS_END, Image, PAGE_BYTES, Thread};
 use crate::injector::{Caller, Injector, STUB_PAGE_BYTES};
 use crate::maps::{self, Content, Mapping};
 use crate::restore::SCRATCH_BYTES;
+use crate::settings::Setting;
 use crate::sys::memory::{self, Span};
 
 /// Maximum number of injected calls per batch.
@@ -64,6 +65,16 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     free_range
 }
 
+/// Returns whether the restore must create an [origin page](crate::origin) even if the kernels have the same
+/// vDSO. The page records a change of CPU, and continues the CPU-time clocks.
+fn needs_origin_page(image: &Image) -> bool {
+    let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
+    // The clocks alone are no reason to fail a move.
+    let is_possible = !image.threads.iter().any(denies_new_code)
+        && crate::origin::vdso_entry(&mut image.memory.auxiliary.clone()).is_some();
+    image.origin.page.is_none() && (is_possible || image.origin.cpu != crate::arch::local_cpu())
+}
+
 pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> Result<Layout, Error> {
     let present = maps::read(caller.tid)?.mappings;
     let (ours, wanted) = (kernel_parts(&present), kernel_parts(&image.mappings));
@@ -72,9 +83,8 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         end: parts.last().map_or(0, |(_, span)| span.end),
     };
     let (from, to) = (extent(&ours), extent(&wanted));
-    // Another CPU needs an origin page, which replaces the vDSO's data.
-    let needs_origin_page = image.origin.page.is_none() && image.origin.cpu != crate::arch::local_cpu();
-    let is_known = !needs_origin_page && has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
+    let is_known =
+        !needs_origin_page(image) && has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
     // Leave one unmapped page between the vDSO and the scratch memory.

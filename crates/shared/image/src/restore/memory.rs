@@ -246,7 +246,7 @@ impl Restore {
         }
     }
 
-    /// Applies final protections, protection keys and memory locks, once the pages are filled.
+    /// Applies final protections, protection keys, NUMA policies and advice, once the pages are filled.
     pub(super) fn finalize_mappings(&mut self) -> Result<(), Error> {
         self.back_copies()?;
         let protect: Vec<Call> = self
@@ -263,6 +263,16 @@ impl Restore {
             succeeded(result).step("protecting memory")?;
         }
         self.protect_by_keys()?;
+        for mapping in &self.image.mappings {
+            if let Some(policy) = mapping.memory_policy {
+                policy.apply(
+                    &mut self.injector,
+                    &self.caller,
+                    Some(mapping.span),
+                    self.layout.data(),
+                )?;
+            }
+        }
         self.give_advice(u32::MAX)
     }
 

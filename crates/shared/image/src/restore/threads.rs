@@ -1,6 +1,6 @@
 //! Restores threads and per-thread state.
 
-use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes, KnownLayout};
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::{Call, Registers};
 use crate::error::{Error, Refusal, Step};
@@ -67,6 +67,7 @@ impl Restore {
         for index in 1..self.image.threads.len() {
             callers.push(self.make_thread(index)?);
         }
+        self.write_origin_page()?;
         self.bind_descriptors(&callers)?;
         let threads = std::mem::take(&mut self.image.threads);
         for (thread, caller) in threads.iter().zip(&callers) {
@@ -235,6 +236,9 @@ impl Restore {
         for (call, result) in calls.iter().zip(results) {
             succeeded(result).step(&format!("call {} of thread {}", call.number, thread.id))?;
         }
+        if let Some(policy) = thread.memory_policy {
+            policy.apply(&mut self.injector, caller, None, place)?;
+        }
         if caller.tid == self.leader.outer {
             // This call cannot fail; it returns the thread ID.
             self.injector
@@ -276,11 +280,7 @@ impl Restore {
             return Ok(thread.registers);
         };
         let place = self.layout.data();
-        let clock = Call::new(libc::SYS_clock_gettime, [libc::CLOCK_MONOTONIC as u64, place]);
-        self.injector.call_checked(caller, "the time", clock)?;
-        let mut now = <[u64; 2]>::new_zeroed();
-        memory::read(caller.tid, place, now.as_mut_bytes()).step("the time")?;
-        let now_ns = now[0] * 1_000_000_000 + now[1];
+        let now_ns = self.read_clock(caller, libc::CLOCK_MONOTONIC)?;
         let (arguments, time) = waits::arguments_for(wait, &thread.registers, now_ns, place);
         self.write(place, time.as_bytes(), "a wait's timeout")?;
         let call = Call {

@@ -1,4 +1,4 @@
-//! Connects a moved process to the vDSO of another kernel build.
+//! Connects a moved process to the vDSO of its new kernel.
 //!
 //! The program has stored the addresses of its first kernel's vDSO functions. That code therefore stays in
 //! place as ordinary memory, and each function that reads kernel data jumps to a trampoline in the
@@ -10,11 +10,13 @@
 
 use object::read::elf::{FileHeader, Sym};
 use object::{LittleEndian, elf};
+use zerocopy::IntoBytes;
 
 use crate::arch::{self, Call, TRAMPOLINE_BYTES, VDSO_CALLS};
+use crate::cpu_clocks::{self, ClockOffsets};
 use crate::error::{Error, Refusal, Step};
 use crate::image::PAGE_BYTES;
-use crate::origin::{self, Origin};
+use crate::origin;
 use crate::restore::Restore;
 use crate::sys::memory::{self, Span};
 
@@ -52,7 +54,10 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
         let Some(offset) = function(vdso, name) else {
             continue;
         };
-        let trampoline = origin::TRAMPOLINES + (index * TRAMPOLINE_BYTES) as u64;
+        let trampoline = match index {
+            0 => cpu_clocks::CODE,
+            _ => origin::TRAMPOLINES + (index * TRAMPOLINE_BYTES) as u64,
+        };
         let jump = arch::jump(offset.checked_add(PAGE_BYTES)?, trampoline);
         vdso.get_mut(offset as usize..)?
             .get_mut(..jump.len())?
@@ -77,9 +82,8 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Writes the copy of the source machine's vDSO, and the page of trampolines that redirect the program's
-    /// vDSO calls to this kernel. This does not need the process's memory contents, so it also works in a dry
-    /// run that omits them.
+    /// Writes the copy of the source machine's vDSO, patched to call this kernel's. This does not need the
+    /// process's memory contents, so it also works in a dry run that omits them.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {
@@ -101,12 +105,16 @@ impl Restore {
             self.write(address, &code, STEP)?;
             self.protect(area, libc::PROT_EXEC)?;
         }
-        origin
-            .page
-            .map_or(Ok(()), |page| self.write_origin_page(page, &origin))
+        self.image.origin = origin;
+        Ok(())
     }
 
-    fn write_origin_page(&mut self, start: u64, origin: &Origin) -> Result<(), Error> {
+    /// Fills the [origin page](crate::origin), if the process has one. The threads must have their final IDs.
+    pub(super) fn write_origin_page(&mut self) -> Result<(), Error> {
+        let origin = self.image.origin;
+        let Some(start) = origin.page else {
+            return Ok(());
+        };
         let page = Span {
             start,
             end: start
@@ -122,7 +130,13 @@ impl Restore {
             let target = function(&code, name).map(|offset| vdso.start + offset);
             trampolines.extend(arch::trampoline(address, target, number));
         }
+        let leader = self.caller;
+        let process_ns = self.read_clock(&leader, libc::CLOCK_PROCESS_CPUTIME_ID)?;
+        let leader_ns = self.read_clock(&leader, libc::CLOCK_THREAD_CPUTIME_ID)?;
+        let offsets = ClockOffsets::new(&self.image, process_ns, leader_ns);
         self.protect(page, libc::PROT_WRITE)?;
+        self.write(start + cpu_clocks::TABLE, offsets.as_bytes(), STEP)?;
+        self.write(start + cpu_clocks::CODE, &arch::CPU_CLOCK_CODE, STEP)?;
         self.write(start + origin::RECORD, &origin.encode(), STEP)?;
         self.write(start + origin::SPIN, &arch::jump(0, 0), STEP)?;
         self.write(start + origin::TRAMPOLINES, &trampolines, STEP)?;

@@ -19,3 +19,21 @@ pub fn own_policy() -> i32 {
     // SAFETY: takes no pointers.
     unsafe { libc::sched_getscheduler(0) }
 }
+
+/// Returns the calling thread's NUMA policy: the mode, then the node mask. Both are 0 on a kernel without NUMA.
+pub fn own_memory_policy() -> [u64; 4] {
+    let mut words = [0u64; 4];
+    let [mode, nodes @ ..] = &mut words;
+    // SAFETY: the kernel writes an `int` to `mode` and three words to `nodes`, which are both live.
+    unsafe {
+        libc::syscall(
+            libc::SYS_get_mempolicy,
+            &raw mut *mode,
+            nodes.as_mut_ptr(),
+            crate::numa::MAX_NODE,
+            0usize,
+            0usize,
+        )
+    };
+    words
+}

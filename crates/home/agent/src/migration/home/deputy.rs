@@ -48,7 +48,7 @@ pub(super) struct Guest {
     /// The chunks of the guest's memory that were copied home while the guest still ran on its node.
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
-    image: Image,
+    pub(super) image: Image,
     /// The descriptor number that each mapped file of `image` has in the process being restored. The number
     /// is -1 for a memory object used by this guest alone; the restore recreates such an object.
     files: Vec<i32>,

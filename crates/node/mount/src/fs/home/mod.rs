@@ -372,7 +372,8 @@ impl Home {
         if found.is_none()
             && let Some((leader, file)) = shared.files.proc.merged_file_of(shared, &request)
         {
-            let inspect = move |_: &Shared| Ok(Inspection::NodeText(file.of_node(leader)));
+            let inspect =
+                move |shared: &Shared| Ok(Inspection::NodeText(file.of_node(&shared.guests, leader)));
             return Ok(deferred::defer(shared, &request, inspect));
         }
         if request.opcode == Opcode::Poll

@@ -1,6 +1,9 @@
 //! Builds a guest's `stat`, `status` and `limits` files by merging the deputy's version at home with the
 //! guest's on the node.
 
+use afield_abi::usage::Usage;
+use afield_guests::Guests;
+
 /// A `/proc/PID` file that shows some fields of the deputy at home and some of the guest on the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Merged {
@@ -48,13 +51,17 @@ impl Merged {
 
     /// Reads this `/proc/PID` file from the node's kernel, for the guest whose thread group leader is
     /// `leader`. Returns `None` if the guest has just exited.
-    pub fn of_node(self, leader: i32) -> Option<String> {
+    pub fn of_node(self, guests: &Guests, leader: i32) -> Option<String> {
         let name = match self {
             Self::Stat => "stat",
             Self::Status => "status",
             Self::Limits => "limits",
         };
-        std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()
+        let text = std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()?;
+        match self {
+            Self::Stat => add_usage(&text, &guests.earlier_usage(leader)),
+            _ => Some(text),
+        }
     }
 
     /// Merges the deputy's `/proc/PID` file (`home`) with the guest's (`node`). A guest that reads its `own`
@@ -95,6 +102,23 @@ fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a s
         _ if own => running,
         _ => node,
     }
+}
+
+/// Adds `usage` to the page faults and CPU times in the text of a `/proc/PID/stat` file.
+fn add_usage(stat: &str, usage: &Usage) -> Option<String> {
+    let (name, fields) = stat.rsplit_once(") ")?;
+    let mut fields: Vec<String> = fields.split(' ').map(str::to_owned).collect();
+    let [user, system] = usage.ticks();
+    for (number, amount) in [
+        (10, usage.faults.0),
+        (12, usage.faults.1),
+        (14, user),
+        (15, system),
+    ] {
+        let field = fields.get_mut(number - 3)?;
+        *field = amount.saturating_add(field.parse().ok()?).to_string();
+    }
+    Some(format!("{name}) {}", fields.join(" ")))
 }
 
 fn stat(home: &str, node: &str, own: bool) -> Option<Vec<u8>> {

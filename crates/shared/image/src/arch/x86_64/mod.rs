@@ -2,6 +2,7 @@
 
 mod checks;
 mod cpu;
+mod cpu_clocks;
 mod rescue;
 mod signal_frame;
 mod state;
@@ -9,6 +10,7 @@ mod stub;
 
 pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
+pub use cpu_clocks::{CPU_CLOCK_CODE, CPU_CLOCK_TABLE_DISTANCE};
 pub use rescue::{RESCUE_BYTES, TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
 pub use signal_frame::{SignalFrame, signal_frame};
 pub use state::{ExtendedState, query_permitted_components, request_components};
@@ -187,7 +189,8 @@ pub fn find_call_instruction(code: &[u8]) -> Option<usize> {
     code.windows(2).position(|bytes| bytes == [0x0f, 0x05])
 }
 
-/// The vDSO functions that read kernel data, each with its equivalent system call.
+/// The vDSO functions that read kernel data, each with its equivalent system call. `clock_gettime` must be
+/// first, because [`CPU_CLOCK_CODE`] falls through into the first trampoline.
 pub const VDSO_CALLS: [(&str, i64); 6] = [
     ("clock_gettime", libc::SYS_clock_gettime),
     ("clock_getres", libc::SYS_clock_getres),

@@ -1,0 +1,95 @@
+//! Keeps the CPU-time clocks of a moved process from starting again at zero.
+//!
+//! Linux cannot set these clocks. Programs read them through the vDSO, however, and a move redirects the vDSO
+//! to code in the [origin page](crate::origin). That code adds an offset from a table in the same page. The
+//! table is keyed by pid and thread ID, so the clocks of a new child or thread start at zero.
+
+use zerocopy::little_endian::{I32, U64};
+use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
+
+use crate::arch::{CPU_CLOCK_CODE, CPU_CLOCK_TABLE_DISTANCE};
+use crate::image::{Image, Timer};
+use crate::origin;
+use crate::sys::memory;
+
+/// Offset of the `clock_gettime` code within the [origin page](crate::origin).
+pub(crate) const CODE: u64 = origin::TRAMPOLINES - CPU_CLOCK_CODE.len() as u64;
+/// Offset of the [`ClockOffsets`] table within the [origin page](crate::origin).
+pub(crate) const TABLE: u64 = CODE - CPU_CLOCK_TABLE_DISTANCE;
+/// Maximum number of threads whose CPU-time clocks are preserved. The table must fit into half a page.
+const THREADS_MAX: usize = 168;
+
+const _: () = assert!(TABLE + size_of::<ClockOffsets>() as u64 <= origin::RECORD);
+
+#[derive(Clone, Copy, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+struct Entry {
+    clock: I32,
+    offset_ns: U64,
+}
+
+/// The amounts to add to a moved process's CPU-time clocks, in the layout that [`CPU_CLOCK_CODE`] reads.
+#[derive(FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct ClockOffsets {
+    /// Changes with every move, so that a thread that was reading a clock reads it again.
+    generation: U64,
+    /// The offsets for the process and its threads, terminated by an entry with clock ID 0.
+    entries: [Entry; THREADS_MAX + 2],
+}
+
+/// Returns the `clockid_t` of a process's CPU-time clock.
+fn clock_of_process(pid: u32) -> i32 {
+    !(pid as i32) << 3 | 2
+}
+
+impl ClockOffsets {
+    /// Computes the offsets that continue the CPU-time clocks saved in `image`. `process_ns` and `leader_ns`
+    /// are the times that this kernel has already counted for the restored process and its main thread.
+    pub(crate) fn new(image: &Image, process_ns: u64, leader_ns: u64) -> Self {
+        let pid = image.threads.first().map_or(0, |leader| leader.id);
+        let mut offsets = Vec::new();
+        for thread in &image.threads {
+            let counted = if thread.id == pid { leader_ns } else { 0 };
+            offsets.push((
+                Timer::clock_of_thread(thread.id as i32),
+                thread.cpu_time_ns.saturating_sub(counted),
+            ));
+        }
+        offsets.sort_unstable_by_key(|&(_, offset)| std::cmp::Reverse(offset));
+        offsets.truncate(THREADS_MAX);
+        offsets.insert(
+            0,
+            (
+                clock_of_process(pid),
+                image.cpu_time_ns.saturating_sub(process_ns),
+            ),
+        );
+        let mut table = Self::new_zeroed();
+        table.generation.set(image.clocks.0[0] as u64);
+        for (entry, (clock, offset)) in table.entries.iter_mut().zip(offsets) {
+            entry.clock.set(clock);
+            entry.offset_ns.set(offset);
+        }
+        table
+    }
+
+    fn apply(&self, clock: i32, time_ns: &mut u64) {
+        if let Some(entry) = self.entries.iter().find(|entry| entry.clock == clock) {
+            *time_ns = time_ns.saturating_add(entry.offset_ns.get());
+        }
+    }
+}
+
+/// Adds the CPU time that process `tid` used on earlier machines to its freshly captured `image`.
+pub(crate) fn add_earlier_time(tid: i32, image: &mut Image) {
+    let mut table = ClockOffsets::new_zeroed();
+    if let (Some(page), Some(leader)) = (image.origin.page, image.threads.first())
+        && memory::read(tid, page + TABLE, table.as_mut_bytes()).is_ok()
+    {
+        table.apply(clock_of_process(leader.id), &mut image.cpu_time_ns);
+        for thread in &mut image.threads {
+            table.apply(Timer::clock_of_thread(thread.id as i32), &mut thread.cpu_time_ns);
+        }
+    }
+}

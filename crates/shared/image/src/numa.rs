@@ -1,0 +1,67 @@
+//! Captures and restores the NUMA memory policies of threads and mappings.
+
+use serde::{Deserialize, Serialize};
+use zerocopy::IntoBytes;
+
+use crate::arch::Call;
+use crate::error::{Error, Step};
+use crate::injector::{Caller, Injector};
+use crate::sys::memory::{self, Span};
+
+const MPOL_F_ADDR: u64 = 2;
+const MPOL_MF_MOVE: u64 = 2;
+/// The `maxnode` argument for a mask of three words. The kernel expects the number of bits plus one.
+pub(crate) const MAX_NODE: u64 = 3 * 64 + 1;
+
+/// A NUMA memory policy other than the default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryPolicy {
+    /// The `MPOL_*` mode and its flags.
+    mode: u32,
+    /// Bit mask of NUMA nodes.
+    nodes: [u64; 3],
+}
+
+impl MemoryPolicy {
+    /// Builds a `get_mempolicy` call for the mapping at `address`, or for the calling thread if that is
+    /// `None`. The call writes four words at `output`.
+    pub(crate) fn query(address: Option<u64>, output: u64) -> Call {
+        let (address, flags) = address.map_or((0, 0), |address| (address, MPOL_F_ADDR));
+        Call::new(
+            libc::SYS_get_mempolicy,
+            [output, output + 8, MAX_NODE, address, flags],
+        )
+    }
+
+    /// Parses the mode and node mask that `get_mempolicy` has written. Returns `None` for the default policy.
+    pub(crate) fn parse([mode, nodes @ ..]: [u64; 4]) -> Option<Self> {
+        let mode = mode as u32;
+        (mode != 0).then_some(Self { mode, nodes })
+    }
+
+    /// Sets this policy for the memory in `span`, or for the thread `caller` if that is `None`. If the machine
+    /// has none of the policy's NUMA nodes, all of its own are used. Does nothing on a kernel without NUMA.
+    pub(crate) fn apply(
+        &self,
+        injector: &mut Injector,
+        caller: &Caller,
+        span: Option<Span>,
+        scratch: u64,
+    ) -> Result<(), Error> {
+        let mode = self.mode.into();
+        let call = match span {
+            Some(span) => Call::new(
+                libc::SYS_mbind,
+                [span.start, span.length(), mode, scratch, MAX_NODE, MPOL_MF_MOVE],
+            ),
+            None => Call::new(libc::SYS_set_mempolicy, [mode, scratch, MAX_NODE]),
+        };
+        for nodes in [self.nodes, [u64::MAX, 0, 0]] {
+            memory::write(caller.tid, scratch, nodes.as_bytes()).step("a NUMA policy")?;
+            if injector.call(caller, call)? != -i64::from(libc::EINVAL) {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
