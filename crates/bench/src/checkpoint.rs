@@ -1,8 +1,8 @@
 //! Benchmarks checkpoints against writing the same number of bytes to the same disk.
 //!
-//! The process's memory is random, so compression saves nothing. It computes all the time, and keeps rewriting
-//! a sixteenth of its memory. An incremental checkpoint therefore costs the same at any interval, and the
-//! slowdown at one per minute is scaled from that at a shorter interval.
+//! The checkpointed process holds random data, so compression saves nothing. The process keeps rewriting the
+//! same sixteenth of its memory, so an incremental checkpoint costs the same at any interval. The slowdown
+//! from one checkpoint per minute can therefore be extrapolated from a run with a shorter interval.
 
 use std::ffi::OsString;
 use std::fs::{self, File};

@@ -64,8 +64,8 @@ pub fn futex_wake(word: &AtomicU32) {
     debug_assert!(result >= 0);
 }
 
-/// Calls times(2), which a guest always forwards to home because it reports the CPU time of the process and
-/// its children.
+/// Calls times(2). On a node this call is always forwarded to home, because the result includes the CPU time
+/// of the process's children.
 pub fn call_times() {
     // SAFETY: the kernel writes nothing if the buffer is null.
     unsafe { libc::times(std::ptr::null_mut()) };

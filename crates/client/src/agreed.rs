@@ -28,8 +28,8 @@ pub struct AgreedLock {
     hubs: Vec<Option<Hub>>,
     begun: Instant,
     token: u64,
-    /// Whether another client requested the lock before this client had finished acquiring it. If so, `next`
-    /// has yet to report that as `Event::Wanted`.
+    /// Whether an `Event::Wanted` is pending for the next call to `next`. Set if another client requested the
+    /// lock while this client was still acquiring it.
     is_wanted: bool,
 }
 

@@ -1,10 +1,11 @@
-//! A lock granted by a majority of lock servers and passed between homes like a token. The last home to
-//! acquire it caches it for many short local acquisitions ("turns") until another home asks for it.
+//! A distributed lock that passes between homes like a token.
 //!
-//! A thread in home's daemon, the [keeper](keep), holds the majority lock. A program first takes a local lock
-//! at home, so programs ask the keeper for a [turn](TokenLock) one at a time and in arrival order. The keeper
-//! takes the same local lock before releasing the majority lock, so earlier local waiters are served before
-//! the other home.
+//! A majority of lock servers grants the lock to one home. There a daemon thread, the [keeper](keep), caches
+//! it until another home asks for it. This makes repeated short acquisitions cheap.
+//!
+//! To [acquire](TokenLock) the lock, a program first takes a local lock at home and then asks the keeper. The
+//! local lock orders the programs by arrival. The keeper also takes the local lock before giving up the
+//! distributed one, so programs that were already waiting go before the other home.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -24,18 +25,18 @@ const NUMBERS: u64 = 1 << 20;
 /// Idle time after which home returns a cached lock to the lock servers.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The message bodies that a program sends to the thread that holds a distributed lock for this home. `turn`
-/// requests a fencing token, and `watch` a notification if the lock is lost.
+/// The two requests that a program sends to home's daemon about a cached distributed lock. `TURN` asks for a
+/// fencing token. `WATCH` asks to be notified if the lock is lost.
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 
-/// A guard for a distributed lock acquired through home's daemon, which caches the lock between uses.
-/// Dropping the guard releases this program's hold on the lock.
+/// A guard for a distributed lock, acquired through home's daemon. Dropping the guard frees the lock for
+/// other programs. The daemon caches the lock between uses.
 #[derive(Debug)]
 pub struct TokenLock {
     local: Lock,
-    /// The connection on which home's daemon reports that it no longer holds the lock on a majority of the
-    /// lock servers.
+    /// The connection on which home's daemon reports the loss of the lock. The lock is lost once a majority
+    /// of the lock servers no longer grants it.
     keeper: Hub,
     token: u64,
 }
@@ -86,8 +87,8 @@ impl TokenLock {
     }
 }
 
-/// Returns the name of the mailbox through which local programs reach the thread that holds the distributed
-/// lock `name` for this home.
+/// Returns the mailbox name for local requests about the distributed lock `name`. A thread in home's daemon
+/// caches the lock and reads this mailbox.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }
@@ -105,9 +106,9 @@ fn next_answer(keeper: &mut Hub) -> Result<String, Error> {
     }
 }
 
-/// Acquires a distributed lock from a majority of the lock servers and caches it for this home's programs.
-/// Returns once the lock has been unused for a while. `name` is the lock's name on the lock servers, and
-/// `local` its name at home.
+/// Holds a distributed lock on behalf of this home's programs. Acquires the lock from a majority of the lock
+/// servers, and caches it between uses. Returns once the lock has been unused for a while. `name` is the
+/// lock's name on the servers, and `local` its name at home.
 pub fn keep(
     desk: &mut Hub,
     (name, local): (&str, &str),
@@ -161,12 +162,12 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// The message id of a local program's unanswered request for a fencing token. The `watch` field holds
-    /// the id of the last lock holder's request to be notified if the lock is lost.
+    /// The message id of a local program's pending request for a fencing token. Likewise, `watch` identifies
+    /// the latest holder's pending request to be notified if the lock is lost.
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether home has begun to return the cached lock to the lock servers. The programs at home that were
-    /// already waiting get the lock first.
+    /// Whether home has begun to release the cached distributed lock. The release completes after the local
+    /// programs that were already waiting have used the lock.
     lets_go: bool,
 }
 
@@ -182,13 +183,13 @@ impl Keeper<'_> {
         self.desk.send(&line, text.as_bytes())
     }
 
-    /// Notifies the program that last acquired the distributed lock through this home that the lock is lost.
+    /// Notifies the most recent local holder that the distributed lock is lost. `text` gives the reason.
     fn answer_watch(&mut self, text: &str) -> Result<(), Error> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Starts returning the cached lock to the lock servers. This thread joins the lock's wait queue at home,
-    /// so that the programs already waiting get the lock first.
+    /// Starts releasing the cached distributed lock. This thread first queues for the lock like a local
+    /// program, so that programs already waiting are served before the release.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());
@@ -197,8 +198,8 @@ impl Keeper<'_> {
             .send(&LineWriter::new("lock").word(self.local).finish(), &[])
     }
 
-    /// Handles a message from home's daemon to the thread that caches a distributed lock. Returns `false` if
-    /// the lock is unused and the thread should exit.
+    /// Handles one local message about the cached distributed lock, such as a program's request. Returns
+    /// `false` if the lock is no longer used and this thread should exit.
     fn hear(&mut self, reply: &Reply) -> Result<bool, Error> {
         match reply.line().verb() {
             "message" => {

@@ -82,8 +82,8 @@ pub struct Mode {
 }
 
 impl Mode {
-    /// Returns where and as which user to run a case. If `AFIELD_E2E_NATIVE` is set, it runs without afield
-    /// regardless of `place`.
+    /// Creates the mode for a test case: where it runs, and whether unprivileged. If `AFIELD_E2E_NATIVE` is
+    /// set, `place` is ignored and the case runs without afield.
     pub fn of_case(place: Place, user: bool) -> Self {
         let is_native = std::env::var_os("AFIELD_E2E_NATIVE").is_some();
         let place = if is_native { Place::Native } else { place };
@@ -97,8 +97,10 @@ impl Mode {
     }
 }
 
-/// Turns cases into tests: `name: Case;` gives `name::tcp`, and `name::embedded`, which runs only with
-/// `--include-ignored`.
+/// Generates two tests from each `name: Case;` entry.
+///
+/// `name::tcp` uses a node reached over TCP. `name::embedded` uses a node on home's machine, and runs only
+/// with `--include-ignored`.
 #[macro_export]
 macro_rules! cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -187,8 +189,8 @@ macro_rules! long_cases {
     )* };
 }
 
-/// Turns functions that take a [`Mode`] into the same tests as [`user_cases!`]: `function in name;` generates
-/// `name::tcp_user` and so on.
+/// Generates four tests from each function that takes a [`Mode`]. The entry `function in name;` produces
+/// `name::tcp_user` and the other variants of [`user_cases!`].
 #[macro_export]
 macro_rules! modes {
     ($($function:ident in $name:ident;)*) => { $(

@@ -529,9 +529,10 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// Starting a node through ssh reports a lack of space if the remote cache directory runs out of inodes
-    /// just after afield is installed there. In the next two test cases, space runs out later in the node's
-    /// startup.
+    /// Starting a node reports "No space left" if the ssh host runs out of inodes.
+    ///
+    /// Here the host's cache directory fills up just after afield is installed there. In the next two cases,
+    /// space runs out later in the node's startup.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];

@@ -94,8 +94,8 @@ fn programs_on_one_node_exchange_messages_without_home() {
 const ORDER: &str = r#"
     $AFIELD log | awk '$3 == "end" { over[$4] = 1 } /message [0-9]+ from seen/ { count++; if (over[$4]) print } END { print count }'"#;
 
-/// Script that checks that file writes made before sending an `afield mail` message are visible to the
-/// message's receiver.
+/// Script that tests the ordering of file writes and `afield mail` messages. One process writes a file and
+/// then sends a message; the receiver must see the write.
 const SEEN: &str = r#"
     use="python3 circuits.py $($AFIELD mail open seen)"
     $ON1 $use look $COUNT & $ON2 $use write $COUNT; wait"#;
@@ -223,8 +223,8 @@ fn programs_in_go_exchange_messages_without_home() {
     arena.expect_clean();
 }
 
-/// Migrates an `afield mail` client and its server in turn. After each migration, their messages must return
-/// to direct delivery, bypassing home, and this must not take longer as migrations accumulate.
+/// `afield mail` messages bypass home again after their client or server has migrated. The test migrates both
+/// repeatedly; restoring direct delivery must not get slower each time.
 #[test]
 fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
     let test = "messages_do_not_pass_home_again_when_their_programs_have_moved";
@@ -305,8 +305,8 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// When home loses contact with the node of an `afield mail` server, the client learns that the server is
-/// gone, even though their two nodes can still reach each other.
+/// An `afield mail` client is notified when home loses contact with the server's node. The server counts as
+/// gone even though the client's node can still reach it.
 #[test]
 #[ignore = "long run"]
 fn caller_is_notified_of_server_partition() {

@@ -18,8 +18,10 @@ exec 3<>to 4<>from; say() { echo "$1" >&3; read -r answer <&4; }; say look
 END
 "#;
 
-/// Sets up two programs. The first compares mapped files with `repe cmpsb`, which needs pages of two files at
-/// once. The second keeps opening those files and the first program's executable.
+/// Script that creates the test programs `compare` and `opener.py`.
+///
+/// `compare` compares mapped files with `repe cmpsb`, an instruction that needs pages of two files at once.
+/// `opener.py` keeps opening those files and the `compare` executable.
 const COMPARE: &str = r#"
 cat > compare.c <<'END'
 #include <fcntl.h>
@@ -295,11 +297,11 @@ user_cases! {
     /// Reads of a large file see home's changes, even when a node on the same machine reads the file
     /// directly.
     read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
-    /// A guest sees a file's new size and contents once the writer at home reports a change, even though the
-    /// writer keeps working on the file.
+    /// A guest sees a file's new size and contents once notified by the writer. The writer runs at home and
+    /// keeps working on the file meanwhile.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Home and a guest see each kind of file change as soon as the other reports having made it, even if
-    /// further changes to the same files follow immediately.
+    /// Home and a guest see each other's file changes as soon as they are notified. This holds for every kind
+    /// of change, even if more changes to the same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");
@@ -310,8 +312,8 @@ user_cases! {
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 
-/// A program that checks that a process sees a file change once the writer has notified it, despite
-/// concurrent activity on the same files.
+/// A program that tests cache coherence under concurrent access to the same files. One process changes a file
+/// and notifies another, which must then see the change.
 const OVERTAKEN: &str = include_str!("../programs/overtaken.py");
 const SAID_OVER_TCP: &str = include_str!("../programs/said_over_tcp.py");
 const DATABASE: &str = include_str!("../programs/database.py");

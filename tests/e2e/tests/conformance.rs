@@ -64,9 +64,11 @@ fn fsx(seed: u32) -> Case {
     .seconds(240)
 }
 
-/// Runs `pjdfstest` as root, excluding the documented differences: guests cannot mount or create device
-/// nodes, and libc does not know the hard link limit. It uses `--stay`, because otherwise the `mount` process
-/// would migrate home and `umount` would find the file system still in use by the node.
+/// Builds a case that runs the POSIX file system tests `pjdfstest` as root.
+///
+/// Documented differences are ignored: guests cannot mount or create device nodes, and libc does not know the
+/// hard link limit. The job runs with `--stay`. Otherwise `mount` would migrate home and succeed, and
+/// `umount` would find the file system still in use by the node.
 fn posix(options: &str) -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\

@@ -53,8 +53,8 @@ fn homes_share_a_lock_of_several_nodes() {
     arena.expect_clean();
 }
 
-/// Script that kills one of three nodes. Two homes then take turns holding an `afield lock --kind token`, and
-/// one home looks up a name that the other publishes.
+/// Script that tests `afield lock` and `afield name` after killing one of three nodes. Two homes take turns
+/// holding a `--kind token` lock. Then one home publishes a name and the other looks it up.
 const TRAVELLING: &str = r#"
     kill $node1
     for turn in 1 2 3; do for home in a b; do

@@ -99,8 +99,8 @@ fn start_during_teardown(mode: Mode) {
     arena.expect_clean();
 }
 
-/// When the node's session process is killed, the job's deputy prints that the node is gone, even if the
-/// deputy first sees its own children exit.
+/// A job reports that its node is gone when the node's session process is killed. The deputy must print this
+/// message even if it first sees its own children exit.
 fn node_loss_message(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -195,8 +195,8 @@ fn starts(mode: Mode) {
     arena.expect_clean();
 }
 
-/// If a guest is killed on the node during setup or `execve`, its job at home still terminates with an exit
-/// status.
+/// A job does not hang if its guest is killed during setup or `execve`. At home, the job must end with
+/// `SIGKILL` or exit status 125.
 fn kill_during_startup(mode: Mode) {
     let mut random = Random::seeded(&format!("as_they_begin {mode:?}"));
     let mut arena = Arena::new(mode);

@@ -66,8 +66,10 @@ impl Stepped {
         }
     }
 
-    /// Runs the job's next step and returns the increase of each round-trip counter in `what`. A counter is
-    /// named by scope (`process` or `all`), cause and operation, as in `afield explain --json`.
+    /// Lets the test program run one step, and counts that step's round trips.
+    ///
+    /// Each entry of `what` selects a counter from `afield explain --json` by scope (`process` or `all`),
+    /// cause and operation. Returns the increase of each counter.
     fn step<const N: usize>(&mut self, arena: &Arena, done: &str, what: [[&str; 3]; N]) -> [u64; N] {
         self.go.write_all(b"x").expect("the FIFO is open");
         self.job.until_output(&format!("{done}\n"));

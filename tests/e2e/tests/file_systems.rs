@@ -78,8 +78,8 @@ user_cases! {
     numbers: Case::guest("here=$(stat -c %d .); for p in / . /proc /sys /dev /dev/shm /dev/pts /proc/sys; do for q in / /proc /sys /dev /dev/shm /dev/pts; do [ $(stat -c %d $p) = $(stat -c %d $q) ] && echo $p $q; done; done; stat -c '%n %i' /proc /sys /dev /dev/shm /dev/pts; find / -xdev -maxdepth 1 | LC_ALL=C sort | head -n 5; find /dev -xdev | LC_ALL=C sort; mountpoint /dev/shm; mountpoint /; ln /dev/null x 2>&1; cat /dev/null; ls -d /proc/self/cwd/.");
 }
 
-/// Sets up a script that checks that the node's file cache is also coherent for home's file systems other
-/// than the root file system.
+/// Creates a script that tests the node's cache coherence outside home's root file system. A guest and a
+/// process at home take turns changing files in `/dev/shm`.
 const ELSEWHERE: &str = r#"
 cat > store.py <<'END'
 import fcntl, mmap, os, sys
@@ -98,8 +98,8 @@ for i in 1 2 3 4 5; do echo $i$i$i$i >&3; read x <&4; echo "$x"; head -c 4 m; ec
 mv n p; mv p n; echo last >&3; read x <&4; echo "$x"; exec 3>&- 4<&-; wait; cmp -n 4 m <(echo last) && stat -c %s m; rm -r $d
 END"#;
 
-/// Sets up a script that checks that a file system with a hung server does not block jobs that never access
-/// it.
+/// Creates a script that mounts a hung file system at home. A job must not block as long as it never accesses
+/// that file system.
 const SILENT: &str = r#"
 cat > hang <<'END'
 mkdir t; cd t; mkdir m n; mkfifo said; "$BIN"/silent m > said & exec 3<said; read x <&3; echo $x; mount -t tmpfs three n; echo 3 > n/three

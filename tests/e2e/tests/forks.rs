@@ -181,8 +181,8 @@ fn waits(mode: Mode) {
     compare(mode, &["python3", "-c", WAITS]);
 }
 
-/// A script that checks that a signal to a process group reaches every child forked before the signal, even
-/// if home has not yet seen the fork.
+/// A script that signals its own process group right after each fork. The new child must get the signal, even
+/// if home has not yet learned of the fork.
 const GROUPS: &str = r#"
 import contextlib, os, signal
 # It may be the first of a session.

@@ -2,9 +2,11 @@
 
 use afield_e2e::{Case, cases, mask, user_cases};
 
-/// Shell prelude that starts a Python guest with pid `$S`; `run LINE` makes it execute that line. Tools at
-/// home see the guest's open files about a second late, and `settled` waits until they have caught up.
-/// `shows` and `hides` wait until a file appears in or disappears from that view. `listed` prints the guest's
+/// Shell prelude for testing how tools at home, such as `lsof`, see a guest's files.
+///
+/// It starts a Python guest with pid `$S`; `run LINE` makes the guest execute that line. Home sees the
+/// guest's open files about a second late, and `settled` waits for home to catch up. `shows FILE` waits until
+/// `fuser` reports the file as open, and `hides FILE` until it no longer does. `listed` prints the guest's
 /// descriptors, except the prelude's own (197 and up) and those that exist only on the node.
 const HELD: &str = r#"exec 2> /dev/null; echo text > f; mkdir d marks; mkfifo cmd; : > out
 cat > server.py <<'END'
@@ -42,8 +44,8 @@ fn held(script: &str) -> Case {
 const CHILD: &str =
     "sleep 100 & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ";
 
-/// Script in which a guest reads its child's `/proc` entry while the child's `execve` closes a descriptor
-/// inherited from home. The close must reach home before the child's new program starts.
+/// Script in which a guest reads its child's `/proc` entry during the child's `execve`. The `execve` closes a
+/// descriptor inherited from home, and that close must reach home before the new program starts.
 const CLOSED_BY_EXECUTING: &str = r#"printf text > file; $AF python3 -c '
 import mmap, os
 os.set_inheritable(3, False)
@@ -121,8 +123,8 @@ reader, writer = os.pipe()
 print(os.readlink(f"/proc/self/fd/{reader}") == os.readlink(f"/dev/fd/{writer}") == f"pipe:[{os.fstat(reader).st_ino}]")
 '; rm -f link fds broken"#;
 
-/// A guest repeatedly queries process attributes that the node may cache, while it and other guests change
-/// them.
+/// A script in which guests change process groups, sessions and resource limits. The node may cache these
+/// attributes, so the guests query them twice after each change.
 const CHANGED_BY_GUESTS: &str = r#"import os, pty, resource
 def opened(path):
     try: os.close(os.open(path, os.O_RDWR)); return "opened"
@@ -153,8 +155,8 @@ resource.setrlimit(resource.RLIMIT_NPROC, (3000, 4000)); show("with a limit")
 os.waitpid(child(lambda: show("the last")), 0)
 "#;
 
-/// Script that checks that process attributes cached on the node follow changes at home: another process sets
-/// a resource limit, and the guest's parent exits.
+/// Script that checks that a guest sees changes to process attributes cached on the node. At home, another
+/// process sets one of the guest's resource limits, and a guest's parent exits.
 const CHANGED_BY_HOME: &str = r#"run 'import resource'
 see() { run 'print(resource.getrlimit(resource.RLIMIT_NPROC), os.getppid() == int(open("parent").read()), flush=True)'; }
 echo $$ > parent; see; see; prlimit --pid $S --nproc=3500:4000; see; prlimit --pid $S --nproc=3400; see

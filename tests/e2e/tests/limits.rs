@@ -213,8 +213,8 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     arena.expect_clean();
 }
 
-/// Home still serves files when it runs as root of an unprivileged user namespace, where `setgroups` is
-/// forbidden.
+/// A guest can read files when home runs in an unprivileged user namespace. Home is root in that namespace,
+/// but may not call `setgroups`.
 #[test]
 fn a_guest_drops_capabilities_in_a_rootless_home() {
     let Some(mut arena) = arena(true) else { return };

@@ -10,8 +10,8 @@ const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
 const ALL: &[&str] = &["cut", "stall", "hole"];
 
-/// Generates two tests per function: as root and as an unprivileged user. If the user is irrelevant, start
-/// the list of functions with `link alone:` to get one test each.
+/// Generates link fault tests that run each function as root and as an unprivileged user. For just one test
+/// per function, put `link alone:` before the function names.
 macro_rules! over_a_bad_link {
     (link alone: $($name:ident)*) => { $(
         mod $name {
@@ -243,8 +243,8 @@ fn grace_over(mode: Mode) {
     arena.expect_clean();
 }
 
-/// After the node daemon restarts, home's attempt to resume its session is refused, and the job fails without
-/// waiting for the reconnection timeout.
+/// A job fails promptly when its node's daemon restarts. The new daemon refuses to resume the session, so
+/// home does not wait for the reconnection timeout.
 fn refused_after(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");

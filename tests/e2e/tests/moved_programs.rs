@@ -26,8 +26,8 @@ if rest:
 open('enough', 'w').close()
 ";
 
-/// Defines the shell function `to_node`, which moves process `$p` from home to the first node, where the
-/// random migrations of `wander.py` begin.
+/// Defines the shell function `to_node`, which migrates process `$p` to the first node. A process started at
+/// home must get there before `wander.py` can migrate it at random.
 const TO_NODE: &str =
     r#"to_node() { local on=${AF#*--on }; [ -z "$AF" ] || ${AF%% run*} move $p ${on%% *} > /dev/null; }"#;
 
@@ -109,8 +109,8 @@ for each in clients: each.start()
 for each in clients: each.join()
 print('wrong:', wrong)";
 
-/// A program in which one thread polls a socket while another forks children that share the epoll instance.
-/// Migration must transfer that socket from the node's kernel to home's.
+/// A program that waits on a socket with epoll while another thread forks. The children share the epoll
+/// instance, so a migration must transfer the socket from the node's kernel to home's.
 const POLLING: &str = r"
 import select, socket, subprocess
 def others():
@@ -477,8 +477,8 @@ fn tmux() {
     moved("tmux", "tmux", script, &[], (5, 200));
 }
 
-/// A program that reads its input slowly and does not finish before the last migration, so that the process
-/// writing to it is migrated in the middle of its work.
+/// A program that reads its input slowly until the test's last migration is done. This keeps the writer from
+/// finishing, so the writer is migrated in the middle of its work.
 const SLOW_READER: &str = r"
 import time
 names = []

@@ -72,8 +72,8 @@ fn check(name: &str, fault: Fault) {
     }
 }
 
-/// Migrates a process from the second node to the first, and injects `fault` during the migration, after a
-/// delay of `moment`.
+/// Migrates a process between two nodes and injects `fault`. `moment` is the delay from the start of the
+/// migration to the fault.
 fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -31,7 +31,7 @@ fn in_the_middle(call: &str) -> Case {
     )
 }
 
-/// Python code for the peer that echoes bytes until it receives `!`, so that afield sees enough traffic to
+/// Python code for a guest's TCP peer: echoes bytes until it receives `!`. This warm-up traffic makes afield
 /// treat the connection as heavily used.
 const ECHOES: &str = "while (b := c.recv(1)) != b\"!\": c.send(b)\nc.send(b\"x\" * 50)";
 const CALLS: &str = "import fcntl, termios, threading\nfor _ in range(500): c.send(b\"x\"); c.recv(1)\n";

@@ -29,8 +29,9 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// The first job after a restart of home's agent daemon makes the node remove the old agent's session. The
-/// test stops the node's session process beforehand, so that it cannot notice the old agent being killed.
+/// After home's agent daemon restarts, its first job makes the node remove the old session. The test first
+/// sends `SIGSTOP` to the node's session process, which would otherwise notice the old agent's death by
+/// itself.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -1,8 +1,8 @@
-//! Machines with different kernel builds and CPUs, imitated by a changed vDSO and masked feature lists.
+//! Tests a home and a node with different kernel builds and CPUs.
 //!
-//! Both sides really have the same CPU, so the tests use an instruction that is invalid everywhere. It takes
-//! the same code path as one that only the node lacks: the process migrates before it gets its `SIGILL`.
-//! `tests/machines/try` uses emulated CPUs.
+//! The differences are simulated by changing the vDSO and hiding CPU features. To simulate an instruction
+//! that only the node lacks, the tests use one that is invalid on every CPU. afield handles both alike: the
+//! process migrates before it gets `SIGILL`. For tests on emulated CPUs, see `tests/machines/try`.
 
 use std::time::Duration;
 

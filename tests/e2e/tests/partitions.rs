@@ -145,8 +145,8 @@ fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     running
 }
 
-/// If a network partition outlasts the reconnection timeout, home and the node each end their session. A
-/// process that then acquires a lost guest's file lock sees everything that the guest wrote while holding it.
+/// Home and the node both end their session when a partition outlasts the reconnection timeout. This releases
+/// the guest's file locks. The next lock holder must see all of the guest's writes; none may arrive later.
 fn lasts(mode: Mode) {
     let mut arena = Arena::new(mode);
     let grace = 2 * SECOND;

@@ -43,8 +43,8 @@ fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
 /// How long a file must be unmodified before its contents are prefetched.
 const QUIET: Duration = Duration::from_secs(11);
 
-/// Test programs, each with two limits on cache misses plus revalidations when the node's cache is empty: one
-/// for its first run ever, and one for later runs.
+/// Test commands, each with two limits on round trips when the node's cache is empty. The first limit is for
+/// the command's first run ever, and the second for later runs. Only cache misses and revalidations count.
 const PROGRAMS: &[(&[&str], u64, u64)] = &[
     (&["python3", "-c", "pass"], 80, 3),
     (&["gcc", "-c", "a.c"], 320, 10),

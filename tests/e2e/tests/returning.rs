@@ -69,8 +69,8 @@ fn configure(mode: Mode) {
     come_home(mode, &[]);
 }
 
-/// A latency-bound job migrates home even when Yama lets only ancestors trace it. In that case the afield
-/// process that supervises the job is the job's parent.
+/// A latency-bound job migrates home even under Yama's `ptrace_scope=1`. That setting lets only ancestors
+/// trace a process, so afield runs the job as a child of its supervisor process.
 fn traced_by_ancestors(mode: Mode) {
     come_home(mode, &[ANCESTORS_TRACE]);
 }
@@ -215,8 +215,8 @@ fn trees(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A job that mostly waited on the node starts at home the next time, and its CPU-bound children go to the
-/// node.
+/// A job that mostly waited for round trips starts at home on its next run. Its CPU-bound children still run
+/// on the node.
 fn again(mode: Mode) {
     let Some(mut arena) = far(mode) else { return };
     arena

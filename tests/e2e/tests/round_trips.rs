@@ -33,16 +33,20 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// A command passes its test once this many runs stay within its round-trip limits, and fails once this many
-/// exceed them. Runs disturbed by other tests do not count as failures.
+/// Number of runs that decide whether a command meets its round-trip limits. The command passes after this
+/// many runs within the limits, and fails after this many over them. Runs disturbed by other tests do not
+/// count as failures.
 const RUNS: u32 = 3;
 
-/// Commands with their round-trip limits from the third run on: cache misses and revalidations (excluding
-/// reads), modifications, and forks (including the shell's). Waiting for a child must cost no round trip.
+/// Test commands, each with three limits on its round trips to home.
 ///
-/// All but one of `gcc`'s round trips are inherently synchronous. It checks write access to the temporary
-/// directory (which can change without notification); creates, opens and removes a temporary file; removes
-/// and creates its output; and forks twice.
+/// The limits apply from the third run on. The first is for cache misses and revalidations, excluding reads.
+/// The second is for modifications. The third is for forks, including the shell's; waiting for a child must
+/// cost no round trip.
+///
+/// All but one of `gcc`'s round trips are inherently synchronous. `gcc` checks write access to the temporary
+/// directory, which can change without notification. It also creates, opens and removes a temporary file,
+/// removes and creates its output, and forks twice.
 const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("python3 -c pass", 0, 0, 1),
     ("git -C tree status", 1, 4, 1),
@@ -288,9 +292,11 @@ fn walked(mode: Mode) {
 /// byte and writes them one at a time.
 const LINES: usize = 2000;
 
-/// Maximum round trips for a guest shell's roughly 13,000 small reads and writes on descriptors inherited
-/// from home. The limit is high because each call costs a round trip until home has recognized the access
-/// pattern and found no other reader.
+/// Maximum round trips in the test of small reads and writes.
+///
+/// A guest shell makes about 13,000 such calls on descriptors inherited from home. The limit is high because
+/// each call costs a round trip at first. That ends once home has recognized the access pattern and found no
+/// other reader.
 const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.

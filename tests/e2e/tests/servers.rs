@@ -14,7 +14,8 @@ fn afield(script: &str) -> Case {
     Case::guest_bash(&format!("{PORT}{script}"))
 }
 
-/// Creates the web server's files and defines `web`, which writes its configuration.
+/// Script that creates files for nginx to serve. It also defines the shell function `web`, which writes
+/// `nginx.conf`.
 const WEB: &str = r#"
 mkdir www logs; seq $((150000 * SCALE)) > www/large; echo hello > www/small; head -c 100000 /dev/zero > www/zeros
 web() { cat > nginx.conf <<CONF
@@ -372,9 +373,11 @@ kill $server; wait $server; echo $?
 rm -r run picture.png
 "#;
 
-/// An X server and an image viewer (`feh`) that exchange System V shared memory IDs. Home first allocates the
-/// low IDs, so that attaching the wrong machine's segment shows as zeros. `feh` can miss a signal that
-/// arrives just before it blocks, so it is killed repeatedly.
+/// Script that tests System V shared memory between an X server and the viewer `feh`.
+///
+/// The script first fills home's low segment IDs with empty segments. A program that attaches a segment on
+/// the wrong machine then sees zeros. `feh` is killed repeatedly, because it can miss a signal that arrives
+/// just before it blocks.
 const X11: &str = r#"
 numbers=$(for i in {1..100}; do ipcmk -M 400000; done | sed 's/.* //')
 shoot() { xwd -root -silent | tail -c 480000 > $1; }

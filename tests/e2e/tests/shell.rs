@@ -46,9 +46,11 @@ cases! {
     /// Waiting for the child to disappear first makes the output deterministic.
     kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?");
     kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?");
-    /// A group signal also kills members that are being forked; a survivor would hold the pipe open. Uses
-    /// Python, because bash's children lose a signal between `fork` and `exec`, and perl's miss one that
-    /// arrives while it blocks signals for `fork`.
+    /// A signal to a process group also kills children that are just being forked.
+    ///
+    /// A survivor would keep the output pipe open and hang the test. The test uses Python because bash and
+    /// perl can lose such signals. bash's children lose them between `fork` and `exec`, and perl's miss those
+    /// that arrive while perl blocks signals for `fork`.
     kill_groups: Case::guest("python3 groups.py | uniq -c").setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n")).tools(&["python3"]);
     stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
     /// `/dev/stdin` and `/dev/stdout` reopen a regular file with an independent offset.
@@ -63,9 +65,10 @@ cases! {
     /// slowly.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
-    /// Opening an executable for writing at home fails with `ETXTBSY` while a guest runs it. The test waits
-    /// for the guest by polling `/proc`, because a trial open for writing could keep home from
-    /// write-protecting the file.
+    /// While a guest runs an executable, opening it for writing at home fails with `ETXTBSY`.
+    ///
+    /// The test polls `/proc` to wait for the guest to start. Polling by opening the file for writing could
+    /// prevent home from write-protecting it.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
     /// A nested `afield run` executes its program on the caller's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");

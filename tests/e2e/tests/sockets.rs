@@ -321,8 +321,8 @@ for family in (socket.AF_INET, socket.AF_UNIX):
     got, _, flags, _ = b.recvmsg(N, 0, socket.MSG_WAITALL); t.join(); print(len(got), got == data[:-5], flags)
 "#;
 
-/// Builds a case in which a home process sends a guest a signal or datagram and then stream data, to check
-/// their order.
+/// Builds a case that checks the order in which events reach a guest. A process at home sends a signal or a
+/// datagram, followed by data on a stream socket.
 fn ordering_case(kind: &str) -> Case {
     Case::home(&format!(
         "mkfifo place; $AF $BIN/heeding serve place {kind} > served & $BIN/heeding call place {kind}; wait; cat served; rm place"

@@ -8,8 +8,8 @@ use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, r
 
 use crate::limits::Limit;
 
-/// Builds a case in which `$S` runs a command with `--spread`. The CPU-bound script `burn`, `awk` and the C
-/// compiler run on the node once it is connected.
+/// Builds a case whose script can prefix commands with `$S` to use `--spread`. Once the node is connected,
+/// three programs are sent there: `awk`, the C compiler, and the CPU-bound script `burn`.
 fn spread(script: &str) -> Case {
     const BEGIN: &str = "S=${AF:+\"env AFIELD_GO=awk,burn,cc1 ${AF% --} --spread --\"}; \
         printf '#!/usr/bin/awk -f\\nBEGIN { for (i = 0; i < 1000000; i++) x += i %% ARGV[1]; print x, ARGV[1] }\\n' > burn; chmod +x burn; ";
@@ -19,8 +19,8 @@ fn spread(script: &str) -> Case {
 user_cases! {
     programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
-    /// A process left behind by a `--spread` job can still execute programs after the afield process that
-    /// intercepts its `execve` calls has exited or was killed.
+    /// A process that outlives its `--spread` job can still execute programs. An afield process intercepts
+    /// the job's `execve` calls, and they must keep working after that process exits or is killed.
     left_behind: spread("mkfifo a b; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c 'echo $PPID > ppid; read x < a; /bin/echo alive; ./burn 4; echo > b' & until [ -s ppid ]; do sleep 0.01; done; kill -9 ${AF:+$!}${AF:-$$$$$$} 2>/dev/null; echo > a; read x < b; rm a b ppid").tools(&["awk"]);
 }
 
@@ -80,11 +80,10 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Home learns that a build tool executes other programs even if the tool runs on a node. A fork without
-/// `execve` does not count as executing a program.
+/// Home learns that a build tool running on a node executes other programs.
 ///
-/// The test forces the tool onto a node with `AFIELD_GO`. In practice, a tool can land there if it has no
-/// recorded runs and home is busy.
+/// A fork without `execve` does not count. The test forces the tool onto a node with `AFIELD_GO`. In real
+/// use, a tool can be placed on a node if it has no recorded runs and home is busy.
 fn build_tool_on_a_node(mode: Mode) {
     // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
     // release only that one.
@@ -256,9 +255,10 @@ cd .."#;
     compare(mode, &build);
 }
 
-/// Returns a script that sets `$A` to the afield binary and starts `sleep` processes until one runs on
-/// `node`. Each process first appends to a file, a side effect that keeps afield from rerunning it if the
-/// node is lost.
+/// Returns a script that starts `sleep` processes until one runs on `node`.
+///
+/// Each process first appends to a file; this side effect keeps afield from rerunning the process if the node
+/// is lost. The script also sets `$A` to the afield binary.
 fn sleep_until_on(arena: &Arena, node: &str) -> String {
     let afield = arena.bin().join("afield");
     // The pattern must not match this `grep`, or the shell about to execute it, which may be on a node too.
@@ -276,8 +276,8 @@ fn kill_node(arena: &Arena, number: usize) {
         .for_each(|process| process.kill());
 }
 
-/// When a node dies while running a program of a `--spread` job, the program's parent sees exit status 125,
-/// and afield's error message names the node.
+/// A program in a `--spread` job exits with status 125 when its node dies. The program's parent sees that
+/// status, and afield's error message names the node.
 fn node_killed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -375,7 +375,8 @@ fn long_programs_move_to_a_free_node() {
     arena.expect_clean();
 }
 
-/// A job's last running program migrates transparently from a slow node to home once home is idle.
+/// A long-running program migrates home from a slow node once home becomes idle. The program is the last one
+/// left in its job, and its output must not change.
 #[test]
 #[ignore = "long run"]
 fn a_long_program_comes_home_from_a_slow_node() {

@@ -68,7 +68,8 @@ cases! {
     /// Once a guest has exited, its files are closed at home: programs that it wrote can be executed, and its
     /// locks are free.
     files_closed_at_the_end: Case::home("for i in $(seq $((10 * SCALE))); do $AF sh -c 'cat /bin/true > prog; chmod +x prog'; ./prog || echo $?; rm prog; $AF flock f true; flock -n f true || echo held; done; echo done").tools(&["flock"]);
-    /// A file that a running guest has closed is closed at home before the guest's next message arrives.
+    /// A guest's `close` takes effect at home before the guest's next write does. The guest closes a locked
+    /// file and writes to a FIFO; the reader at home must find the file unlocked.
     files_closed_before_a_message: Case::home("mkfifo told go; $AF sh -c 'for i in $(seq $((10 * SCALE))); do exec 9> f; flock 9; exec 9>&-; echo > told; read x < go; done' & for i in $(seq $((10 * SCALE))); do read x < told; flock -n f true || echo held; echo > go; done; wait; echo done").tools(&["flock"]);
     fifo_of_home: Case::home("mkfifo p; $AF sh -c 'cat p; echo end' & echo through > p; wait; (cat p > got) & $AF sh -c 'echo back > p'; wait; cat got");
     large_input: Case::home("head -c $((10 * SCALE))M /dev/zero | $AF wc -c; $AF head -c $((6 * SCALE))M /dev/zero | wc -c");

@@ -12,8 +12,8 @@ use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
 use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Place, Running, rounds, skip};
 use rustix::process::{Pid, Signal, getuid, kill_process};
 
-/// Exit status of a test program when this machine lacks a feature that it needs (a call wrapped in
-/// `OPTIONAL` fails).
+/// Exit status with which a test program reports an unsupported feature. The program exits this way when a
+/// call in its `OPTIONAL` macro fails.
 const UNSUPPORTED: Ended = Ended::Exit(77);
 /// Exit status of a test program when a required call (wrapped in `MUST`) fails.
 const SETUP_FAILED: Ended = Ended::Exit(99);
@@ -56,8 +56,10 @@ fn row_name(probe: &str) -> &str {
     probe.split_once("__").map_or(probe, |(row, _)| row)
 }
 
-/// Runs the migration tests for one category of process state: as an ordinary user, or as root for those that
-/// need it. With `--include-ignored`, root runs all of them.
+/// Runs the migration tests for one category of process state.
+///
+/// With `user`, runs the tests that need no privileges, as an ordinary user. Otherwise runs the remaining
+/// tests as root, or all tests with `--include-ignored`.
 fn check_area(area: &str, program: &'static str, user: bool) {
     let mode = Mode {
         place: Place::Tcp,

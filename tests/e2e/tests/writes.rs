@@ -21,8 +21,8 @@ user_cases! {
     truncated_by_home: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do printf %05d $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4; do echo $n >&4; read x <&5; : > f; echo $n >&4; read x <&5; od -An -c f; done; rm f; echo 9 >&4; read x <&5; exec 4>&-; wait $!; ls");
     /// A guest reads back its own writes and home's later changes, through existing and new descriptors.
     read_again: Case::home_bash(READ_AGAIN).tools(&["python3"]).seconds(60);
-    /// A guest tries to create directory entries that the node has not looked up before, some of which
-    /// already exist.
+    /// A guest tries to create files and other directory entries under uncached names. Some of those names
+    /// already exist at home.
     making: Case::home("mkdir -p d x/x x/x/x loop up y/y z ro many; ln -s . loop/loop; ln -s .. up/up; ln -s d l; ln -s x/x far; echo f > file; echo y > y/y/y; ln -s file soft; touch $(seq -f many/%g 2000); for d in . d ro many; do (cd $d; echo o > old0; mkdir old1; ln -s nosuch old2; echo o > old3; mkfifo old4); done; chmod 555 ro; $AF \"$BIN\"/making '' ./ d/ l/ d/../ far/ \"$PWD/d//\" many/ ro/; chmod 755 ro; rm -r many; find . | LC_ALL=C sort").with_program("making").seconds(60);
     /// Attributes that a guest sets on a file it is writing are visible to itself and at home.
     said_of_files: Case::home_bash(SET_ATTRIBUTES).tools(&["python3"]).seconds(60);
@@ -114,8 +114,10 @@ done
 exec 4>&-; wait $!; echo $?; rm to from guest.py
 "#;
 
-/// Builds a case in which a guest writes to a mapped file and notifies home by the method `way`. Home waits
-/// for that with the shell command `hears`, then reads the file immediately.
+/// Builds a case that checks that home sees a guest's writes to a mapped file.
+///
+/// After writing, the guest notifies a shell at home; `way` selects how. That shell runs the command `hears`
+/// to wait for the notification, then reads the file immediately.
 fn mapped_write_case(way: &str, hears: &str) -> Case {
     let script = format!(
         "head -c 8200 /dev/zero > mapped; : > log; mkfifo to; got=0; trap 'got=1' USR1; \

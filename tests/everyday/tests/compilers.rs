@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Script that compiles a file natively, then repeatedly under `--spread` until gcc has run on the node, and
-/// compares the results.
+/// Script that compares the results of compiling a file natively and on a node.
 ///
-/// gcc pauses before the assembler until the file `go` exists. Each test supplies shell functions as hooks:
-/// `at_home` is called with the pid of the gcc on the node. If afield starts a duplicate of that gcc, the
-/// duplicate calls `in_copy` before each step and does not pause.
+/// It repeats the compilation under `--spread` until gcc runs on the node. That gcc pauses before the
+/// assembler until the file `go` exists.
+///
+/// Tests customize the script with two shell functions. `at_home` is called with the pid of the gcc on the
+/// node. `in_copy` is used if afield starts a second copy of that gcc: the copy calls it before each step and
+/// does not pause.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash

@@ -65,8 +65,10 @@ fetches_little 'md5sum <a | cmp - sum'
     );
 }
 
-/// When a guest fills a sparse file through a mapping and reads it back, as a linker does, the node does not
-/// fetch the data from home. The guest still sees a later change made at home.
+/// A node does not fetch data from home that its guest has just written.
+///
+/// Like a linker, the guest fills a sparse file through a mapping and reads it back. The guest must still see
+/// a later change made at home.
 #[test]
 fn open_output_files_are_not_fetched() {
     check(
@@ -121,9 +123,10 @@ cmp native remote
     );
 }
 
-/// A guest's program must not also run at home when `strace -f` traces home's agent daemon. The risk arises
-/// because the agent write-protects the program's file by executing it in a child held under ptrace, and
-/// `strace` makes that ptrace call fail.
+/// Tracing home's agent daemon must not make a guest's program also run at home.
+///
+/// To write-protect the program's file, the agent executes it in a child and keeps that child stopped with
+/// ptrace. Under `strace -f` the ptrace call fails, so nothing would stop the child.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(

@@ -107,8 +107,8 @@ fn json(arena: &Arena, arguments: &[&str]) -> Value {
     serde_json::from_slice(&arena.run(&arena.afield(arguments)).stdout).expect("JSON")
 }
 
-/// Runs a script on the node and asserts that it makes at most `trips_max` round trips to home. Only those
-/// that `afield explain` lists under `causes` are counted.
+/// Runs a script on the node and checks its number of round trips to home. `causes` selects categories in the
+/// `afield explain` report, and their sum must not exceed `trips_max`.
 fn expect_trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str], trips_max: u64) {
     let mut running = arena.start(&job(
         arena,
@@ -185,9 +185,10 @@ fn after_a_lost_race_a_rerun_gets_the_real_error() {
     lose_race("--retry 1", 2);
 }
 
-/// Runs `tar` on a node while a process at home creates one of the archive's files first. Usually the node
-/// has already told `tar` that the file was created, and the job fails later with `late_status`. Otherwise
-/// `tar` itself gets `EEXIST`.
+/// Makes a guest `tar` lose a race with home to create a file.
+///
+/// Usually the node reports success to `tar` before learning of the conflict, and the job later fails with
+/// `late_status`. Otherwise `tar` itself gets `EEXIST`.
 fn lose_race(options: &str, late_status: i32) {
     let Some(mut arena) = arena(true) else { return };
     arena.start_delay(Duration::from_millis(10));

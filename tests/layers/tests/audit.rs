@@ -2,7 +2,8 @@
 
 use crate::transcript::transcripts;
 
-/// Prints the lines of `log` that concern the directory `d`.
+/// Shell prelude that creates the directory `d` and defines the function `show`. That function prints the
+/// audit log's entries for files in `d`.
 const SHOW: &str = r#"show() { python3 -c '
 import json, os
 for line in map(json.loads, open("log")):

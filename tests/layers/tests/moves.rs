@@ -4,8 +4,10 @@ use afield_e2e::Place;
 
 use crate::transcript::check;
 
-/// Moves one of a job's two shells, which runs a program from `directory` and has files there open. Each shell must
-/// then see the other's changes to files that it has cached.
+/// Checks that two shells of one job see each other's file changes across nodes.
+///
+/// Both start on one node, and one then migrates to the other node. The migrating shell has its executable
+/// and open files in `directory`. The changes include files that the other shell has cached.
 fn split(options: &str, directory: &str) {
     let script = format!(
         r#"mkdir d; echo secret > password; mkfifo a b out; exec 3<> a 4<> b 5<> out

@@ -1,5 +1,6 @@
-//! Tests nodes configured with `restrict = true`. Also tests what a job with restricted file access can reach
-//! by means other than home's file server.
+//! Tests nodes configured with `restrict = true`.
+//!
+//! Also tests whether a job can get around its file access restrictions by bypassing home's file server.
 
 use std::time::Duration;
 
@@ -48,7 +49,8 @@ assert all(map(os.isatty, os.openpty()))
 END
 "#;
 
-/// Runs a script at a home without privileges, for which `node` is restricted and `node2` is not.
+/// Runs a script at home as an unprivileged user, with two nodes. `node` is configured with `restrict =
+/// true`, and `node2` is unrestricted.
 pub fn check(tools: &[&str], script: &str) {
     check_as(true, tools, script);
 }

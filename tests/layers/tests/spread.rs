@@ -1,10 +1,13 @@
-//! Tests that when a `--spread` job uses a node configured with `restrict = true`, the restrictions also
-//! apply to the job's processes at home.
+//! Tests `--spread` jobs that use a node configured with `restrict = true`.
+//!
+//! The node's restrictions must also apply to the job's processes at home.
 
 use crate::restricted::{LOCAL_IPC, check, check_as};
 
-/// Defines the shell function `spread SCRIPT`, which runs a script at home in a `--spread` job. It first
-/// waits until `./remote` starts on the node, which it detects by the absence of afield's runtime directory
+/// Defines the shell function `spread SCRIPT`, which runs a script as a `--spread` job.
+///
+/// The script runs at home, once the node is ready. To wait for that, the job repeats the probe `./remote`
+/// until one run starts on the node. The probe can tell because afield's runtime directory is not visible
 /// there.
 const SPREAD: &str = r#"
 cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep

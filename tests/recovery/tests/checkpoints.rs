@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Ended, Job, Mode, Place, need};
 
-/// Runs a function of the script `scenarios` at a home with two nodes.
+/// Runs one checkpoint test with a home and two nodes. `words` names a shell function in the file
+/// `scenarios`, followed by any arguments.
 fn scenario(words: &str, user: bool) {
     let mode = Mode {
         place: Place::Tcp,
@@ -37,8 +38,8 @@ fn scenario(words: &str, user: bool) {
     arena.run(&job).expect_exit(0);
 }
 
-/// Generates two tests per checkpoint scenario: as an unprivileged user and, with `--include-ignored`, as
-/// root, who needs no namespaces.
+/// Generates two tests per checkpoint scenario: one as an unprivileged user and one as root. Root differs in
+/// needing no namespaces; that test runs only with `--include-ignored`.
 macro_rules! scenarios {
     ($($(#[$attribute:meta])* $name:ident: $words:literal;)*) => { $(
         mod $name {

@@ -82,8 +82,8 @@ fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i
     )
 }
 
-/// Kills or stops the node's process `session`, or kills home's agent daemon, as `fault` selects. Returns
-/// `session` if it was stopped.
+/// Injects `fault` by signalling home's agent daemon or the node's session process. `session` is the pid of
+/// the latter. If that process gets `SIGSTOP`, its pid is returned so that the caller can resume it.
 fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     match fault {
         Fault::KillSession => signal(session, Signal::KILL),
@@ -93,8 +93,10 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     (fault == Fault::Silence).then_some(session)
 }
 
-/// Writes two scripts: `program`, the program under test, and `spread`. `spread COMMAND` starts a `--spread`
-/// job that makes trial runs of `program` until one lands on a node, and then runs `COMMAND`.
+/// Writes the script under test to the file `program`, and creates the launcher `spread`.
+///
+/// `spread COMMAND` runs the command in a `--spread` job. To make sure that a node is ready, the job first
+/// repeats a trial run of `program` until one starts on a node.
 fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
@@ -113,7 +115,8 @@ fn until_paused(arena: &Arena) -> (i32, i32) {
     )
 }
 
-/// Runs `command`, waits until the script `program` pauses on a node, and makes that node fail with `fault`.
+/// Makes a node fail while it is running the script `program`. The shell command `command` starts the job,
+/// and `fault` is injected once `program` has paused on a node.
 fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     install(arena, program);
     let job = arena.start(&script(arena, &format!("trap 'touch done' EXIT; {command}")));
@@ -129,8 +132,8 @@ fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     outcome
 }
 
-/// A program that is rerun after its node is lost takes effect only once, although none of its steps is
-/// idempotent.
+/// Rerunning a program after its node is lost does not repeat its side effects. The test program's steps are
+/// not idempotent, so any repetition would show.
 fn effects_happen_once(fault: Fault, nodes: u16) {
     let mut arena = cluster(nodes);
     arena.prepare("echo 1 > counter; echo x > edited; echo old > removed; seq 2 > file");

@@ -46,8 +46,8 @@ fn copy_of(program: &[u8]) -> String {
     format!("{COPIES}/{:016x}/afield", hasher.finish())
 }
 
-/// Executes, with the same arguments, the copy of this binary that AppArmor allows to create user namespaces.
-/// Returns if there is none, or if this process is that copy.
+/// Re-executes afield from its AppArmor-exempt copy, with the same arguments. That copy is allowed to create
+/// user namespaces. Returns if the copy does not exist, or if this process already runs it.
 pub fn use_exempt_copy() {
     if is_exempt_copy() || !Path::new(COPIES).exists() {
         return;

@@ -51,8 +51,8 @@ fn report(text: &str) -> u8 {
     0
 }
 
-/// Makes `path` absolute and resolves its symbolic links, except those that the pending `--scratch` changes
-/// in `store` remove or replace.
+/// Makes `path` absolute and resolves its symbolic links. A link is not followed if the pending `--scratch`
+/// changes in `store` remove or replace it.
 fn canonical(path: &Path, store: Option<&Store>) -> PathBuf {
     let mut resolved = PathBuf::new();
     let is_replaced = |path: &Path| store.is_some_and(|store| store.journal().is_hidden(path));

@@ -46,9 +46,9 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// Redirects a command to a process restored from a checkpoint, if `pid` names such a process or the `afield
-/// restore` that waits for it. Sets `pid` to the restored process, and points `options` to the daemon that
-/// serves it.
+/// Adjusts a command's `pid` and `options` if they refer to a restored process. The user may give the pid of
+/// that process or of its waiting `afield restore`. Afterwards, `pid` is the restored process's own pid, and
+/// `options` selects that process's daemon.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
     let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
     *pid = inner;

@@ -118,8 +118,9 @@ fn find_all(options: &Options, names: &[String]) -> Result<Vec<HubNode>, Failure
     Ok(nodes)
 }
 
-/// Builds a request for home's daemon to acquire the distributed lock `name` from the servers on `nodes` and
-/// cache it for local programs. Returns the name by which those programs take the lock, and the request.
+/// Builds a request for home's daemon to acquire the distributed lock `name`. The daemon obtains the lock
+/// from the servers on `nodes` and caches it for local programs. Returns the lock's local name and the
+/// request.
 pub fn token_lock_request(
     options: &Options,
     name: &str,

@@ -16,9 +16,9 @@ use super::{nodes, queue, run};
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::Failure;
 
-/// Short and long timeouts for querying nodes when a job needs devices. The query is repeated with the long
-/// one if no node has offered the devices, or if a node that has yet to answer may have a better GPU. A node
-/// can be slow to answer because the first ssh login copies afield to it.
+/// Timeouts of the first and second search for a node with a job's devices. The second search runs if no node
+/// has offered the devices, or if a slow node may have a better GPU. A node can be slow because the first ssh
+/// login copies afield to it.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
 /// Chooses a node for a job that needs devices. Returns the node, its name and the devices to request from

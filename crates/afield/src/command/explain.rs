@@ -17,8 +17,8 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Maximum number of rows, such as individual system calls, that `afield explain` prints under each cause of
-/// round trips to home. JSON output has no limit.
+/// Maximum number of operations that `afield explain` lists per category of round trips. An operation is, for
+/// example, one system call. JSON output has no limit.
 const OPERATIONS_MAX: usize = 6;
 
 /// Prints where a process ran and why, and the round trips to home that it and its job made.

@@ -16,7 +16,8 @@ use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Prefix of the files in the runtime directory that name the addresses of running node daemons.
+/// Name prefix of the lock files that advertise running node daemons. Each file is in the runtime directory,
+/// and its name ends with the daemon's listening address.
 const MARKER_PREFIX: &str = "listening-";
 
 /// Maximum number of IP addresses in an invitation. Home may wait five seconds for each.
@@ -33,7 +34,8 @@ pub fn listen_address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| format!("`{text}` is not an address to listen on: write PORT for all interfaces, or a numeric ADDR:PORT such as 127.0.0.1:{DEFAULT_PORT}"))
 }
 
-/// A file that stays locked while a node daemon listens on the address in its name.
+/// A lock file that advertises a node daemon's listening address. The address is part of the file name, and
+/// the daemon holds the lock while it listens.
 pub struct AddressMarker {
     path: PathBuf,
     _lock: File,

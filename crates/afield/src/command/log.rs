@@ -101,8 +101,8 @@ struct Reader {
     runtime: RuntimeDir,
     /// Only events whose Lamport timestamp is greater than this are read.
     after: u64,
-    /// Maps each home daemon's runtime directory to the connection to that daemon and the Lamport timestamp
-    /// of the last event read from its log.
+    /// The connections to home's daemons, by runtime directory. Each is paired with the Lamport timestamp of
+    /// the last event read from it.
     agents: HashMap<PathBuf, (Hub, u64)>,
 }
 

@@ -104,9 +104,9 @@ pub fn listen(
     Ok(0)
 }
 
-/// Keeps the server that `afield node --share` runs for locks, mailboxes and names alive while the returned
-/// file is open. The file holds a shared `flock`; the server exits when the last such `flock` is released,
-/// even by `SIGKILL`.
+/// Keeps a node's lock server running while the returned file is open. `afield node --share` starts this
+/// server, which also serves mailboxes and names. The file holds a shared `flock`; the server exits when the
+/// last such `flock` is released, even by `SIGKILL`.
 fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
     hub.prepare()?;
     let path = hub.owners_lock();

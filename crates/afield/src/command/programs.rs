@@ -1,4 +1,5 @@
-//! `afield explain` without a pid: shows the recorded resource usage by which `run --spread` places programs.
+//! `afield explain` without a pid: lists the recorded resource usage of programs. `afield run --spread` uses
+//! these records to choose a machine for each program.
 
 use afield_sched::{Pins, ProgramSummary};
 use afield_supervisor::program_summaries;

@@ -33,7 +33,8 @@ impl Registries<'_> {
         }
     }
 
-    /// Returns the first reachable service registry, or the last one listed if no other is reachable.
+    /// Returns the first reachable service registry. The last registry is the fallback, and is returned
+    /// without a connection test.
     pub fn any(&self) -> Result<Authority<'_>, Failure> {
         let mut all = self.all();
         let last = all.pop().flatten();

@@ -20,8 +20,8 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(3);
 /// Maximum time to wait for home's daemon to come up again before a job is restarted.
 const AGENT_TIME_MAX: Duration = Duration::from_secs(15);
 
-/// Number of attempts to restart a job that are allowed beyond the `--retry` count. They are needed because
-/// `--retry` does not count an attempt whose node fails before the program starts.
+/// Extra restart attempts that a job gets beyond its `--retry` count. They cover nodes that fail before the
+/// program starts, since `--retry` does not count those failures.
 const FAILED_STARTS_MAX: u32 = 8;
 
 /// Returns the nodes on which `job` may be restarted after a failure. If the job will be sandboxed, also
@@ -78,8 +78,8 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
-/// Restarts a job that needs devices, after a failure, on a node that has the devices in the user's original
-/// `request`. If `priority` is set, the job first waits in the job queue again.
+/// Restarts a job that needs devices, after a failure. The new node must provide the devices in `request`,
+/// the user's original selection. If `priority` is set, the job first waits in the job queue again.
 ///
 /// The job keeps its node if that node runs on home itself or is launched by a command such as `srun`.
 pub fn run_again_with_devices(
@@ -172,8 +172,8 @@ fn await_agent(job: &Job) {
 
 /// Returns the nodes in `candidates` that accept jobs, most free CPUs first. Home's daemon must be running.
 ///
-/// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them. The
-/// exception is `last`, the job's previous node, which is then put at the end without a query.
+/// Nodes launched by a command such as `srun` are omitted, since querying their load would launch them.
+/// However, if the job's previous node `last` is such a node, it is appended without a query.
 pub fn rank(
     runtime: &RuntimeDir,
     last: Option<&Place>,

@@ -20,8 +20,8 @@ use crate::config::Settings;
 use crate::config::views::ConfiguredPath;
 use crate::failure::{Failure, error_text};
 
-/// The default directories in which a `--scratch` job may change other users' files in its copy-on-write
-/// overlay, so that `make install` can be tried without root.
+/// The directories that `--scratch` makes writable by default, whoever owns their files. This lets a user try
+/// `make install` without root. The changes go only to the job's copy-on-write overlay.
 const WRITABLE_DEFAULT: [&str; 2] = ["/usr/local", "/opt"];
 
 /// Expands `~`, which a shell leaves in `--scratch=~/x`, and makes the path absolute.
@@ -187,7 +187,7 @@ fn unlock(directory: &Path, password: &Password) -> Result<MasterKey, Box<dyn Er
     Ok(key)
 }
 
-/// Creates and syncs a file, or leaves none.
+/// Writes `bytes` to a new file and syncs it. Removes the file if the write or the sync fails.
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = File::options()
         .write(true)

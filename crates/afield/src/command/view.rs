@@ -189,9 +189,8 @@ pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jai
         .map_err(|error| Failure::internal(format!("{}: {}", runtime.path().display(), error_text(&error))))
 }
 
-/// Exports the configuration file's path as `AFIELD_CONFIG` if the file restricts any node's access to home.
-/// Home's daemon needs the variable to find those restrictions, since the daemon may have been started with a
-/// different file.
+/// Sets `AFIELD_CONFIG` to the configuration file's path if any node has `restrict = true`. Home's daemon
+/// must read the restrictions from this file, but may have been started with a different one.
 pub fn export_restrictions(options: &Options) {
     let is_relative = std::env::var_os("AFIELD_CONFIG").is_some_and(|path| Path::new(&path).is_relative());
     if (options.config.is_some() || is_relative)

@@ -19,8 +19,8 @@ pub enum NodeAccess {
         words: Vec<String>,
         /// Number of nodes that can be started with this launch command.
         count: u32,
-        /// Seconds for which a node started by this launch command may have no job before home releases the
-        /// node.
+        /// Idle timeout, in seconds, of the nodes that this command launches. Home releases a node that has
+        /// had no job for this long.
         idle_seconds: u32,
     },
 }

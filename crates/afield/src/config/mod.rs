@@ -43,12 +43,11 @@ const GRACE_SECONDS_DEFAULT: u64 = 3600;
 /// Whether nodes cache home's files and their metadata by default.
 const CACHE_DEFAULT: bool = true;
 
-/// Default limit on the file system replies that home sends to a node in advance for one program. A compiler
-/// makes a few hundred requests for its headers.
+/// Default limit on the number of FUSE replies prefetched to a node per program. A compiler makes a few
+/// hundred requests for its headers.
 const AHEAD_ANSWERS_MAX_DEFAULT: u64 = 1024;
 
-/// Default limit on the total size of the file system replies that home sends to a node in advance for one
-/// program.
+/// Default limit on the bytes of FUSE replies prefetched to a node per program.
 const AHEAD_BYTES_MAX_DEFAULT: u64 = 1 << 20;
 
 /// Maximum configurable time that a session waits for a reconnection.
@@ -149,8 +148,8 @@ pub struct Options {
     pub spread: bool,
     pub portable: bool,
     pub retry: u32,
-    /// Whether `--checkpoint-every` is given. If so, a job that loses its node before the first checkpoint
-    /// restarts from the beginning.
+    /// Whether `--checkpoint-every` is given. If so, a node failure before the first checkpoint restarts the
+    /// job from the beginning.
     pub has_checkpoints: bool,
     pub view: crate::cli::ViewOptions,
     pub verbose: bool,
@@ -188,9 +187,9 @@ pub struct Settings {
     pub grace_seconds: Setting<u64>,
     /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
-    /// Maximum number of file system replies that home sends to a node in advance for one program.
+    /// Maximum number of FUSE replies that home prefetches to a node per program.
     pub ahead_answers_max: Setting<u64>,
-    /// Maximum total size of the file system replies that home sends to a node in advance for one program.
+    /// Maximum bytes of FUSE replies that home prefetches to a node per program.
     pub ahead_bytes_max: Setting<u64>,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub asked: Setting<PathBuf>,
@@ -203,8 +202,8 @@ pub struct Settings {
     pub scheduling: scheduling::Scheduling,
     /// The configured nodes by name, with how to reach each.
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
-    /// The file, network and signal access at home that each node with `restrict = true` is allowed, by node
-    /// name.
+    /// The permissions of each node with `restrict = true`, by node name. They cover home's files, network
+    /// access and signals.
     pub restricted: BTreeMap<String, views::NodeRights>,
     /// The `[layers]` table: isolation options, such as `hide` and `scratch`, that apply to every job.
     pub layers: views::Layers,

@@ -27,8 +27,8 @@ pub struct Scheduling {
     /// Seconds that a job started from the job queue may run before a waiting job of the same priority
     /// preempts it; 0 means no limit.
     pub slice_seconds: Setting<u64>,
-    /// Bytes of memory that home keeps free when it takes over guests from a node that is short of memory.
-    /// With 0, afield chooses the amount.
+    /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
+    /// when it runs short of memory. With 0, afield chooses the amount.
     pub reserve_bytes: Setting<u64>,
 }
 

@@ -47,7 +47,8 @@ pub struct Layers {
     pub password_command: Option<String>,
 }
 
-/// The keys of a `[node.NAME]` table that say what a restricted node may do beyond the built-in defaults.
+/// The permissions of a node with `restrict = true`, from its `[node.NAME]` table. They apply in addition to
+/// the built-in defaults.
 #[derive(Debug, Serialize)]
 pub struct NodeRights {
     pub read: Vec<ConfiguredPath>,

@@ -1,4 +1,4 @@
-//! Reports which devices this machine can lend as a node, and what is missing for the others.
+//! Reports which devices this machine can offer to guests, and why any others are unusable.
 
 use afield_daemon::admission::AuthorizedHomes;
 use afield_devices::{Grant, Lender};

@@ -26,7 +26,7 @@ pub enum Role {
 /// Whether a feature is required or optional.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Need {
-    /// The machine cannot act as home or as node, whichever is being checked, without this feature.
+    /// afield cannot work without this feature in the role being checked (home or node).
     Required,
     /// afield is slower or less convenient without this feature.
     Optional,

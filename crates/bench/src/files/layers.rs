@@ -41,8 +41,8 @@ struct Row {
     without_ms: f64,
     with_ms: f64,
     ratio: f64,
-    /// The run time of true(1) with the file-system option being measured. It shows how much of `with_ms` is
-    /// fixed startup cost, such as connecting to the node.
+    /// The run time of true(1) with the same `afield run` options as the workload. It shows how much of
+    /// `with_ms` is fixed startup cost, such as connecting to the node.
     start_ms: f64,
 }
 

@@ -126,7 +126,8 @@ pub(super) fn measure(
     Ok(())
 }
 
-/// Has guests on the first `nodes` nodes make forwarded calls, all at the same time.
+/// Measures the rate of system calls forwarded to home from the first `nodes` nodes. Guests on all these
+/// nodes make calls concurrently.
 pub fn calls(testbed: &Testbed, nodes: usize) -> Result<Calls, Failure> {
     let mut jobs = Jobs::new()?;
     for node in testbed.nodes[..nodes].iter().flat_map(|node| [node; CALLERS]) {

@@ -298,8 +298,8 @@ impl Testbed {
 pub struct Usage {
     pub home_cpu: f64,
     pub node_cpu: f64,
-    /// The CPU seconds, included in `node_cpu`, used by processes on the nodes that outlive the workload,
-    /// such as afield's daemons.
+    /// The part of `node_cpu` used by long-running processes, such as afield's daemons. It counts the
+    /// processes that outlive the workload.
     pub node_overhead: Option<f64>,
     pub bytes_to_nodes: u64,
     pub bytes_from_nodes: u64,

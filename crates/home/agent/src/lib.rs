@@ -95,7 +95,7 @@ pub struct Options {
     pub grace: Duration,
     /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
-    /// Limits on the file system replies that home sends in advance to nodes on other machines.
+    /// Limits on the FUSE replies that home prefetches to remote nodes.
     pub prefetch_policy: PrefetchBudget,
     /// Path of the file that records programs' file accesses, for prefetching.
     pub access_history: PathBuf,
@@ -109,8 +109,8 @@ pub struct Options {
     pub profiles: PathBuf,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
-    /// Bytes of memory that home keeps free when it takes over guests from a node that is short of memory.
-    /// Zero selects a default.
+    /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests
+    /// when it runs short of memory. Zero selects a default.
     pub reserve_bytes: u64,
 }
 
@@ -146,8 +146,9 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
-    /// A node connection with isolation settings, such as `--hide` or `restrict = true`, has been opened. The
-    /// main thread must now check it periodically, and close it once it is unused.
+    /// Wakes the main thread after a node connection with isolation settings has been opened. Examples of
+    /// such settings are `--hide` and `restrict = true`. The main thread checks these connections
+    /// periodically and closes unused ones.
     ViewInUse,
     /// Asks the main thread to start a node on the home machine itself, connected through the given socket.
     /// The node's pid is sent back on the channel.
@@ -190,12 +191,13 @@ struct Agent {
     pending_sessions: Arc<PendingSessions>,
     /// Queue of process events for the event log.
     journal: Arc<Journal>,
-    /// Tracks programs' current use of the locks, mailboxes and service names that home's daemon provides.
+    /// Usage counters for this daemon's locks, mailboxes and service names. The daemon does not count as idle
+    /// while any of these are in use.
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
-    /// The change counter of the file access history (used for prefetching) at the last save, so that an
-    /// unchanged history is not saved again.
+    /// The file access history's change count at the last save. The history is used for prefetching, and is
+    /// saved again only if it has changed.
     saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
@@ -205,8 +207,8 @@ struct Agent {
     schedules: migration::checkpoint::periodic::Schedules,
 }
 
-/// The agent's mutable record of its clients, starting jobs and supervisor processes, and of when it was last
-/// used.
+/// The mutable state of home's daemon. It covers clients, starting jobs, `--spread` supervisors and the time
+/// of last use.
 #[derive(Default)]
 struct AgentState {
     /// Number of clients being served.
@@ -218,9 +220,9 @@ struct AgentState {
     /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
     /// starts.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Maps the pid and [start time](afield_home_sys::proc::start_time) of each process that has migrated
-    /// home to the pid of its supervisor, which chooses a machine at each `execve`. The map is needed because
-    /// that supervisor is not an ancestor of the process.
+    /// The supervisor's pid for each process that has migrated home. Keyed by the process's pid and [start
+    /// time](afield_home_sys::proc::start_time). A supervisor chooses a machine at each `execve`. The map is
+    /// needed because this supervisor cannot be found among the process's ancestors.
     supervised: HashMap<(u32, u64), u32>,
     /// Connections of the clients that asked the agent to stop. They are held open so that EOF signals the
     /// agent's exit.
@@ -494,9 +496,9 @@ impl Agent {
         Some(idle.saturating_sub(used))
     }
 
-    /// Returns the node connection used by jobs without isolation options such as `--hide`, opening it if
-    /// needed. If the node has `restrict = true`, this connection gives the node no access to the user's
-    /// files and is used only for status queries.
+    /// Returns the default connection to a node, opening it if needed. Jobs use this connection unless they
+    /// have isolation options such as `--hide`. If the node has `restrict = true`, the connection serves only
+    /// status queries and gives no access to the user's files.
     fn session(
         self: &Arc<Self>,
         place: &Place,
@@ -509,12 +511,14 @@ impl Agent {
         self.session_with(&view, place, sandbox_id, name, environment, client)
     }
 
-    /// Returns a connection to the node `place` with the isolation settings `view`, opening it if needed.
-    /// `view` must come from [`view_on`](Self::view_on).
+    /// Returns a connection to the node `place`, opening it if needed. The connection has the isolation
+    /// settings `view`, which must come from [`view_on`](Self::view_on).
     ///
     /// Each `sandbox_id` has its own connection and its own sandbox on the node. A job uses sandbox 0 unless
-    /// its pid is already taken there. The job's `environment` is passed to ssh or the launch command, and
-    /// `client` receives progress reports if connecting is slow.
+    /// its pid is already taken there.
+    ///
+    /// The job's `environment` is passed to ssh or the launch command. `client` receives progress reports if
+    /// connecting is slow.
     fn session_with(
         self: &Arc<Self>,
         view: &View,

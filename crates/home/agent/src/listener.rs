@@ -38,8 +38,8 @@ const CLIENTS_MAX: usize = 256;
 /// Maximum time that a request to stop the agent waits for processes that are already exiting.
 const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum time that a request to stop the agent waits for an exited program's locks, service registrations
-/// and mailbox messages to be released.
+/// Maximum time that `afield agent stop` waits for the daemon's clients to release their resources. A
+/// program's locks, service registrations and mailbox messages are released shortly after it exits.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum number of null RPCs in one latency measurement, so that the results fit in one frame.
@@ -73,8 +73,9 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread to serve a local client of home's daemon. If the client came through a sandboxed
-    /// `--spread` job's private socket, `jailer` is the connection to the process that schedules that job.
+    /// Spawns a thread to serve a local client of home's daemon. `jailer` is set if the client used the
+    /// private socket of a sandboxed `--spread` job. It is then the connection to that job's scheduler
+    /// process.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {
@@ -287,8 +288,8 @@ impl Agent {
         }
     }
 
-    /// Waits for the target node of process `pid`'s migration to come up, if a command such as `srun`
-    /// launches that node. Gives up if the client that asked for the migration closes `socket`.
+    /// Waits for the target node to come up before process `pid` migrates there. This applies only to nodes
+    /// launched by a command such as `srun`. Gives up if the requesting client closes `socket`.
     fn await_allocation(
         self: &Arc<Self>,
         pid: u32,
@@ -331,8 +332,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Returns the number of locks, service registrations and mailbox messages that the agent holds. Waits
-    /// briefly for it to reach zero, in case their owners have just exited.
+    /// Counts the locks, service registrations and mailbox messages held by home's daemon. First waits
+    /// briefly for the count to reach zero, since their owners may have just exited.
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {

@@ -99,8 +99,8 @@ impl Agent {
         }
     }
 
-    /// If this daemon is the lock and mailbox server for `afield node --share`, spawns a thread that shuts it
-    /// down once all node daemons that use it have exited.
+    /// Makes this daemon exit after the last node daemon that uses it. A background thread does the waiting.
+    /// Has no effect unless this daemon is the lock and mailbox server of `afield node --share`.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

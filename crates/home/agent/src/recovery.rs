@@ -1,7 +1,8 @@
-//! Abandons the guests on an unreachable node, so that their deputies can restart the jobs elsewhere.
+//! Restarts jobs elsewhere when their node becomes unreachable.
 //!
-//! A restartable job is abandoned after a few seconds without contact. Other jobs wait for the node to
-//! reconnect. If it does, a [fence](afield_rerun::fence) rejects the abandoned guests' late requests.
+//! After a few seconds without contact, home abandons the guests of restartable jobs, and their deputies
+//! start the jobs again. Other jobs wait for the node. If the node reconnects, a [fence](afield_rerun::fence)
+//! rejects late requests from the abandoned guests.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -26,34 +27,34 @@ use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
 use crate::stats::explain::Job;
 
-/// Time without data from a node after which home fails the `--spread` programs there that cannot be
-/// restarted elsewhere. Without this limit a build would hang, since no user watches its individual programs.
+/// How long a non-restartable `--spread` program waits for a silent node before failing. Without this limit a
+/// build would hang, since no user watches its individual programs.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Delay between a restartable guest closing an inherited descriptor and home checking that the guest still
-/// runs. The deputy keeps the descriptor open meanwhile, because the close may just be part of the guest's
-/// exit.
+/// Delay before home acts on a restartable guest's close of an inherited descriptor. The close may just be
+/// part of the guest's exit, so the deputy keeps the descriptor open. After this delay, home checks whether
+/// the guest still runs.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
-/// Time to wait after a program dies of `SIGKILL` on a node. If the node is still alive then, the death is
-/// reported instead of being treated as a node failure.
+/// Delay before home reports that a restartable program died of `SIGKILL` on a node. The whole node may be
+/// going down. The death is reported only if the node is still alive after this time.
 const KILL_TIME: Duration = Duration::from_secs(1);
 
-/// The agent's state for running one job again after the loss of its node.
+/// The state needed to restart a job if its node fails.
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
-    /// The id of the open file that the job inherited as standard error. Writes to this file are exempt when
-    /// home blocks a guest's file changes because the guest's distributed lock has expired.
+    /// The handle of the job's inherited standard error. When a guest's distributed lock expires, home blocks
+    /// the guest's writes. Standard error is exempt, so that the guest can report the problem.
     pub stderr: OnceLock<u64>,
-    /// The pids of all of the job's processes. Exited processes stay listed, because other processes may have
-    /// inherited the files that they opened.
+    /// The pids of all of the job's processes, including exited ones. A file opened by an exited process may
+    /// still be open in a descendant.
     pids: Mutex<HashSet<u32>>,
-    /// The time at which home noticed that the job's first guest had closed inherited descriptors. The
-    /// guest's deputy keeps them open for now, in case the job must be restarted.
+    /// When home noticed that the job's first process had closed inherited descriptors. The deputy keeps them
+    /// open for now, in case the job must be restarted.
     closed: Mutex<Option<Instant>>,
-    /// The delayed report that the job's first process died of `SIGKILL`, and the time at which to check
-    /// whether its node died too.
+    /// The withheld exit status of the job's first process, if it died of `SIGKILL`. The whole node may have
+    /// died with the process. The `Instant` is when home next checks whether the node is alive.
     killed: Mutex<Option<(Exit, Instant)>>,
 }
 
@@ -96,8 +97,8 @@ impl Recovery {
         chain
     }
 
-    /// Grants a guest permission to change home's files, after the guest has started on this node or migrated
-    /// to it. If the guest's job can be restarted, the changes are logged so that they can be undone.
+    /// Allows a guest to change home's files. Called when the guest has started on this node or migrated to
+    /// it. If the guest's job is restartable, the changes are logged so that they can be undone.
     pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
         self.fence.admit(deputy.pid, deputy.forked_by);
         let job = &deputy.job_record.recovery;
@@ -121,7 +122,8 @@ impl Recovery {
     }
 }
 
-/// Returns whether a job would continue elsewhere if it lost its processes on the node of `session` now.
+/// Returns whether `job` could continue elsewhere if the node of `session` failed now. The job would either
+/// restart or resume from a checkpoint.
 pub(crate) fn is_recoverable(session: &Session, job: &Job) -> bool {
     let has_first_deputy = || {
         let agent = session.agent.get().and_then(Weak::upgrade);
@@ -147,8 +149,9 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
     jobs.into_values()
 }
 
-/// If the node is unreachable, abandons the jobs that should not wait for it: restartable jobs continue
-/// elsewhere, and other `--spread` programs fail after a timeout. Call periodically.
+/// Restarts or fails jobs whose node is unreachable. Restartable jobs continue elsewhere. Programs of
+/// `--spread` jobs that cannot restart fail after a timeout. All other jobs keep waiting for the node. Call
+/// this periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     fence_orphans(session);
     let Some(silent) = reachability::silence(session) else {
@@ -171,9 +174,9 @@ pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
     Ok(())
 }
 
-/// Abandons the guests of restartable jobs once the connection to their node has ended for good, so that the
-/// deputies restart those jobs elsewhere. No job restarts if the user has stopped home's daemon
-/// (`is_stopped`).
+/// Triggers job restarts after the connection to a node has ended for good. Home declares the guests of
+/// restartable jobs lost, and their deputies restart the jobs elsewhere. No job restarts if the user has
+/// stopped home's daemon (`is_stopped`).
 pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     for job in jobs(session) {
         match job.recovery.journal() {
@@ -196,9 +199,10 @@ pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     end_everywhere(lost, job, why);
 }
 
-/// Verifies a FUSE request that the node has reported to its guest as successful without waiting for home.
-/// Notifies the user if home's `reply` differs. If the request failed, ends the job as if its node were lost,
-/// so that nothing that relied on the success takes effect.
+/// Checks a node's predicted result of a FUSE request against home's actual `reply`. The node has already
+/// reported success to the guest, without waiting for home. Any mismatch is reported to the user. If the
+/// request failed, the job is ended as if its node were lost, so that nothing based on the false success
+/// takes effect.
 pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let pid = requester_pid(request);
     match session.files.check_prediction(request, reply) {
@@ -214,8 +218,8 @@ pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) 
     Ok(())
 }
 
-/// Cuts off a job's guests on all nodes from home, then tells their deputies that the guests are lost for the
-/// reason `why`.
+/// Disconnects all of a job's guests from home, on every node. Then notifies their deputies that the guests
+/// are lost, with `why` as the reason.
 fn end_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     let agent = lost.agent.get().and_then(Weak::upgrade);
     let all = agent.map(|agent| agent.sessions()).unwrap_or_default();
@@ -257,8 +261,8 @@ fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     deputies
 }
 
-/// Notifies `deputies`, already removed from the node connection `session`, that their guests are lost. If
-/// the node reconnects, it is asked to kill those guests.
+/// Notifies `deputies` that their guests are lost. The deputies must already be unregistered from `session`.
+/// If the node reconnects, it is asked to kill those guests.
 fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
     for deputy in deputies {
         // If the message does not fit into the socket, the deputy sees the end of the channel instead.
@@ -286,8 +290,8 @@ fn ask_guests(
     asked.is_ok()
 }
 
-/// Checks that a reconnected node has killed the guests that home abandoned during the outage. If so, accepts
-/// requests from their pids again.
+/// Checks that a reconnected node has killed the guests declared lost during the outage. Home blocks requests
+/// from those guests' pids until this check succeeds.
 fn confirm_evictions(session: &Arc<Session>) {
     let evicted = session.recovery.fence.evicted();
     if !evicted.is_empty() {
@@ -299,8 +303,9 @@ fn confirm_evictions(session: &Arc<Session>) {
     }
 }
 
-/// Asks a job's first deputy to close the inherited descriptors that its guest has closed, once the node
-/// confirms that the guest is still running. Until then they stay open, in case the program has to run again.
+/// Completes the deferred closing of a job's inherited descriptors. When the job's first process closes one,
+/// its deputy keeps it open in case the program must restart. Once the node confirms that the process still
+/// runs, the deputy is told to close the descriptor.
 fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
         return;
@@ -339,8 +344,8 @@ pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
     })
 }
 
-/// Sends the delayed report that a job's first process died of `SIGKILL`. The node must first answer a
-/// request, which shows that the whole node did not die with the process.
+/// Delivers the withheld `SIGKILL` exit status of a job's first process. First checks that the node still
+/// answers. If the whole node has died, the job should restart instead.
 fn confirm_kill(session: &Arc<Session>, job: &Job) {
     let exit = match &mut *lock(&job.recovery.killed) {
         Some((exit, due)) if *due <= Instant::now() => {
@@ -358,8 +363,8 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
     });
 }
 
-/// Records that the deputy of guest `pid` was killed, which released the guest's file locks. If the node
-/// proves unreachable, the guest may still be running, so its later file changes are rejected.
+/// Records that the deputy of guest `pid` was killed. This has released the guest's file locks, but on an
+/// unreachable node the guest may keep running. In that case, home rejects the guest's later file changes.
 pub(crate) fn deputy_killed(session: &Session, pid: u32) {
     lock(&session.recovery.orphans).push((pid, Instant::now()));
     fence_orphans(session);
@@ -380,8 +385,9 @@ fn fence_orphans(session: &Session) {
     orphans.retain(|(_, killed)| killed.elapsed() <= silent);
 }
 
-/// Records that a guest is about to migrate home, after which its job cannot be restarted transparently if a
-/// node fails. Returns `false` if the guest is already gone: its deputy may then be restarting the program.
+/// Disables transparent restart of a job before one of its guests migrates home. Returns `false` if the guest
+/// is already gone. Its deputy may then be restarting the program after a node failure, so the migration must
+/// not proceed.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {
@@ -395,15 +401,16 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
     is_present()
 }
 
-/// Returns an error message if a new job must not start on this node as `pid`, because an abandoned guest
-/// with that pid may still run there. Home would mistake the old guest's messages for the new job's.
+/// Returns an error message if a new job cannot yet use `pid` on this node. After an outage, the node may
+/// still run an old guest with that pid. Home would mistake the old guest's messages for the new job's.
 pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
     // The late messages of the lost guest would be taken for those of the new one.
     let is_evicted = !session.is_over() && session.recovery.fence.evicted().contains(&pid);
     is_evicted.then(|| format!("node {} has not ended the lost run yet", session.name))
 }
 
-/// Executes a FUSE request. Rejects changes by guests that home has abandoned or whose lock has expired.
+/// Executes a node's FUSE request. A request to change a file fails with `EIO` if home considers the guest
+/// lost, or if the guest's distributed lock has expired.
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
     session
         .recovery
@@ -413,8 +420,9 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         })
 }
 
-/// Returns whether to reject a guest's write, or other file change, through a descriptor held at home.
-/// Changes are rejected if the guest is fenced off, for example because its distributed lock has expired.
+/// Returns whether to reject a guest's operation on a descriptor held at home. Only writes and other file
+/// changes are rejected, and only if the guest is fenced. A guest is fenced, for example, when its
+/// distributed lock expires.
 pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) -> bool {
     let (pid, handle, fence) = (header.pid.get(), header.handle.get(), &session.recovery.fence);
     // A process that has lost a lock must be able to say so, and to reach the lock service.
@@ -429,8 +437,8 @@ pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) ->
         && !session.deputy(pid).is_some_and(is_exempt)
 }
 
-/// Blocks changes to home's files by guest `holder` and its descendants on the same node, because the guest's
-/// distributed lock has expired.
+/// Blocks file changes by guest `holder` after its distributed lock has expired. The block covers home's
+/// files, and extends to the guest's descendants on the same node.
 pub(crate) fn lock_lost(session: &Session, holder: u32) {
     let mut pids = HashSet::from([holder]);
     let deputies = session.all_deputies();

@@ -20,16 +20,17 @@ use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use crate::Agent;
 use crate::session::SessionError;
 
-/// Idle time after which home closes a node connection that has access limits or options such as `--scratch`.
-/// Closing it revokes the node's access.
+/// Idle timeout for the node connections of isolated jobs. Jobs with access limits or options such as
+/// `--scratch` get their own connection, and closing it revokes the node's access.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Interval between checks of whether a job has ended, if its node connection holds an encryption key, a lock
-/// or private files and so must close with the job.
+/// How often home checks for node connections whose job has ended. A connection that holds an encryption key,
+/// a lock or private files must be closed promptly after its job.
 const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A function that reads what a node may access at home, or returns `None` if the node has no limits. It uses
-/// the configuration file that the given client environment selects, or else the daemon's own.
+/// A function that reads a node's access limits from the configuration file. It returns `None` if the node
+/// has no limits. The second argument is a client's environment, which selects the file; without it, the
+/// daemon's own configuration is used.
 type GrantLoader = dyn Fn(&Place, Option<&[Vec<u8>]>) -> Result<Option<Grant>, String> + Send + Sync;
 
 /// A callback that reads from the configuration what a node with `restrict = true` may access at home.
@@ -71,8 +72,9 @@ impl Views {
         }
     }
 
-    /// Returns the index that selects one of home's connections to a node. Each combination of isolation
-    /// settings (`view`) and sandbox number has its own connection.
+    /// Returns the index of the connection that a job should use to reach a node. Home has several
+    /// connections per node: jobs share one only if they have the same isolation settings (`view`) and the
+    /// same `sandbox` number.
     pub(crate) fn session_index(&self, view: &View, sandbox: u32) -> u32 {
         let sandbox = sandbox.min(SANDBOXES_MAX - 1);
         if view.is_plain() {
@@ -89,9 +91,9 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns what the node at `place` may access at home, or `None` if no configuration restricts that
-    /// node. Reads the configuration of home's daemon, and the one that a client's `environment` selects,
-    /// unless `environment` is empty.
+    /// Returns the configured access limits of the node at `place`, if any. Reads the configuration of home's
+    /// daemon and, unless `environment` is empty, that of the client with this environment. If both set
+    /// limits, the client's apply.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;
@@ -110,9 +112,9 @@ impl Agent {
         known.get(place).cloned()
     }
 
-    /// Returns a process's isolation settings `view`, extended by any access limits configured for the node
-    /// at `place`. Only if there are such limits, calls `origin` for the job's working directory and
-    /// environment.
+    /// Returns the isolation settings that a process would have on the node at `place`. These are its current
+    /// settings (`view`) plus any access limits configured for the node. `origin` supplies the job's working
+    /// directory and environment, and is called only if the node has limits.
     pub(crate) fn view_on(
         &self,
         place: &Place,
@@ -129,8 +131,8 @@ impl Agent {
         view
     }
 
-    /// Returns whether the node at `place` is configured with access limits that a process's isolation
-    /// settings `view` do not include yet.
+    /// Returns whether moving to the node at `place` would add access limits to a process. `view` holds the
+    /// process's current isolation settings.
     pub(crate) fn would_restrict(&self, view: &View, place: &Place) -> bool {
         self.view_on(place, view, &[], || None) != *view
     }
@@ -168,9 +170,11 @@ impl Agent {
         }
     }
 
-    /// Closes idle node connections that served isolated jobs (`--hide`, `--scratch` and so on), or whose
-    /// node has since been given `restrict = true`. Returns the time until the next check, if one is needed
-    /// soon.
+    /// Closes idle node connections that are no longer wanted. Jobs with options such as `--hide` or
+    /// `--scratch` get their own connections, which expire. An idle unrestricted connection is also closed if
+    /// its node now has `restrict = true`.
+    ///
+    /// Returns the time until the next check, if one is needed soon.
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {
         self.views.temporary.prune();
         let restricted: Vec<Place> = lock(&self.views.grants).keys().cloned().collect();

@@ -23,8 +23,8 @@ use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 const MAGIC: [u8; 8] = *b"AFIELDCK";
 const VERSION: u32 = 1;
 
-/// The stream number that tags the checkpoint file's JSON metadata records, as opposed to memory and file
-/// contents. The last such record is the valid one.
+/// The tag of the JSON metadata records in a checkpoint file. Only the last such record is valid. Records
+/// with other tags hold memory or file contents.
 const STATE: u64 = 0;
 
 /// Maximum size of one record in a checkpoint file, both before and after compression.
@@ -364,9 +364,9 @@ impl Reader {
         in_file(&self.path, decode())
     }
 
-    /// Reads the checkpoint records that are tagged `stream` and have [indices](Writer::position) in `range`,
-    /// and passes their data to `sink` in order. The tag identifies the process or file whose contents a
-    /// record holds.
+    /// Reads one process's memory or one file's contents from the checkpoint. `stream` is the tag on its
+    /// records, and `range` limits the records' [indices](Writer::position). Each record's data is passed to
+    /// `sink`, in order.
     pub fn read<E: From<FileError>>(
         &self,
         stream: u64,

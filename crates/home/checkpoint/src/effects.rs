@@ -1,7 +1,9 @@
-//! Records a job's appends and reads since its last periodic checkpoint, which matter when it resumes.
+//! Tracks a job's file appends and input reads since its last periodic checkpoint. If the job resumes from
+//! that checkpoint, the appends must be undone, and input read from a pipe is lost.
 //!
-//! The agent keeps a *resume file* for each such job, so that the job can resume even if the agent dies. It holds
-//! lines of JSON: the schedule, then the length of each file that the job has opened for appending.
+//! Home's daemon keeps a *resume file* for each such job, so that the job can resume even if the daemon dies.
+//! The file holds lines of JSON: the checkpoint schedule, then the length of each file that the job has
+//! opened for appending.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File};
@@ -21,26 +23,28 @@ use crate::tree;
 /// Maximum number of appended files that are recorded for one job between two checkpoints.
 const APPENDED_MAX: usize = 1 << 16;
 
-/// The log of appended files for each job with periodic checkpoints, by the pid of its first process. It is
-/// global because the file servers for all nodes write to it.
+/// The logs of file appends, one for each job with periodic checkpoints. The key is the pid of the job's
+/// first process. The map is global because home has one file server per node, and all of them write to these
+/// logs.
 static LOGS: Mutex<BTreeMap<u32, Weak<EffectLog>>> = Mutex::new(BTreeMap::new());
 
 /// A record of a job opening a file for appending: the time in microseconds since the Unix epoch, the file's
 /// path, and its length at that time.
 type Append = (u64, Vec<u8>, u64);
 
-/// The I/O that a job has done since its last checkpoint and that matters when it resumes: appending to
-/// files, and reading standard input.
+/// A job's file appends and reads of standard input since its last checkpoint. If the job resumes from that
+/// checkpoint, the appends must be undone, and input read from a pipe is lost.
 #[derive(Debug, Default)]
 pub struct Effects {
-    /// The files that the job has opened for appending, each with its earlier length.
+    /// The files that the job has opened for appending since its last checkpoint. Each entry holds the path,
+    /// and the file's length at the first such open.
     pub(crate) appended: Vec<(Vec<u8>, u64)>,
     /// Whether the job may have read from the pipe or socket that is its standard input.
     pub(crate) has_read_input: bool,
 }
 
-/// The data that lets a job resume from its last checkpoint even if the agent dies: the checkpoint schedule,
-/// and the files that the job has appended to.
+/// A job's checkpoint schedule and log of file appends, as read from disk. Home's daemon writes them to a
+/// file, so that the job can resume from its last checkpoint even if the daemon dies.
 #[derive(Debug)]
 pub struct ResumeFile {
     pub schedule: Schedule,
@@ -48,8 +52,8 @@ pub struct ResumeFile {
 }
 
 impl ResumeFile {
-    /// Reads and deletes the file in which home's daemon has recorded a job's periodic checkpoint settings
-    /// and the files that the job appended to.
+    /// Reads and deletes the file that holds a job's checkpoint schedule and append log. Home's daemon wrote
+    /// the file so that the job can resume after a failure.
     pub fn take(path: &Path) -> io::Result<Self> {
         let text = fs::read_to_string(path)?;
         fs::remove_file(path)?;
@@ -61,8 +65,9 @@ impl ResumeFile {
         })
     }
 
-    /// Returns the files that the job has opened for appending since the checkpoint taken at `taken_us`, with
-    /// their earlier lengths. `has_read_input` says whether it may also have consumed standard input.
+    /// Returns a job's side effects since the checkpoint taken at `taken_us`. Each file opened for appending
+    /// is listed with its length at the first such open. `has_read_input` says whether the job may also have
+    /// consumed standard input.
     pub fn effects(&self, taken_us: u64, has_read_input: bool) -> Effects {
         let mut seen = HashSet::new();
         let first = self
@@ -76,7 +81,8 @@ impl ResumeFile {
     }
 }
 
-/// Writes the file that lets a job resume from its last checkpoint even if the agent dies.
+/// Logs a job's checkpoint schedule and file appends to disk. With this log, the job can resume from its last
+/// checkpoint even if home's daemon dies.
 #[derive(Debug)]
 pub struct EffectLog {
     path: PathBuf,
@@ -86,11 +92,12 @@ pub struct EffectLog {
 
 #[derive(Debug, Default)]
 struct LogState {
-    /// The on-disk log of the job's checkpoint schedule and appended files, from which the job can resume
-    /// even if home's daemon dies. `None` until the job's first checkpoint.
+    /// The log file for the job's checkpoint schedule and file appends. It lets the job resume even if home's
+    /// daemon dies. `None` until the job's first checkpoint.
     file: Option<File>,
     appends: Vec<Append>,
-    /// The paths already logged as opened for appending since the job was last stopped for a checkpoint.
+    /// The files opened for appending since the job last stopped for a checkpoint. Only the first such open
+    /// of each file is logged.
     recent: HashSet<Vec<u8>>,
 }
 
@@ -115,8 +122,9 @@ impl EffectLog {
         lock(&self.state).recent.clear();
     }
 
-    /// Rewrites the job's on-disk log of appended files, which it needs to resume after a failure, without
-    /// the entries older than `taken_us`. Call once the checkpoint taken at that time is on disk.
+    /// Rewrites the job's on-disk log of file appends, dropping entries older than `taken_us`. Call once the
+    /// checkpoint taken at that time is on disk. A job that resumes from that checkpoint needs to undo only
+    /// later appends.
     pub fn publish(&self, taken_us: u64) -> io::Result<()> {
         let (mut state, temporary) = (lock(&self.state), self.path.with_extension("new"));
         state.appends.retain(|(time, ..)| *time >= taken_us);
@@ -131,9 +139,10 @@ impl EffectLog {
         Ok(())
     }
 
-    /// Deletes an ended job's log of appended files, and its periodic checkpoint unless that is to be kept. A
-    /// missing log means that the job lost its node and did not resume; the checkpoint is then left for the
-    /// user.
+    /// Deletes a job's log of file appends and its periodic checkpoint when the job ends.
+    ///
+    /// The checkpoint stays if the schedule says to keep it. It is also left for the user if the log is
+    /// already gone, which means that the job lost its node and did not resume.
     pub fn finish(&self) {
         if fs::remove_file(&self.path).is_ok() && !self.schedule.is_kept {
             let _ = fs::remove_file(&self.schedule.file);

@@ -69,9 +69,11 @@ impl Checkpoint {
         self.reader.read(stream, records.stopped.., sink)
     }
 
-    /// Converts a saved process to the migration format, so that a node can restore it as `pid`.
-    /// `descriptors` are those that its new deputy holds. `locate` maps an index in the checkpoint's file
-    /// table to the path and inode number by which the node opens the file.
+    /// Converts a checkpointed process to the migration format, for restoring on a node as `pid`.
+    ///
+    /// `descriptors` lists the files that the process's new deputy holds open. The node opens other files
+    /// itself: `locate` takes an index into the checkpoint's file table, and returns that file's path and
+    /// inode number.
     pub fn guest(
         &self,
         (process, pid): (&Process, u32),

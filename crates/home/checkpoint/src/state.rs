@@ -68,8 +68,8 @@ pub struct Process {
     pub(crate) image: Image,
 }
 
-/// Locates one process's memory in the checkpoint file, by record index. Only records tagged with the
-/// process's pid belong to it.
+/// The indices of the checkpoint file's records that hold one process's memory. Other records may lie in
+/// between; this process's are tagged with its pid.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct MemoryRecords {
     /// The index of the first record in the checkpoint file from which this process's memory is restored. The
@@ -148,7 +148,8 @@ pub(crate) struct SavedFile {
     pub is_unlinked: bool,
     pub is_mapped: bool,
     pub is_written: bool,
-    /// Whether a process's next write would have extended the file.
+    /// Whether a process was appending to the file at the checkpoint. That means it had the file open for
+    /// writing, either with `O_APPEND` or positioned at or past the end.
     pub is_appended: bool,
     /// The BLAKE3 hash of a mapped file that must not change, in hexadecimal.
     pub digest: Option<String>,
@@ -156,11 +157,12 @@ pub(crate) struct SavedFile {
     /// to recognize the file before truncating it to its saved length.
     #[serde(default)]
     pub tail: Option<String>,
-    /// The tag of the checkpoint records that hold a copy of this file's contents. `None` if the contents
-    /// were not saved.
+    /// The number that tags the checkpoint records holding this file's contents. `None` if the contents were
+    /// not saved.
     pub copy: Option<u64>,
-    /// Pid and start time of the topmost ancestor of the saved processes whose standard output or error was
-    /// also this file. Used to recognize an enclosing script's log, which a restore must not truncate.
+    /// The pid and start time of an ancestor process that also wrote to this file. This is the job's topmost
+    /// ancestor with the file as standard output or error. The file may then be a calling script's log, which
+    /// a restore must not truncate.
     pub sharer: Option<(u32, u64)>,
 }
 
@@ -186,9 +188,9 @@ impl SavedFile {
 }
 
 impl State {
-    /// Returns the descriptor number (0, 1 or 2) at which a saved process had the open file `description` as
-    /// standard input, output or error. Only the first such process counts. If it had the file at several of
-    /// these numbers, as is usual for a terminal, returns `preferred` if that is one of them.
+    /// Returns which standard stream (0, 1 or 2) the checkpointed open file `description` was. The answer
+    /// comes from the first saved process that used the file as a standard stream. A terminal is usually
+    /// several streams at once; the result is then `preferred`, if that is one of them.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
         self.processes.iter().find_map(|process| {
             let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);

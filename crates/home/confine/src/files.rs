@@ -24,7 +24,8 @@ pub struct Files<'a> {
 }
 
 impl Files<'_> {
-    /// Returns an `O_PATH` descriptor of an inode that the deputy is to open with `flags`.
+    /// Checks that the guest may open `inode` with `flags`, and returns an `O_PATH` descriptor. The deputy
+    /// then does the real open through that descriptor.
     pub fn open(&self, inode: u64, flags: u32) -> Result<OwnedFd> {
         self.open_with(flags, |intent| {
             self.service
@@ -95,8 +96,8 @@ impl Files<'_> {
         self.guard.check(path, wanted).map_err(Errno::from_raw_os_error)
     }
 
-    /// Returns an `O_PATH` descriptor of a file. If this causes a copy-up, as with `--scratch`, makes the
-    /// file server watch the copy for changes.
+    /// Returns an `O_PATH` descriptor of a file, for the deputy to access directly. With `--scratch`, access
+    /// for writing creates a copy of the file; home's file server then watches that copy for changes.
     fn expose(&self, file: &File, intent: Intent) -> Result<OwnedFd> {
         let layers = self.service.layers_for(self.pid);
         let inode = self.service.inode_id_of(layers.expose(file, Intent::Inspect)?);

@@ -80,8 +80,8 @@ impl Origin {
         }
     }
 
-    /// Returns the job's `TMPDIR` if it is one that [`temporary_directory`] chose for sharing with untrusted
-    /// nodes. Creates the directory if it is missing.
+    /// Returns the job's `TMPDIR` if afield chose it, creating the directory if necessary.
+    /// [`temporary_directory`] chooses such directories for sharing with untrusted nodes.
     pub fn own_temporary(&self) -> Option<PathBuf> {
         create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
     }
@@ -92,8 +92,8 @@ impl Origin {
             .filter(|path| path.is_absolute())
     }
 
-    /// Returns the home and temporary directories. By default, a restricted node never gets access to the
-    /// whole of such a directory or of its ancestors.
+    /// Returns `$HOME` and the system's temporary directories, such as `/tmp`. By default, an untrusted node
+    /// never gets access to the whole of such a directory or of its ancestors.
     fn shared_directories(&self) -> Vec<PathBuf> {
         let homes = self.path("HOME").into_iter().chain(std::env::home_dir());
         let others = TEMPORARY.into_iter().chain(["/run/user"]).map(PathBuf::from);
@@ -142,9 +142,11 @@ impl Origin {
 }
 
 impl Grant {
-    /// Adds this untrusted node's access limits to a job's isolation settings `view`, unless they are already
-    /// included. `origin` holds the job's working directory and environment. If it is `None`, the node may
-    /// access only what is needed to set up an empty sandbox.
+    /// Adds this untrusted node's access limits to a job's isolation settings (`view`). Does nothing if they
+    /// are already included.
+    ///
+    /// The accessible paths depend on `origin`, the job's working directory and environment. Without
+    /// `origin`, the node gets only enough access to set up an empty sandbox.
     pub fn restrict(&self, view: &mut View, origin: Option<&Origin>) {
         if view
             .restrictions
@@ -260,7 +262,8 @@ impl Grant {
     }
 }
 
-/// Returns the files through which a change to a repository would make the user's next `git` command run a program.
+/// Returns the paths of a git repository's configuration and hooks. A job that could change them could make
+/// the user's next `git` command run any program.
 fn git_settings(tree: &Path) -> Vec<PathBuf> {
     let git = tree.join(".git");
     match git.symlink_metadata() {
@@ -272,7 +275,8 @@ fn git_settings(tree: &Path) -> Vec<PathBuf> {
     }
 }
 
-/// Hides the entries of `directory` that not every user may read, such as `/etc/shadow`, to a given depth.
+/// Adds rules that hide files under `directory` unless they are world-readable. An example is `/etc/shadow`.
+/// Searches `depth` levels deep, and skips the paths in `except`.
 fn hide_private(directory: &Path, depth: u32, rules: &mut Rules, except: &[PathBuf]) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_symlink()) || except.contains(&entry.path()) {
@@ -293,9 +297,12 @@ fn is_own_temporary(path: &Path) -> bool {
         .is_some_and(|name| name.as_bytes().starts_with(TEMPORARY_PREFIX.as_bytes()))
 }
 
-/// Creates the `TMPDIR` for jobs that use restricted nodes in this process's working tree. Restricted nodes
-/// may access the whole directory, because a compiler on a node must write the files that its driver creates
-/// at home. The agent in `runtime` removes it at exit if it is empty.
+/// Creates a `TMPDIR` for jobs that use untrusted nodes. Jobs started in the same source tree share one such
+/// directory.
+///
+/// Those nodes may access the whole directory: a compiler driver at home creates files there, and the
+/// compiler on a node must write them. `runtime` identifies home's daemon, which removes the directory at
+/// exit if it is empty.
 pub fn temporary_directory(runtime: &Path) -> io::Result<PathBuf> {
     let origin = Origin::of_process(std::process::id());
     let mut path = origin

@@ -1,5 +1,5 @@
-//! Determines what confined jobs and restricted nodes may access at home, and enforces that on requests that
-//! bypass the file service, such as forwarded system calls.
+//! Computes and enforces the limits on what jobs and untrusted nodes may access at home. Home's file server
+//! checks FUSE requests itself; this crate checks other requests, such as forwarded system calls.
 
 pub mod files;
 pub mod grant;

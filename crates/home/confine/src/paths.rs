@@ -50,8 +50,8 @@ impl Resolved {
         }
     }
 
-    /// Makes `rules` allow at least `access` to this path and everything below it, and allow following the
-    /// symbolic links that led to it.
+    /// Extends `rules` to allow at least `access` to this resolved path and everything below it. The symbolic
+    /// links in the original path may then be followed too.
     pub(crate) fn grant(&self, rules: &mut Rules, access: Access) {
         rules.raise(&self.path, access);
         self.links
@@ -60,8 +60,8 @@ impl Resolved {
     }
 }
 
-/// Builds file access rules from the paths given to `--hide` and `--allow`. With `--allow`, other paths are
-/// hidden, except system directories and the path to the working `directory`.
+/// Builds file access rules from the paths given to `--hide` and `--allow`. With `--allow`, unlisted paths
+/// are hidden. System directories stay visible, and the job can still reach its working `directory`.
 pub fn visibility(hide: &[PathBuf], allow: &[PathBuf], directory: &Path) -> Rules {
     let mut rules = Rules::everywhere(Access::Write);
     if !allow.is_empty() {

@@ -16,7 +16,8 @@ pub struct Job<'a> {
     pub has_deputy: &'a dyn Fn(u32) -> bool,
 }
 
-/// The processes that a job may reach with a signal to a process group or to all processes.
+/// The processes to signal when a guest's `kill` targets a process group or all processes. Processes outside
+/// the guest's job are left out.
 pub(crate) enum Recipients {
     /// Signal this whole process group, which contains only processes of the job.
     Group(i32),
@@ -44,8 +45,8 @@ impl Job<'_> {
         number(pid, PARENT).map(self.has_deputy).ok_or(libc::ESRCH)
     }
 
-    /// Returns which of the job's processes `kill` may signal for a `target` of 0 (the caller's group), -1
-    /// (all processes) or a negated process group id.
+    /// Limits a guest's `kill` of several processes to those in the guest's job. As in `kill`, `target` is 0
+    /// (the caller's group), -1 (all processes) or a negated process group id.
     pub(crate) fn recipients(&self, target: i32) -> Recipients {
         let group = match target {
             0 => number(self.caller, GROUP).unwrap_or(self.caller),

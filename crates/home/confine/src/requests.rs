@@ -80,14 +80,14 @@ pub fn allows_procedure(name: &str) -> bool {
     PROCEDURES.split(' ').any(|allowed| allowed == name)
 }
 
-/// What home's daemon must do with a guest's system call or descriptor operation that the job's access rules
-/// permit.
+/// How home's daemon completes a guest's call after the access check has passed. The call is a system call or
+/// an operation on a descriptor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Forward the guest's system call or descriptor operation to its deputy.
     Forward,
-    /// Report success to the guest without involving its deputy, because the access filter has executed the
-    /// system call itself.
+    /// Report success to the guest without involving its deputy. The access check has executed the call
+    /// itself, for example to limit a `kill` to the job's processes.
     Done,
 }
 
@@ -311,7 +311,7 @@ impl Filter<'_> {
         self.guard.view().restrictions.iter().all(|grant| grant.signals)
     }
 
-    /// Fails with `EPERM` unless the job may signal processes outside itself.
+    /// Fails with `EPERM` unless the guest may signal processes outside its job.
     fn outsiders(&self) -> Result<(), i32> {
         self.guard
             .permits(|grant| grant.signals, || Denial::Signal)
@@ -328,8 +328,9 @@ impl Filter<'_> {
         }
     }
 
-    /// Checks whether a confined job may read or change the limits or scheduling of the given process, group
-    /// or user.
+    /// Checks the target of a guest's call that reads or sets resource limits or scheduling. A job on an
+    /// untrusted node may target only its own processes. `is_process` is false if `pid` names a process group
+    /// or a user.
     fn subject(&self, is_process: bool, pid: i32) -> Result<(), i32> {
         if !self.guard.view().is_restricted() || is_process && self.job.contains(pid)? {
             return Ok(());

@@ -44,9 +44,10 @@ pub struct Target<'a> {
 /// rejects it with an errno.
 pub type Replace<'a> = dyn FnMut(Target<'_>) -> Result<Vec<u8>, i32> + 'a;
 
-/// Replaces each path in a guest's forwarded call or descriptor operation with the result of `replace`. Also
-/// makes the call follow symbolic links, since a replacement path may be a link. Returns the rewritten
-/// `payload`, or `None` if it contains no path.
+/// Replaces the path arguments of a guest's forwarded system call or descriptor operation. `replace` supplies
+/// each new path. A new path may be a symbolic link, so the call is also changed to follow links.
+///
+/// Returns the rewritten `payload`, or `None` if it contains no path.
 pub fn rewrite(kind: Kind, payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {
     match kind {
         Kind::Call => rewrite_call(payload, replace),

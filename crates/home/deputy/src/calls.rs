@@ -70,9 +70,9 @@ impl Deputy {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
 
-    /// Finishes a guest's forwarded system call, and returns the result to send to the node. If the call
-    /// created a descriptor, the deputy keeps it under the id `handle` and the result is 0. A newly connected
-    /// socket is reported to home's daemon for read-ahead.
+    /// Finishes a guest's forwarded system call, and returns the result for the node. If the call created a
+    /// descriptor, stores it under the id `handle` and returns 0. Also offers a newly connected socket to
+    /// home's daemon for read-ahead.
     fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
         match call.take_descriptor() {
             Some(file) => {
@@ -107,8 +107,8 @@ impl Deputy {
         }
     }
 
-    /// Notifies home's daemon if `file` is a connected socket on which the daemon may read ahead for the
-    /// guest. Call before the guest learns of the connection.
+    /// Offers the connected socket `file` to home's daemon for read-ahead. Only TCP sockets and guest-created
+    /// (`own`) UNIX stream sockets qualify. Call before the guest learns of the connection.
     pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
         use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
         if sockopt::socket_type(file) != Ok(SocketType::STREAM) {

@@ -33,7 +33,8 @@ const ADDRESSES_MAX: usize = 1024;
 /// rules. Only the main thread locks it, so it is never locked during a fork.
 static STATE: Mutex<Option<State>> = Mutex::new(None);
 
-/// Whether `STATE` is set, for use by worker threads.
+/// Whether this deputy's job has access limits or other isolation settings. Worker threads read this flag
+/// because only the main thread may lock `STATE`.
 static IS_CONFINED: AtomicBool = AtomicBool::new(false);
 
 #[derive(Default)]
@@ -42,12 +43,14 @@ struct State {
     /// The access rules that this deputy last passed to Landlock, kept so that they are not applied twice.
     enforced: View,
     has_landlock: bool,
-    /// The inode number of each UNIX socket that the deputy bound through a substitute path in `/proc`, with
-    /// the guest's original address for `getsockname` to report.
+    /// The addresses that the guest passed to `bind`, each with its UNIX socket's inode number. The deputy
+    /// really bound these sockets through paths in `/proc`, but `getsockname` must report the guest's
+    /// address.
     addresses: Vec<(u64, Vec<u8>)>,
 }
 
-/// An `O_PATH` descriptor of a file, or of a directory together with the name to create in it.
+/// A path argument of a guest's system call, resolved to an `O_PATH` descriptor. If the call creates a file,
+/// this holds the parent directory's descriptor and the new name.
 type ResolvedPath = (OwnedFd, Option<Vec<u8>>);
 
 /// `O_PATH` descriptors for the path arguments of the guest's unanswered system calls, by request id. Home's
@@ -76,9 +79,9 @@ pub fn is_confined() -> bool {
     IS_CONFINED.load(Ordering::Relaxed)
 }
 
-/// Returns the isolation settings with which to start a job, normally `requested`. If this deputy was
-/// confined in an earlier run of the job, returns that run's settings, so that the access limits of its nodes
-/// still apply.
+/// Returns the isolation settings for starting a job, normally `requested`. A restarted job keeps the
+/// settings of its earlier confined run, except for the assigned devices. The access limits of the nodes used
+/// in that run thus still apply.
 pub(crate) fn effective_view(requested: &View) -> View {
     let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
     View {
@@ -88,8 +91,8 @@ pub(crate) fn effective_view(requested: &View) -> View {
     }
 }
 
-/// Saves the job's access rules `view`, so that they still apply if this deputy has to start the job again.
-/// From then on, the job may not run natively at home.
+/// Saves the job's access rules (`view`), so that they still apply after a restart. After this call, the job
+/// may no longer run natively at home.
 pub(crate) fn remember(view: View) {
     lock(&STATE).get_or_insert_default().view = view;
     IS_CONFINED.store(true, Ordering::Relaxed);
@@ -113,9 +116,9 @@ impl Deputy {
         state.view = view;
     }
 
-    /// Rewrites the paths in the guest's forwarded call `frame` to refer to the files that home's daemon has
-    /// opened and checked for the call. If the daemon supplied no file for a path, fails the call and returns
-    /// `false`.
+    /// Replaces the path arguments in a guest's forwarded call with `/proc/self/fd` links. Home's daemon has
+    /// already checked each path and sent the deputy a descriptor for it. If a descriptor is missing, fails
+    /// the call and returns `false`.
     pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
         let mut state = lock(&STATE);
         let (Some(state), Kind::Call | Kind::Handle) = (&mut *state, frame.kind) else {
@@ -206,8 +209,9 @@ pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     result
 }
 
-/// Returns `false` if a guest with access limits tries to exceed a descriptor's access mode, by reopening the
-/// file or changing its attributes. The kernel checks those operations only against the user's permissions.
+/// Returns whether a descriptor's access mode permits reopening the file or changing its attributes. The
+/// kernel checks only the user's permissions, so a guest could otherwise reopen a read-only descriptor for
+/// writing. Always true for other operations, and for guests without access limits.
 pub(crate) fn is_within_mode(op: HandleOp, operation: &Operation) -> bool {
     if !matches!(op, HandleOp::Reopen | HandleOp::SetAttributes) || !is_confined() {
         return true;

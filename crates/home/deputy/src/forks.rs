@@ -132,9 +132,9 @@ impl Deputy {
         });
     }
 
-    /// Sends the guest a replacement for a `SIGCHLD` that the kernel may have coalesced with one that the
-    /// deputy discarded. Does nothing unless `swallowed` is set, meaning that the deputy has discarded the
-    /// `SIGCHLD` of a child hidden from the guest.
+    /// Sends the guest a `SIGCHLD` that may have been lost. The deputy discards the `SIGCHLD` of children
+    /// hidden from the guest, but the kernel may have merged another child's `SIGCHLD` into the discarded
+    /// one. `swallowed` says whether a signal was discarded; if not, this does nothing.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

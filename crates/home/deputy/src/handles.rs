@@ -56,8 +56,9 @@ impl Handle {
         }
     }
 
-    /// Returns whether the file is eligible for write-behind or read-ahead: a writable pipe, terminal or
-    /// regular file, or the read end of an anonymous pipe, which others cannot open by name.
+    /// Returns whether home's daemon may buffer writes or read ahead on this file. Writes can be buffered for
+    /// pipes, terminals and regular files. Read-ahead needs an anonymous pipe, since other processes could
+    /// open a FIFO by name.
     pub fn is_streamable(&self) -> bool {
         let is_nameless = || {
             let name = proc::link(&format!("self/fd/{}", self.file.as_raw_fd()));
@@ -132,9 +133,9 @@ impl Handles {
         Some(removed)
     }
 
-    /// Keeps the unused descriptor `file` open until the guest closes a descriptor of the same regular file,
-    /// since closing it earlier would release the guest's record locks. Closes `file` now if this table has
-    /// no descriptor of that file.
+    /// Keeps the unused descriptor `file` open, because closing it would release the guest's record locks. It
+    /// stays open until the guest closes a descriptor of the same regular file. If this table has no such
+    /// descriptor, `file` is closed now.
     pub fn pin(&mut self, file: Arc<OwnedFd>) {
         if self.has_file(file.as_fd()) {
             self.pinned.push(file);
@@ -150,7 +151,8 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
-    /// Replaces the descriptor of `handle` with a duplicate, and returns the old descriptor.
+    /// Stores `file` as the deputy's descriptor for the id `handle`, and returns the old descriptor. `file`
+    /// must be a duplicate of the old one.
     pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {
         let object = self.open.get_mut(&handle)?;
         Some(std::mem::replace(&mut object.file, Arc::new(file)))

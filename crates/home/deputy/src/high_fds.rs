@@ -8,8 +8,8 @@ use rustix::process::{Resource, getrlimit};
 /// highest number and is copied on every fork.
 const FIRST: u64 = 220;
 
-/// Number of descriptor numbers just below `RLIMIT_NOFILE` that the deputy uses for its own descriptors if
-/// that limit is too low for their usual range.
+/// Number of descriptor slots for the deputy's internal use when `RLIMIT_NOFILE` is low. Internal descriptors
+/// normally start at `FIRST`; under a low limit, they take the last slots below the limit.
 const COUNT_MAX: u64 = 24;
 
 /// Moves a descriptor to the high-numbered internal range, close-on-exec. Returns the original on failure.
@@ -22,8 +22,8 @@ pub fn dup_to_high_fd(descriptor: impl AsFd) -> Option<OwnedFd> {
     rustix::io::fcntl_dupfd_cloexec(descriptor, first()).ok()
 }
 
-/// Fills the free low descriptor numbers with duplicates of `filler`, so that the next file is opened above
-/// the range that a job normally uses.
+/// Fills the free low descriptor numbers with duplicates of `filler`. Until the duplicates are dropped, new
+/// descriptors get numbers above those that a job normally uses.
 pub fn occupy_low_numbers(filler: impl AsFd) -> Vec<OwnedFd> {
     let first = first();
     let copies = std::iter::from_fn(|| rustix::io::fcntl_dupfd_cloexec(&filler, 0).ok());

@@ -113,8 +113,8 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that the deputy increments before it dequeues signals or epoll events. It warns home's
-    /// daemon that the deputy may hold events that it has not forwarded yet.
+    /// An eventfd that warns home's daemon of signals or epoll events still to be forwarded. The deputy
+    /// increments it before dequeuing them, so that the daemon does not let later events overtake them.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -230,8 +230,8 @@ impl Deputy {
         let _ = channel::send_control(self.channel.as_fd(), id, make().borrow(), descriptor);
     }
 
-    /// Forwards pending signals and readiness events, so that a guest that receives data from a process at
-    /// home also observes that process's earlier actions. The caller must hold `send_lock`.
+    /// Forwards pending signals and poll events to the guest. This preserves ordering: if a process at home
+    /// sends a signal and then data, the guest must get the signal first. The caller must hold `send_lock`.
     fn forward_events(&self) -> Result<(), ChannelError> {
         self.forward_signals()?;
         if !self.readiness.has_events() {
@@ -262,8 +262,8 @@ impl Deputy {
         })
     }
 
-    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. Notifies
-    /// the daemon before and after, so that no later event reaches the guest ahead of these.
+    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. The daemon
+    /// is told when this starts and ends, so that it does not let newer events reach the guest first.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

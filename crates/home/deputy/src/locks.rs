@@ -16,7 +16,8 @@ use afield_proto::messages::{FromDeputy, LockRecord, LockRequest};
 use crate::Deputy;
 use crate::workers::Worker;
 
-/// The files on which the guest holds or held record locks, keyed by inode id and access mode.
+/// The descriptors on which the deputy takes POSIX record locks for its guest. They are keyed by FUSE inode
+/// ID and access mode, and stay open after an unlock.
 #[derive(Debug, Default)]
 pub struct LockFiles {
     files: HashMap<(u64, u32), Arc<OwnedFd>>,
@@ -34,9 +35,11 @@ impl LockFiles {
         self.files.iter().map(|((_, access), file)| (*access, file))
     }
 
-    /// Updates the FUSE inode IDs of the guest's record-locked files after a migration, given `(old, new)`
-    /// pairs. Removes and returns the descriptors that are left without an ID, because the guest now accesses
-    /// their files through the deputy instead of FUSE, or not at all.
+    /// Updates the FUSE inode IDs of the guest's record-locked files after a migration. `nodes` holds `(old,
+    /// new)` pairs.
+    ///
+    /// Removes and returns the descriptors that are left without an ID. The guest no longer reaches those
+    /// files through FUSE: it uses them through the deputy, or not at all.
     pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
         let mut unknown = Vec::new();
         for ((node, access), file) in std::mem::take(&mut self.files) {

@@ -24,22 +24,22 @@ use crate::high_fds::dup_to_high_fd;
 use crate::run::device_named;
 use crate::{Deputy, move_to_high_fd};
 
-/// Number of descriptors below `RLIMIT_NOFILE` that are reserved for the guest's opens. The `O_PATH`
-/// descriptors that merely show its files to `lsof` must not use them up.
+/// Number of descriptor slots that the deputy keeps free for the guest's future opens. The deputy also opens
+/// descriptors merely to show the guest's files to `lsof`, but stops doing so this far below `RLIMIT_NOFILE`.
 const RESERVED_DESCRIPTORS: usize = 64;
 
-/// The guest's descriptor table as reported by the node, and the `O_PATH` descriptors that make its files
-/// visible in the deputy's `/proc/PID/fd`.
+/// Makes the guest's open files appear in the deputy's `/proc/PID/fd`, for tools such as `lsof`. The node
+/// reports the guest's descriptor table, and the deputy opens matching `O_PATH` descriptors.
 #[derive(Debug, Default)]
 pub struct Mirror {
     guest: BTreeMap<u32, DescriptorTarget>,
     /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`, keyed by the guest's
     /// descriptor number. Their own numbers may differ.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
-    /// Guest descriptor numbers whose files do not appear in the deputy's descriptor table yet.
+    /// The guest's descriptor numbers that the deputy has yet to make visible to `lsof`.
     missing: BTreeSet<u32>,
-    /// The outstanding request to the agent for an `O_PATH` descriptor: the guest's descriptor number and the
-    /// file that it refers to.
+    /// The guest's descriptor number and file that the deputy will next make visible to `lsof`. Set while the
+    /// deputy waits for home's daemon to send an `O_PATH` descriptor of that file.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
@@ -75,8 +75,9 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Installs the `O_PATH` descriptor that the agent returned for one of the guest's open files, if it is
-    /// still needed, and requests the next one.
+    /// Makes one of the guest's open files visible to `lsof`, then requests the next. `way` is the `O_PATH`
+    /// descriptor that the deputy asked home's daemon for. It is dropped if no longer needed, as when the
+    /// guest has closed the file meanwhile.
     pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)
@@ -88,8 +89,8 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Asks the agent for an `O_PATH` descriptor of the next guest file that is missing from the deputy's
-    /// descriptor table.
+    /// Asks home's daemon for an `O_PATH` descriptor of another of the guest's open files. The deputy holds
+    /// such descriptors so that `lsof` shows the files. Only one request is outstanding at a time.
     fn request_next(&mut self, deputy: &Deputy) {
         while self.requested.is_none()
             && self.has_capacity(deputy)
@@ -102,8 +103,8 @@ impl Mirror {
         }
     }
 
-    /// Returns whether the descriptor limit leaves enough free slots to show one more of the guest's files in
-    /// the deputy.
+    /// Returns whether the deputy can spare another descriptor for showing a guest's file to `lsof`. Such
+    /// descriptors count against `RLIMIT_NOFILE`, so they must not crowd out the guest's real opens.
     fn has_capacity(&self, deputy: &Deputy) -> bool {
         let (limit, _) = process::limit(libc::RLIMIT_NOFILE);
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
@@ -162,8 +163,8 @@ impl Mirror {
         }
     }
 
-    /// Opens the deputy's file `handle` again with `O_PATH`, as descriptor `number`. Tools such as `lsof`
-    /// then show the duplicate descriptor that the guest has at that number.
+    /// Makes the guest's duplicate descriptor `number` visible to tools such as `lsof`. The deputy holds the
+    /// file only once, under the id `handle`, so it opens an extra `O_PATH` descriptor at `number`.
     fn show_object(&mut self, deputy: &Deputy, number: u32, handle: u64) {
         let Some(object) = lock(&deputy.handles).get(handle) else {
             return;
@@ -180,8 +181,8 @@ impl Mirror {
         }
     }
 
-    /// Shows a device that the guest opened on the node, such as `/dev/null`, as an `O_PATH` descriptor in
-    /// the deputy.
+    /// Makes a guest's open device, such as `/dev/null`, visible to `lsof` at home. The guest opened the
+    /// device on the node, so the deputy opens a matching `O_PATH` descriptor at `number`.
     fn show_device(&mut self, deputy: &Deputy, number: u32, minor: u32) {
         let Some(name) = device_named(minor).filter(|_| self.has_capacity(deputy)) else {
             return;

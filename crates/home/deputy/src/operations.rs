@@ -35,8 +35,8 @@ pub(crate) struct Operation {
     pub(crate) op: HandleOp,
     number: u64,
     pub(crate) handle: Handle,
-    /// Number of leading bytes of this write to skip, because the program already wrote them before its node
-    /// failed and it was restarted.
+    /// Number of bytes to skip at the start of this write. The program has been restarted after a node
+    /// failure, and its earlier run already wrote them.
     pub(crate) delivered: usize,
     /// The file offset, or -1 to use the shared file position.
     offset: i64,
@@ -138,8 +138,8 @@ impl Operation {
         self.handle.save_error(errno);
     }
 
-    /// Returns the id, in the deputy's table of open files, of the file on which the guest requested this
-    /// operation.
+    /// Returns the id of the file on which this operation acts. The id is a key into the deputy's table of
+    /// open files.
     pub(crate) fn number(&self) -> u64 {
         self.number
     }
@@ -149,7 +149,7 @@ impl Operation {
         self.offset
     }
 
-    /// Returns whether the open file on which this I/O acts is of kind `sort` and was created by the guest.
+    /// Returns whether this operation's file is of kind `sort` and was created by the guest.
     pub(crate) fn is_guest_created(&self, sort: FileKind) -> bool {
         self.handle.guest_created && self.handle.kind == sort
     }
@@ -408,8 +408,8 @@ impl Deputy {
         }
     }
 
-    /// Locates and validates the buffer of a guest's read or write in the memory shared with the node.
-    /// Returns `None` if the request does not use that memory; I/O on regular files must not.
+    /// Locates a guest's I/O buffer in the memory shared with the node. Returns `None` if the I/O does not
+    /// use shared memory. Fails with `EINVAL` if the buffer is out of bounds or the file is a regular file.
     fn shared_memory(
         &self,
         header: &HandleHeader,
@@ -716,9 +716,9 @@ impl Deputy {
         self.answer_operation_with(operation.id, Ok(i64::from(found.bits())), &[], known);
     }
 
-    /// Reopens the `O_PATH` descriptor `file` with `flags` for the guest, and stores the result under the id
-    /// `handle`. Without `flags`, stores `file` itself. Uses a worker thread, since opening a file such as a
-    /// FIFO may block.
+    /// Opens a file for the guest, and stores the descriptor under the id `handle`. With `flags`, the
+    /// `O_PATH` descriptor `file` is reopened; without, `file` is stored as it is. Uses a worker thread,
+    /// since opening a file such as a FIFO may block.
     pub(crate) fn open(
         self: &Arc<Self>,
         id: u64,

@@ -32,12 +32,12 @@ pub struct Readiness {
     /// The epoll instance, created on the first poll because most guests never poll a file at home.
     epoll: OnceLock<OwnedFd>,
     watched: Mutex<Watched>,
-    /// Handles whose readiness the agent watches instead of the deputy.
+    /// The ids of the guest's sockets that home's daemon polls instead of the deputy.
     delegated: Mutex<HashSet<u64>>,
 }
 
-/// The files whose poll events the deputy reports to the node. This set stays locked while a file is polled,
-/// so that the results are numbered in the order in which they were obtained.
+/// The files whose poll events the deputy reports to the node. Each poll result gets a sequence number. This
+/// set stays locked during a poll, so that a newer result always gets a later number.
 #[derive(Debug, Default)]
 struct Watched {
     objects: HashMap<u64, Watch>,
@@ -74,7 +74,8 @@ impl Readiness {
         self.epoll.get().map(AsFd::as_fd)
     }
 
-    /// Creates the epoll instance before the guest's first poll. Returns `None` if it already exists.
+    /// Creates and returns the deputy's epoll instance, or returns `None` if it already exists. Call before
+    /// polling a file for the guest.
     pub fn init_epoll(&self) -> io::Result<Option<&OwnedFd>> {
         if self.epoll.get().is_some() {
             return Ok(None);
@@ -119,8 +120,8 @@ impl Readiness {
         (ready, known)
     }
 
-    /// Polls `file`, the deputy's open file `handle`, so that the reply to a guest's I/O on it can include
-    /// the ready events. Returns an empty result unless the deputy is watching that file for the node.
+    /// Polls `file` after a guest's I/O, so that the reply can include the ready events. `handle` is the
+    /// file's id. The result is empty unless the deputy already reports this file's events to the node.
     pub fn sample_for_reply(&self, handle: u64, file: BorrowedFd<'_>) -> ReadinessSample {
         if !self.is_pushed(handle) {
             return ReadinessSample::default();
@@ -133,9 +134,11 @@ impl Readiness {
         self.arm_missing(&mut watched, handle, file, ready)
     }
 
-    /// Makes epoll watch `file` for the events missing from `ready`, the result of a recent poll. Any that
-    /// have occurred since that poll fire at once. Returns `ready` with a sequence number, for sending to the
-    /// node.
+    /// Makes epoll watch `file` for the events that were not `ready` at its last poll. An event that has
+    /// occurred since then fires at once.
+    ///
+    /// Returns `ready` with a sequence number, for sending to the node. The result is empty if the connection
+    /// is broken or cannot be watched.
     fn arm_missing(
         &self,
         watched: &mut Watched,
@@ -194,19 +197,19 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the deputy reports poll events on its open file `handle` to the node without being
-    /// asked.
+    /// Returns whether the deputy sends the node unsolicited poll events for the file `handle`. It does so
+    /// for files that a guest opened, unless home's daemon polls them instead.
     fn is_pushed(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }
 
-    /// Returns the handles whose readiness the agent, rather than the deputy, reports to the node. A forked
-    /// child deputy inherits this set.
+    /// Returns the ids of the guest's sockets that home's daemon polls instead of the deputy. A forked child
+    /// deputy inherits this set.
     pub fn delegated(&self) -> HashSet<u64> {
         lock(&self.delegated).clone()
     }
 
-    /// Records in a child deputy the inherited handles whose readiness the agent already reports to the node.
+    /// Tells a new child deputy which inherited sockets home's daemon already polls. `left` holds their ids.
     pub fn inherit(&self, left: HashSet<u64>) {
         *lock(&self.delegated) = left;
     }

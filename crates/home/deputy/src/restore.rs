@@ -30,8 +30,8 @@ use rustix::io::Errno;
 
 use crate::Deputy;
 
-/// Returns the first descriptor number at which a program migrating home gets its memory-mapped files: above
-/// all `descriptors`, and at least 3.
+/// Returns the first descriptor number to use for memory-mapped files when a guest migrates home. The number
+/// is higher than all of the guest's own `descriptors`, and at least 3.
 pub fn first_mapped(descriptors: &[Descriptor]) -> u32 {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest.map_or(3, |number| number.saturating_add(1).max(3))
@@ -49,11 +49,11 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    /// Opens the guest's files and forks a process to test the restore. Returns the deputy's credentials and
-    /// a socket to that process, or a description of what failed.
+    /// Opens the guest's files and forks a process to test the guest's migration home. Returns the deputy's
+    /// credentials and a socket to the trial process, or a description of what failed.
     ///
-    /// The process writes its pid to the socket when ready, executes the program when it reads a byte, and
-    /// writes an errno if that fails.
+    /// When ready, the trial process writes its pid to the socket and waits for one byte. It then executes
+    /// the guest's program, and writes an errno if that fails.
     pub(crate) fn prepare(
         &mut self,
         deputy: &Deputy,
@@ -156,9 +156,9 @@ struct PreparedExec {
     /// All of the deputy's descriptors of files with record locks. Closing or overwriting any of them would
     /// release the locks.
     pinned: Vec<Arc<OwnedFd>>,
-    /// Additional descriptors that the program needs for record-locked files, each with an `O_PATH`
-    /// descriptor to open it from. They are opened last, directly at their target numbers, since moving or
-    /// closing one would drop the locks.
+    /// Descriptors to open last when a guest migrates home, because their files have record locks. Moving or
+    /// closing such a descriptor would drop the locks, so each is opened directly at its final number. An
+    /// entry holds that number, the guest's descriptor state and an `O_PATH` descriptor of the file.
     late: Vec<(RawFd, Inherited, OwnedFd)>,
     program: CString,
     /// A descriptor number above all those needed for the restored program's open and mapped files.
@@ -251,8 +251,8 @@ impl PreparedExec {
         }
     }
 
-    /// Returns an `O_PATH` descriptor of the file that the guest's descriptor `object` refers to. Returns
-    /// `None` unless the guest holds POSIX record locks on that file.
+    /// Returns a file's `O_PATH` descriptor if the guest holds POSIX record locks on the file. `object`
+    /// describes the guest's descriptor of that file.
     fn locked_path<'a>(&'a self, object: &Inherited, files: &'a [OwnedFd]) -> Option<&'a OwnedFd> {
         match *object {
             Inherited::Duplicate { number } => {
@@ -289,9 +289,9 @@ impl PreparedExec {
         Ok(())
     }
 
-    /// Returns the descriptor that the deputy already has for `object`, a file of the guest that is migrating
-    /// home, if the guest holds record locks on it. `is_open` means that the guest has the file open, not
-    /// just mapped.
+    /// Finds the deputy's existing descriptor for a file on which the guest holds record locks. A guest that
+    /// migrates home reuses this descriptor, since closing it would release the locks. `is_open` means that
+    /// the guest has the file `object` open, not just mapped.
     fn find_locked(
         &self,
         deputy: &Deputy,
@@ -352,8 +352,11 @@ impl PreparedExec {
         }
     }
 
-    /// Sets up the descriptors of a program that is migrating home and executes it, returning the errno on
-    /// failure. The extra descriptor `own` stays open until the exec.
+    /// Executes the program of a guest that is migrating home, after setting up its descriptors. Returns the
+    /// errno on failure.
+    ///
+    /// Only the child process that tests the migration passes `own`, its socket to home's daemon. That socket
+    /// stays open until the exec.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);

@@ -34,8 +34,8 @@ const SI_KERNEL: i32 = 0x80;
 #[derive(Debug)]
 pub struct SignalDescriptor {
     descriptor: OwnedFd,
-    /// Number of threads that have `SIGTTIN` and `SIGTTOU` unblocked, respectively; see
-    /// [`SignalDescriptor::with_job_control`].
+    /// Two counts: the threads with `SIGTTIN` unblocked, and those with `SIGTTOU` unblocked. A thread
+    /// unblocks these signals while it accesses a terminal; see [`SignalDescriptor::with_job_control`].
     job_control: Mutex<[u32; 2]>,
     /// Maps the deputy's `O_ASYNC` descriptors to the guest's descriptor numbers, for translating `si_fd`.
     guest_fds: Mutex<HashMap<RawFd, i32>>,
@@ -82,7 +82,8 @@ impl SignalDescriptor {
         signals::have_caught() || !matches!(poll(&mut polls, Some(&now)), Ok(0))
     }
 
-    /// Dequeues all signals pending for the calling thread or the process and passes them to `each`.
+    /// Dequeues the deputy's pending signals, and calls `each` with the siginfo of every one. This covers
+    /// signals sent to the process and those sent to the calling thread.
     pub fn take<E>(&self, mut each: impl FnMut(&[u8; INFO_BYTES]) -> Result<(), E>) -> Result<(), E> {
         let caught = signals::take_caught();
         for signal in 1..=64 {
@@ -151,9 +152,9 @@ impl SignalDescriptor {
         result
     }
 
-    /// For each job-control signal in `catch` (`SIGTTIN`, `SIGTTOU`), applies `change` to the number of
-    /// threads that have it unblocked. While that number is non-zero, the signal goes to a handler instead of
-    /// the `signalfd`.
+    /// Updates the counts of threads that have `SIGTTIN` and `SIGTTOU` unblocked. `catch` selects the
+    /// signals, and `change` increments or decrements a count. While a signal's count is non-zero, the signal
+    /// goes to a handler instead of the `signalfd`.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
         let mut users = lock(&self.job_control);
         let mut caught = 0;

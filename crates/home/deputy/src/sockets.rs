@@ -359,8 +359,8 @@ impl SendState {
         )
     }
 
-    /// Returns a message's ancillary data, with the indices into `files` in its `SCM_RIGHTS` entries replaced
-    /// by descriptor numbers.
+    /// Builds the ancillary data for a guest's `sendmsg`. In `SCM_RIGHTS` entries, the node sends indices
+    /// into `files`; they are replaced by the deputy's descriptor numbers.
     fn control(&self, message: &Outgoing<'_>) -> Result<Vec<u8>, i32> {
         let mut control = message.control.to_vec();
         for piece in sockets::controls(message.control)? {

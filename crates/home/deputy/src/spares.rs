@@ -40,7 +40,8 @@ use crate::signals::Dispositions;
 use crate::waits::parse_sigchld;
 use crate::{Deputy, DeputyConfig, Handles, handles, move_to_high_fd};
 
-/// Timeout for sending the inherited state to a pre-forked deputy, which may have been stopped.
+/// Timeout for sending a pre-forked deputy the state that it inherits from its parent. If the pre-forked
+/// deputy has been stopped, the send could otherwise block forever.
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for an unused pre-forked deputy to exit before killing it.
@@ -57,13 +58,12 @@ const TITLE: &[u8] = b"afield: ready for a fork\0";
 #[derive(Debug, Default)]
 pub(crate) struct Spares(Mutex<HashMap<u32, OwnedFd>>);
 
-/// The message in which a deputy whose guest has forked sends the child's inherited state to a pre-forked
-/// deputy. It is followed by a descriptor for each open file in `objects`, then one for the working
-/// directory.
+/// The state that a pre-forked deputy inherits from its parent deputy. The parent sends this message when its
+/// guest forks. Descriptors follow it: one for each entry of `objects`, then one for the working directory.
 #[derive(Debug, Serialize, Deserialize)]
 struct Inheritance {
     objects: Vec<(u64, RawFd, handles::FileKind, bool)>,
-    /// Connections whose readiness is reported to the node by the agent instead of the deputy.
+    /// The ids of the inherited sockets that home's daemon polls instead of the deputy.
     delegated: HashSet<u64>,
     umask: u32,
     dispositions: Dispositions,
@@ -93,8 +93,8 @@ struct IdleSpare {
     /// The socket connected to the parent deputy.
     parent: OwnedFd,
     signals: OwnedFd,
-    /// The signals that this pre-forked deputy read most recently while waiting for a guest. They are kept
-    /// for that guest, which the node may have forked before the deputy learns of it.
+    /// The latest signals that this pre-forked deputy received while idle. The node may already have forked
+    /// the deputy's guest without the deputy knowing, so the signals are saved for that guest.
     early: Vec<[u8; INFO_BYTES]>,
     /// Sockets to the deputies that this pre-forked deputy has pre-forked in turn, by pid.
     spares: HashMap<u32, OwnedFd>,
@@ -150,15 +150,16 @@ fn end(spares: Vec<(u32, OwnedFd)>) {
     }
 }
 
-/// Terminates the children of an idle pre-forked deputy and discards the resulting `SIGCHLD` signals.
+/// Terminates the given children of this idle pre-forked deputy. Also discards the resulting `SIGCHLD`
+/// signals, which the deputy's future guest must not see.
 fn end_own(spares: Vec<(u32, OwnedFd)>) {
     end(spares);
     while signals::take_pending(signals::only(libc::SIGCHLD)).is_some() {}
 }
 
 impl IdleSpare {
-    /// Blocks this pre-forked deputy until its guest is forked. Exits instead if the deputy is no longer
-    /// needed.
+    /// Waits until this pre-forked deputy is assigned a newly forked guest. Exits instead if the deputy is no
+    /// longer needed.
     fn wait(mut self) -> Self {
         loop {
             match self.step() {
@@ -172,8 +173,8 @@ impl IdleSpare {
         }
     }
 
-    /// Handles one message from the agent, or polls once. Returns `true` once the guest that this pre-forked
-    /// deputy will serve has been forked.
+    /// Runs one iteration of an idle pre-forked deputy's event loop. It handles one message from home's
+    /// daemon, or polls once. Returns `true` when the deputy has been assigned a newly forked guest.
     fn step(&mut self) -> Result<bool, ChannelError> {
         if let Some(frame) = self.incoming.next_frame()? {
             if frame.kind != Kind::Control {
@@ -212,8 +213,8 @@ impl IdleSpare {
         Ok(false)
     }
 
-    /// Makes this idle pre-forked deputy pre-fork a child of its own, in case its future guest forks too.
-    /// Sends the child's pid to home's daemon in reply to request `id`.
+    /// Pre-forks a child of this deputy, which is itself pre-forked and still idle. The child will be needed
+    /// if this deputy's future guest forks. Its pid goes to home's daemon in reply to request `id`.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {
@@ -295,8 +296,8 @@ impl Deputy {
         }
     }
 
-    /// Turns a pre-forked process into the deputy of a newly forked guest. `self` is the parent deputy's
-    /// state at the time of the pre-fork.
+    /// Turns this pre-forked process into the deputy of a newly forked guest. `self` is the parent deputy's
+    /// state, as copied when this process was forked.
     fn become_child(&self, spare: IdleSpare, mut lead: MainLoop) -> Next {
         // On failure the agent sees the channel close and kills the guest.
         let Ok((inheritance, handles)) = spare.inherit() else {

@@ -82,8 +82,9 @@ impl Terminal {
         })
     }
 
-    /// Enables canonical mode and echo in the saved modes. A program migrated after its start may already
-    /// have changed the modes, and the originals are unknown.
+    /// Enables canonical mode and echo in the terminal settings that afield restores after a failure. Used
+    /// when a running program migrates to a node. The program may already have changed the settings, so the
+    /// originals are unknown.
     pub fn with_canonical_mode(mut self) -> Self {
         let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
         let input = libc::ICRNL | libc::IXON;
@@ -118,8 +119,8 @@ impl Deputy {
         });
     }
 
-    /// Waits briefly for running child deputies to exit. Once this process exits, its parent assumes that the
-    /// job no longer uses the terminal.
+    /// Waits briefly for child deputies to exit, skipping stopped ones. They should exit first: once this
+    /// deputy exits, its parent (such as a shell) assumes that the job no longer uses the terminal.
     fn await_children(&self) {
         let deadline = Instant::now() + CHILDREN_TIMEOUT;
         for child in self.children.pids() {

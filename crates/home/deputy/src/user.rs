@@ -9,8 +9,8 @@ use afield_home_sys::thread::lock;
 use crate::Deputy;
 use crate::handles::FileKind;
 
-/// How long standard error stays open after the guest closes it. The close may result from the guest's death,
-/// whose cause the agent may report next.
+/// How long the deputy keeps standard error open after the guest closes it. The guest may have died, in which
+/// case the deputy still has to print the cause once home's daemon reports it.
 const STDERR_LINGER: Duration = Duration::from_millis(100);
 
 /// Keeps the job's standard error open briefly after the guest closes it, so that the deputy can still print
@@ -19,7 +19,8 @@ const STDERR_LINGER: Duration = Duration::from_millis(100);
 pub(crate) struct ClosedStderr(Mutex<Option<(Instant, Arc<OwnedFd>)>>);
 
 impl Deputy {
-    /// Keeps a file that the guest has closed open for `STDERR_LINGER` if it is standard error.
+    /// Delays closing the guest's standard error by `STDERR_LINGER`; other files are not delayed. If the
+    /// guest has died, the deputy can then still print the cause.
     pub(crate) fn keep_if_stderr(&self, handle: u64, file: Arc<OwnedFd>) {
         if self.stderr() == Some(handle) {
             *lock(&self.closed_stderr.0) = Some((Instant::now() + STDERR_LINGER, file));
@@ -51,8 +52,8 @@ impl Deputy {
         }
     }
 
-    /// Prints a message about a node's outage to standard error, unless that is the job's terminal, which is
-    /// notified separately.
+    /// Prints a message about a node's outage to the job's standard error. Does nothing if that is the job's
+    /// terminal, which gets the message separately, or if the write would block.
     pub(crate) fn print_outage(&self, text: &str) {
         let stderr = self.stderr().and_then(|stderr| lock(&self.handles).get(stderr));
         // Blocking on a full pipe would keep the job from leaving its node.

@@ -40,9 +40,8 @@ pub struct Children {
 struct ChildTable {
     /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
-    /// The deputy's children that the guest's `wait` must not report, such as those of cancelled forks. A pid
-    /// stays listed after it is reaped, because the thread whose `wait` returned it may not have checked this
-    /// set yet.
+    /// Child deputies to hide from the guest's `wait`, such as those of cancelled forks. A pid stays here
+    /// after it is reaped, because a thread consults this set only after its `wait` has returned.
     hidden: HashSet<u32>,
     /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
     /// signal.
@@ -60,8 +59,9 @@ impl Children {
         known.usages.insert(pid, None);
     }
 
-    /// Records the child state change that a `SIGCHLD` from home's kernel reports; ignores other signals.
-    /// Returns `false` if the guest already received a [synthesized copy](Self::should_synthesize).
+    /// Records a `SIGCHLD` from home's kernel, and returns whether to forward it to the guest. The result is
+    /// `false` if the deputy has already sent a [synthesized copy](Self::should_synthesize). Other signals
+    /// are always forwarded.
     pub fn record_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = parse_sigchld(info) else {
             return true;
@@ -69,8 +69,9 @@ impl Children {
         lock(&self.table).signalled.insert(pid, (code, false)) != Some((code, true))
     }
 
-    /// Returns whether the deputy should send its guest the `SIGCHLD` in `info`, because that state change of
-    /// the child has not been signalled yet. The kernel drops a `SIGCHLD` while another is pending.
+    /// Returns whether the deputy must generate the `SIGCHLD` in `info` for its guest. The kernel drops a
+    /// `SIGCHLD` while another is pending, so a child's state change can go unreported. Returning true also
+    /// marks this state change as reported.
     pub fn should_synthesize(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = parse_sigchld(info) else {
             return false;
@@ -98,8 +99,8 @@ impl Children {
         self.changed.notify_all();
     }
 
-    /// Stops expecting a resource usage report for child `pid`. The child has migrated home, so no node will
-    /// send one.
+    /// Records that child `pid` has migrated home. A node normally reports a child's resource usage at exit,
+    /// but the deputy must no longer wait for that report.
     pub fn mark_migrated_home(&self, pid: u32) {
         lock(&self.table).usages.remove(&pid);
         self.changed.notify_all();
@@ -142,8 +143,8 @@ impl Children {
         Some(usage)
     }
 
-    /// Stops tracking the deputy's child `pid`, whose exit has already been reported to the guest, and adds
-    /// its resource usage to the total for reaped children. Returns `false` if `pid` is not a child.
+    /// Stops tracking child `pid`, and adds its resource usage to the total for reaped children. Used when
+    /// the guest has already waited for the child on the node. Returns `false` if `pid` is not a child.
     fn take(&self, pid: u32) -> bool {
         let mut known = lock(&self.table);
         known.signalled.remove(&pid);
@@ -201,7 +202,8 @@ struct Wait {
 enum WaitOutcome {
     /// No child has changed state yet.
     Nothing,
-    /// The wait call's return value, which can be sent to the guest unchanged.
+    /// The wait call failed, or reported a child without reaping it. Holds the return value to send to the
+    /// guest.
     Result(i64),
     /// The wait call reaped a child. Holds the call's return value and the child's pid.
     Ended(i64, u32),
@@ -289,9 +291,9 @@ impl Wait {
 }
 
 impl Deputy {
-    /// Reaps the child deputy `pid`, whose guest's exit has already been reported to this deputy's guest. If
-    /// the child does not exit promptly, for example because it is stopped, kills it; no process observes its
-    /// exit status.
+    /// Reaps the child deputy `pid`. The guest has already waited for that child on the node. Kills the child
+    /// deputy if it does not exit promptly, for example because it is stopped. That is harmless, since no
+    /// process observes its exit status.
     pub(crate) fn reap(&self, pid: u32) {
         if self.children.take(pid) {
             process::await_end(pid, EXIT_TIMEOUT);

@@ -64,8 +64,8 @@ pub struct Worker<'a> {
 }
 
 impl Worker<'_> {
-    /// Runs a potentially blocking call. `EINTR` (or `-EINTR`) indicates cancellation only if
-    /// [`cancelled`](Self::cancelled) returns true.
+    /// Runs a potentially blocking system call on this worker thread. The call can fail with a spurious
+    /// `EINTR` (or `-EINTR`); check [`cancelled`](Self::cancelled) to see whether it was really cancelled.
     pub fn wait<T>(&mut self, call: impl FnOnce(&Flag) -> T) -> T {
         self.gate = None;
         let result = call(&self.flag);

@@ -17,7 +17,7 @@ use std::sync::OnceLock;
 pub struct Incarnation {
     /// Random identifier of the home.
     pub home: u64,
-    /// Counter that increases with each new agent of the home.
+    /// A counter that increases each time home's daemon starts.
     pub epoch: u64,
 }
 
@@ -31,8 +31,8 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// Gives this agent an epoch number above those of all earlier agents that used the runtime directory
-    /// `directory` since boot.
+    /// Assigns this run of home's daemon its epoch number. The number is higher than that of every earlier
+    /// daemon in the same runtime `directory` since boot, so nodes can recognize a restart.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
         // A process keeps its first incarnation.
@@ -52,8 +52,8 @@ impl Incarnation {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// Increments the epoch, a count of agent starts stored in `directory`. Starts over with a new home
-    /// identifier if the stored count is unusable or its boot id differs from `boot`.
+    /// Increments the count of daemon starts (the epoch) stored in `directory`. If the stored count is
+    /// unusable or has a boot id other than `boot`, counting restarts at 1 and home gets a new random id.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();

@@ -388,8 +388,9 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
 }
 
-/// Sends a node the secret from an invitation that it issued, so that it authorizes this home's key, labelled
-/// with `remark`. Tries the invitation's addresses in turn, and returns the first at which the node answered.
+/// Redeems a node's invitation, so that the node authorizes home's key. Home sends the invitation's secret,
+/// with `remark` as a label for the key. Tries the invitation's addresses in turn, and returns the first at
+/// which the node answered.
 pub fn redeem(
     invitation: &Invitation,
     name: &str,
@@ -450,8 +451,8 @@ pub struct EmbeddedLink {
     pub theirs: OwnedFd,
     /// Memory shared between the agent and a node on the home machine.
     pub area: Option<OwnedFd>,
-    /// Home's end of the socket over which the agent passes guests' connected sockets to a node on the home
-    /// machine.
+    /// Home's end of a socket for passing descriptors to a node on the same machine. It lets that node use
+    /// guests' connected sockets directly.
     pub fd_channel: FdChannel,
 }
 

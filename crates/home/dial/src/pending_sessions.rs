@@ -74,8 +74,9 @@ pub struct PendingSession {
 }
 
 impl PendingSession {
-    /// Records the link of a session that is being set up, so that agent shutdown can close it and stop its
-    /// maintenance thread. Closes it at once if shutdown has begun.
+    /// Registers a node connection that is still being set up. If home's daemon shuts down, it can then close
+    /// the connection and stop the connection's background thread. If shutdown has already begun, that
+    /// happens at once.
     pub fn set_link(&self, link: &Carrier) {
         let over = {
             let mut state = self.all.lock();

@@ -186,8 +186,8 @@ impl MountSnapshot {
         &self.systems.names
     }
 
-    /// Returns the device numbers of the first `count` file systems announced to the node, in that order.
-    /// Guests see these as separate devices.
+    /// Returns the device numbers of the file systems that guests see as separate devices. The node supports
+    /// only `count` of them, so these are the first `count` announced to it, in order.
     pub fn separate_devices(&self, count: u32) -> Vec<u64> {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()

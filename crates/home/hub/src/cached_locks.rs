@@ -14,8 +14,10 @@ use afield_link::secure::{Fingerprint, Identity};
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// The distributed locks that this home keeps until another home wants them. Maps each lock's local name to
-/// the number of times that clients have asked again to keep it.
+/// The distributed locks that this home keeps until another home wants them.
+///
+/// Maps each lock's local name to a count of client requests. The lock's thread checks the count before
+/// exiting, to notice a request that has just arrived.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 
@@ -27,8 +29,8 @@ struct Authority {
 }
 
 impl CachedLocks {
-    /// Starts a thread that acquires a distributed lock from nodes and keeps it for this home's programs
-    /// until another home wants it. Each lock gets at most one thread.
+    /// Starts the thread that caches a distributed lock, unless it is already running. The thread acquires
+    /// the lock from nodes, and keeps it for local programs until another home wants it.
     ///
     /// `line` is the request from [`afield_client::TokenLock`]: `travel HERE name=THERE
     /// nodes=ADDRESS/KEY,...`. `HERE` is the lock's name at home, and `THERE` its name on the nodes.
@@ -86,7 +88,7 @@ impl CachedLocks {
     }
 }
 
-/// Connects to all lock-granting nodes in parallel.
+/// Connects in parallel to the nodes that act as a distributed lock's servers.
 fn connect(authorities: &[Authority], identity: &Identity) -> Vec<Result<Hub, Error>> {
     std::thread::scope(|scope| {
         let connecting: Vec<_> = authorities

@@ -38,28 +38,28 @@ use super::client::{Client, Role};
 use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
 
-/// Number of a mailbox's messages that home relays before it lets the writer's node send directly to the
-/// reader's. The threshold doubles each time home has to resume relaying, unless the writer or reader has
-/// migrated.
+/// Number of messages that home relays before a mailbox switches to direct node-to-node delivery. If home has
+/// to resume relaying, the threshold doubles. The raised threshold is ignored after the sender or receiver
+/// has migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Timeout for handing a receiving guest's message-queue connection over to its node. It applies separately
-/// to waiting until no message is in flight and to waiting for the node's confirmation.
+/// Timeout for a step in switching a mailbox to direct node-to-node delivery. It applies to two steps
+/// separately: waiting until no message is in flight, and waiting for the receiver's node to confirm.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of barrier messages queued for one node. Nodes send each other barriers through home, so
 /// that their direct messages cannot overtake earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
-/// A node's report to home about a message-queue connection that the node has taken over, or about its direct
-/// connection to another node.
+/// A node's report to home about the direct delivery of mailbox messages. It concerns either a guest's
+/// mailbox connection or a node-to-node connection.
 #[derive(Debug)]
 pub struct CircuitMessage {
     /// The ID of home's session with the node that sent this report.
     pub session: u64,
-    /// The ID of the connection that the node reports on: either one to another node, or a guest's connection
-    /// to a mailbox. For direct delivery route `n`, the sending guest's connection has ID `2 * n` and the
-    /// receiving guest's has the next ID.
+    /// The ID of the connection that this report concerns. Depending on `event`, this is a node-to-node
+    /// connection or a guest's mailbox connection. Mailbox connections are numbered in pairs: `2 * n` for the
+    /// sender and `2 * n + 1` for the receiver, where `n` is their `Circuit`'s number.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -69,18 +69,18 @@ pub enum CircuitEvent {
     /// The node has taken over a guest's connection to a mailbox. Home receives no more messages on that
     /// connection.
     Lent,
-    /// The node asks home to take back a guest's message-queue connection, because the node can no longer
-    /// serve it.
+    /// The node asks home to resume serving a guest's mailbox connection. The node had taken it over to
+    /// deliver messages directly, but can no longer do so.
     RecallRequested,
     /// A guest has read a message of this many bytes from a mailbox, without the message passing through
     /// home.
     MessageRead(u32),
-    /// The node has handed a guest's message-queue connection back to home. Carries the connection's state as
-    /// an encoded [`EndpointState`].
+    /// The node has stopped serving a guest's mailbox connection, so that home can resume. Carries the
+    /// connection's state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
-    /// The node asks home to forward this barrier number to another node. Until the barrier arrives, the
-    /// other node delays the messages sent to it directly after the barrier, so that they cannot overtake
-    /// traffic that goes through home.
+    /// The node asks home to forward this barrier number to another node. Barriers keep direct node-to-node
+    /// messages from overtaking traffic through home: the receiving node holds later messages until the
+    /// barrier arrives.
     Mark(u64),
     /// The node-to-node connection was lost.
     PeerLost,
@@ -96,9 +96,9 @@ type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
-    /// Number of ordering barriers queued for this node, counted to enforce a limit. Barriers keep
-    /// node-to-node messages from overtaking traffic through home. Home's other messages to the node need no
-    /// limit, since there are only a few per mailbox.
+    /// Number of barriers waiting to be sent to this node, at most `MARKS_MAX`. Barriers keep direct
+    /// node-to-node messages from overtaking traffic through home. The queue's other messages need no limit,
+    /// since there are only a few per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -134,17 +134,17 @@ enum Stage {
     /// Home has asked the sending guest's node to take over that guest's connection to the mailbox. The node
     /// has not confirmed yet.
     Beginning,
-    /// At this time, the sending guest's node took over that guest's connection to the mailbox. Home hands
-    /// over the receiving guest's connection next, once no message is in flight.
+    /// The sender's node has taken over the sender's mailbox connection. Home hands over the receiver's
+    /// connection next, once no message is in flight. Holds the time at which this stage began.
     Front(Instant),
-    /// At this time, home asked the receiving guest's node to take over that guest's connection to the
-    /// mailbox. The node has not confirmed yet.
+    /// Home has asked the receiver's node to take over the receiver's mailbox connection. The node has not
+    /// confirmed yet. Holds the time of the request.
     Back(Instant),
-    /// The nodes have taken over both the sending and the receiving guest's connection to the mailbox, so
-    /// messages bypass home.
+    /// The mailbox's messages bypass home. The sender's and the receiver's connections are now both served by
+    /// their nodes.
     Both,
-    /// Direct delivery between the nodes is ending. At this time, home asked them to hand back both guests'
-    /// connections to the mailbox.
+    /// Direct node-to-node delivery is ending. Home has asked the nodes to hand back both guests' mailbox
+    /// connections. Holds the time of the request.
     Ending(Instant),
 }
 
@@ -175,8 +175,8 @@ pub(super) struct Circuits {
     routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
-    /// IDs of the clients whose request or disconnect must wait until nodes have handed a mailbox back to
-    /// home.
+    /// IDs of the clients that are waiting for a mailbox's direct delivery to end. While nodes deliver the
+    /// messages themselves, home defers requests and disconnects that concern the mailbox.
     waiting: HashSet<u64>,
     send_queues: RefCell<Vec<SendQueue>>,
 }
@@ -203,9 +203,9 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Forwards the ordering barrier `mark` from another node to the node of `session`, which delays the
-    /// other node's later direct messages until the barrier arrives. If too many barriers are queued, this
-    /// one is dropped and the delayed messages are lost.
+    /// Forwards the barrier `mark` from another node to the node of `session`. The receiving node holds later
+    /// node-to-node messages until the barrier arrives. If too many barriers are queued, this one is dropped
+    /// and the held messages are lost.
     fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -220,8 +220,8 @@ impl Circuits {
         });
     }
 
-    /// Returns true if nodes deliver the messages of the queue named `mailbox` directly, bypassing home, or
-    /// if such delivery is being set up or ended.
+    /// Returns true if `mailbox` uses direct node-to-node delivery, bypassing home. Also true while such
+    /// delivery is being set up or ended.
     fn has(&self, mailbox: &str) -> bool {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
@@ -248,8 +248,8 @@ impl Circuits {
         is_any
     }
 
-    /// Returns true if the client's request `line` must wait because it concerns a mailbox that nodes
-    /// currently serve in place of home. If so, asks those nodes to hand the queue back.
+    /// Returns true if the client's request `line` must wait. Home cannot handle a request for a mailbox
+    /// while nodes deliver its messages directly. In that case, this also asks the nodes to stop.
     pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -281,8 +281,9 @@ impl Circuits {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Returns `true` if home cannot yet close the message-queue connection of a client that has hung up,
-    /// because a node has taken the connection over. If so, asks the node to hand it back.
+    /// Returns `true` if closing a disconnected client's mailbox connection must wait. A node may have taken
+    /// the connection over to deliver messages directly. In that case, this also asks the node to hand it
+    /// back.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -293,9 +294,9 @@ impl Circuits {
 }
 
 impl Service {
-    /// Starts direct node-to-node delivery for a mailbox, if its only clients are one sending and one
-    /// receiving guest and they have exchanged enough messages. `back` is the client ID of the receiver,
-    /// which has just read a message.
+    /// Switches a mailbox to direct node-to-node delivery, if it qualifies. Its only clients must be one
+    /// sending and one receiving guest, and they must have exchanged enough messages. `back` is the client ID
+    /// of the receiver, which has just read a message.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;
@@ -385,8 +386,8 @@ impl Service {
         });
     }
 
-    /// Handles a node's report about a message-queue connection that the node has taken over from home, or
-    /// about its direct connection to another node.
+    /// Handles a node's report about the direct delivery of mailbox messages. The report concerns either a
+    /// guest's mailbox connection or a node-to-node connection.
     pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.routes;
         let text = match message.event {
@@ -406,7 +407,8 @@ impl Service {
         }
     }
 
-    /// Handles a node's report about a message-queue connection that the node has taken over from home.
+    /// Handles a node's report about a guest's mailbox connection. Nodes take such connections over from home
+    /// in order to deliver messages directly.
     fn handle_endpoint_message(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &LentEndpoint| {
@@ -446,9 +448,9 @@ impl Service {
         }
     }
 
-    /// Continues setting up or ending direct node-to-node delivery for each mailbox. Setup hands the
-    /// receiving guest's connection to its node; direct delivery ends once the nodes have handed both guests'
-    /// connections back to home.
+    /// Advances each mailbox's switch to or from direct node-to-node delivery. During setup, hands the
+    /// receiver's connection to its node, or gives up after a timeout. During teardown, resumes relaying at
+    /// home once the nodes have handed both connections back.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];
@@ -487,8 +489,8 @@ impl Service {
         }
     }
 
-    /// Returns the time until the next timeout in setting up or ending direct mailbox delivery between nodes.
-    /// [`advance_circuits`](Self::advance_circuits) must run then.
+    /// Returns the time until [`advance_circuits`](Self::advance_circuits) must handle a timeout. Timeouts
+    /// apply while a mailbox switches to or from direct node-to-node delivery.
     pub(super) fn circuits_due(&self) -> Option<Duration> {
         let due = |circuit: &Circuit| match circuit.stage {
             Stage::Front(since) | Stage::Back(since) => Some(since + SETUP_TIMEOUT),

@@ -51,8 +51,8 @@ pub(super) enum ReplyOutcome {
     /// Home has sent or queued its reply to the client, and should now resume reading from the client's
     /// socket.
     ResumeReading,
-    /// Home must close the client's connection, because the client is not reading or because home's reply
-    /// cannot be expressed on the client's kind of socket.
+    /// Home must close the client's connection. Either the client is not reading, or its socket cannot carry
+    /// this reply: a mailbox socket, for example, has no way to report errors.
     Close,
 }
 
@@ -72,13 +72,14 @@ pub(super) struct Client {
     pub messages_min: u64,
     /// Home's session with the node that most recently took over this client's connection to a mailbox.
     pub lent_to: Option<Weak<dyn Session>>,
-    /// True if home must not send this client the next message from its mailbox, because the client's node
-    /// has already delivered that message.
+    /// True if this client's next mailbox message is a duplicate and must not be sent. The client's node
+    /// delivered that message directly, before home resumed relaying.
     pub skip_next: bool,
-    /// A request from this client that must wait until nodes have handed the mailbox concerned back to home.
+    /// A request from this client that home cannot handle yet. Nodes are delivering the target mailbox's
+    /// messages directly, and must stop first.
     postponed: Option<(String, Vec<u8>)>,
-    /// Messages that the client wrote while its node was serving this connection, and that the node handed
-    /// back undelivered. Home must deliver them.
+    /// Undelivered mailbox messages from this client, left over from direct node-to-node delivery. The nodes
+    /// have returned them, and home must now deliver them.
     packets: VecDeque<Vec<u8>>,
     /// The session of the node where the client runs, if it is a guest.
     pub session: Option<Weak<dyn Session>>,
@@ -88,8 +89,9 @@ pub(super) struct Client {
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// True until the last message that this client sent to a mailbox has been accepted or, for a call,
-    /// answered. Meanwhile, home reads no further messages from the client.
+    /// True while this client's latest mailbox message is outstanding. A plain message is outstanding until
+    /// the mailbox accepts it, and a call until it is answered. Meanwhile, home reads no further messages
+    /// from the client.
     is_sending: bool,
     /// The ID of the message that home has delivered to this client from a mailbox, until the client
     /// acknowledges it.
@@ -130,8 +132,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if a node other than that of `session` was the last to take over this client's
-    /// message-queue connection. The client, which runs on the node of `session`, has then migrated.
+    /// Returns true if this client has migrated since a node last served its mailbox connection. `session`
+    /// belongs to the node on which the client runs now.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -217,9 +219,9 @@ impl Client {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Resumes serving this client's message-queue connection at home, after its node has handed the
-    /// connection back. Queues the client's undelivered messages (`written`), and sends the client its unread
-    /// replies (`answers`).
+    /// Resumes serving this client's mailbox connection at home, after direct node-to-node delivery ends.
+    /// `written` holds the client's undelivered messages, which are queued. `answers` holds the replies that
+    /// the client has not read, which are sent to it.
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
         self.packets.extend(written);
         for answer in answers {
@@ -319,8 +321,9 @@ impl Client {
         }
     }
 
-    /// Returns whether the client disconnected with unread data. The kernel signals the hangup first, then
-    /// sets `ECONNRESET`, and then drops the data.
+    /// Returns whether the client disconnected with unread data. On a close, the kernel signals the hangup,
+    /// sets `ECONNRESET` and drops the data, in that order. So this checks for the data first and for the
+    /// error second.
     fn has_left_unread(&self) -> bool {
         has_unread(self.socket.as_fd()) || sockopt::socket_error(&self.socket) == Ok(Err(Errno::CONNRESET))
     }

@@ -15,9 +15,9 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Once this many of a node's reports are queued for home's lock and message service, the node's read
-/// receipts, which are only logged, are dropped. This keeps one node from crowding out others. Reports that
-/// control direct delivery between nodes have the higher limit `MESSAGES_MAX`.
+/// Number of queued reports from one node at which home drops its read receipts. Read receipts for mailbox
+/// messages are only logged, and the limit keeps one node from crowding out others. Reports that control
+/// direct node-to-node delivery have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
@@ -26,8 +26,8 @@ const MESSAGES_MAX: usize = 8192;
 pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
     Event(Kind, u32, String),
-    /// A node's report about a message-queue connection that the node has taken over from home, or about its
-    /// direct connection to another node.
+    /// A node's report about the direct delivery of mailbox messages. It concerns either a guest's mailbox
+    /// connection or a node-to-node connection.
     Circuit(CircuitMessage),
 }
 

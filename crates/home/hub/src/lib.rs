@@ -69,8 +69,8 @@ const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// The epoll token of the main listening socket of home's lock and message service. `JOURNAL` is the token of
-/// the service's input queue; all others identify client connections or the sockets of mailboxes.
+/// The epoll token of the lock and mailbox service's main listening socket. The token `JOURNAL` stands for
+/// the service's input queue. All other tokens identify client connections or mailbox sockets.
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
@@ -116,17 +116,19 @@ pub struct Service {
     last_checked: Instant,
 }
 
-/// Removes the lock and mailbox sockets at exit, along with the file by which the next daemon would detect a
-/// crash.
+/// Removes the lock and mailbox sockets when home's daemon exits. Also removes `MARKER_FILE`, which the next
+/// daemon would take as evidence of a crash.
 pub fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
     let _ = std::fs::remove_file(runtime.join(MARKER_FILE));
 }
 
-/// Creates the file that shows that an agent may have granted locks. If it already exists, the previous agent
-/// was killed. In that case returns the time before which no lock may be granted, so that earlier holders can
-/// notice and exit.
+/// Returns the earliest time for granting locks, if home's previous daemon was killed. The delay lets the
+/// earlier lock holders notice and exit.
+///
+/// A killed daemon is detected by a leftover `MARKER_FILE`. If there is none, creates the file and returns
+/// `None`.
 fn closed_until(runtime: &Path) -> io::Result<Option<Instant>> {
     let made = std::fs::File::create_new(runtime.join(MARKER_FILE));
     match made {
@@ -381,9 +383,9 @@ impl Service {
         }
     }
 
-    /// Does any I/O that a client's request `line` needs, such as reserving fencing tokens on disk or
-    /// creating a mailbox's sockets. Returns the reply to the client, or `None` if the state machine for
-    /// locks and mailboxes must still handle the request.
+    /// Performs the I/O needed for a client's lock or mailbox request `line`. Examples are reserving fencing
+    /// tokens on disk and creating a mailbox's sockets. Returns the reply, or `None` if the request must
+    /// still go to the lock and mailbox state machine.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,
@@ -420,8 +422,8 @@ impl Service {
         }
     }
 
-    /// Starts acquiring a lock that several homes share, to hold it for this home's programs until another
-    /// home wants it. `line` is the client's `travel` request; returns the reply.
+    /// Starts caching a distributed lock, and returns the reply to the client's `travel` request. Home
+    /// acquires the lock and keeps it for local programs until another home wants it.
     fn cache_lock(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();

@@ -40,9 +40,11 @@ pub(super) struct PeerRoutes {
 }
 
 impl PeerRoutes {
-    /// Returns the ID of the direct connection between two sessions' nodes, or 0 if both are the same
-    /// session. If the nodes are not connected, returns `None` and starts connecting them, unless their
-    /// connection failed recently.
+    /// Returns the ID of the direct connection between two sessions' nodes. The ID is 0 if both arguments are
+    /// the same session.
+    ///
+    /// Returns `None` if the nodes are not connected. Home then starts connecting them in the background,
+    /// unless that failed recently.
     pub fn between(&mut self, one: &Arc<dyn Session>, other: &Arc<dyn Session>) -> Option<u64> {
         if Arc::ptr_eq(one, other) {
             return Some(0);
@@ -84,8 +86,9 @@ impl PeerRoutes {
         None
     }
 
-    /// Returns the node-to-node connection with ID `number`, the names of its two nodes, and home's session
-    /// with the other node. Returns `None` unless the node of `session` is one of the two.
+    /// Looks up the node-to-node connection `number` on behalf of one of its ends, `session`. Returns the
+    /// connection, both nodes' names, and the session of the opposite end. Returns `None` if `session` is not
+    /// one of the ends.
     fn find(
         &mut self,
         number: u64,

@@ -34,10 +34,10 @@ pub struct Guest {
 pub trait Cluster: Send + Sync {
     /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
-    /// Lists the devices that a node offers to jobs, and those that `names` specifies by absolute path. Call
-    /// right after querying the node's load.
+    /// Lists the devices, such as GPUs, that a node offers to jobs. Also includes each device file whose
+    /// absolute path is in `names`. Call right after querying the node's load.
     fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
-    /// Lists the guests that have executed their program.
+    /// Lists the guests on all nodes, except those still starting or already exiting.
     fn guests(&self) -> Vec<Guest>;
     /// Pauses guests on the nodes where they run now, until `unpause` is called with this `id`.
     fn pause(&self, id: u64, pids: &[u32]);

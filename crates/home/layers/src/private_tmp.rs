@@ -20,8 +20,8 @@ use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
 
-/// The private `/tmp` directories that this process has created for jobs and not yet removed, each with the
-/// path of the directory at home that contains it.
+/// The jobs' private `/tmp` directories that this process has yet to remove. Each is paired with the path of
+/// its parent directory at home.
 static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
@@ -64,8 +64,8 @@ impl Object for Private {
     }
 }
 
-/// Marks the file `stored` as part of the job's private `/tmp` if its parent `directory` is. Otherwise
-/// returns the file unchanged.
+/// Propagates membership in the job's private `/tmp` from `directory` to its child `stored`. Outside the
+/// private `/tmp`, returns `stored` unchanged.
 fn inherit(directory: &File, stored: File) -> File {
     match directory.is_private() {
         true => Arc::new(Private {
@@ -132,8 +132,8 @@ impl Redirect {
         )
     }
 
-    /// If `entry` is a name that the job's private `/tmp` shares with home's real `/tmp`, returns the entry
-    /// in the real one.
+    /// Redirects an entry of the job's private `/tmp` to home's real `/tmp`. Returns `None` unless the job's
+    /// settings list the entry's name as shared.
     fn shared<'a>(&self, entry: &'a Entry<'_>) -> Option<Entry<'a>> {
         let covered = entry.directory.downcast::<Private>()?.covered.as_ref()?;
         let is_shared = self

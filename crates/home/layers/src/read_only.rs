@@ -39,9 +39,9 @@ fn is_directory(stat: &Statx) -> bool {
 }
 
 impl ReadOnly {
-    /// Gives a hard-linked file a different mount ID when it is reached through a read-only path, so that it
-    /// counts as a separate inode. Otherwise the first name looked up would determine the access through all
-    /// names.
+    /// Makes a file's read-only hard links count as a separate inode. It does so by changing the mount ID in
+    /// `stat`. Otherwise, the first name looked up would decide whether the file is writable through all of
+    /// its names.
     fn separate(&self, mut stat: Statx, path: impl FnOnce() -> Result<PathBuf>) -> Result<Statx> {
         if stat.stx_nlink > 1 && !is_directory(&stat) && self.guard.access(&path()?) < Access::Write {
             stat.stx_mnt_id |= SEPARATE_MOUNT;

@@ -24,8 +24,8 @@ pub(crate) fn component(name: &CStr) -> &OsStr {
     OsStr::from_bytes(name.to_bytes())
 }
 
-/// The parent directory and name under which a file was last reached, from which its guest-visible path is
-/// built. Empty for the root of an encrypted or copy-on-write directory tree.
+/// The parent directory and name under which a file was last reached. Following the parents upward gives the
+/// path that guests see. Empty for the root of an encrypted or copy-on-write tree.
 #[derive(Debug)]
 pub(crate) struct Location<T: Located>(Mutex<Option<(Arc<T>, CString)>>);
 
@@ -49,8 +49,8 @@ impl<T: Located> Drop for Location<T> {
     }
 }
 
-/// An encrypted or copy-on-write file that remembers its parent directory and name, so that its guest-visible
-/// path can be built.
+/// A file that remembers its parent directory and name. Encrypted and copy-on-write files need this to report
+/// the path that guests see, because they are stored under a different one.
 pub(crate) trait Located: Object + Sized {
     fn location(&self) -> &Location<Self>;
 
@@ -106,8 +106,8 @@ impl<T: Located> Table<T> {
         new
     }
 
-    /// Records that `file` is now reached as `name` in `parent`. Fails with `ESTALE` if renames at home have
-    /// left `file` recorded as an ancestor of `parent`.
+    /// Records that `file` is now reached as `name` in `parent`. Fails with `ESTALE` if `file` would become
+    /// its own ancestor. That can happen when renames at home have made the recorded parents stale.
     pub fn locate(&self, file: &Arc<T>, parent: &Arc<T>, name: &CStr) -> Result<()> {
         let _serialized = lock(&self.0);
         if parent.ancestors().any(|ancestor| Arc::ptr_eq(&ancestor, file)) {

@@ -23,8 +23,9 @@ pub enum Management {
     Disconnect(Vec<Place>),
 }
 
-/// Returns the [exact](RuntimeDir::exact) directory of each running agent. The agent of the caller's mount
-/// namespace comes first.
+/// Returns the runtime directory of each of the user's running daemons. There is one daemon per mount
+/// namespace and root, and the caller's comes first. Each directory is [exact](RuntimeDir::exact): connecting
+/// through it reaches that daemon and no other.
 pub fn all(runtime: &RuntimeDir) -> Vec<RuntimeDir> {
     if runtime.check().is_err() {
         return Vec::new();
@@ -38,8 +39,8 @@ pub fn all(runtime: &RuntimeDir) -> Vec<RuntimeDir> {
     agents
 }
 
-/// Returns the directory of the agent that is responsible for `pid`, which may be a guest, a native process
-/// or a finished job. Returns `runtime` itself if no running agent is.
+/// Returns the runtime directory of the daemon responsible for `pid`. The pid may name a guest, a process at
+/// home or a finished job. If no running daemon is responsible, returns `runtime`.
 pub fn of_pid(runtime: &RuntimeDir, pid: u32) -> RuntimeDir {
     let agents = all(runtime);
     let runs = |agent: &&RuntimeDir| client::ps(agent).is_ok_and(|all| all.iter().any(|one| one.pid == pid));
@@ -102,7 +103,8 @@ pub fn nodes(
     Ok(found.into_iter().map(|(_, state)| state).collect())
 }
 
-/// Adds the guests that another agent has on the same node to `state`.
+/// Merges two reports about the same node into `state`. A user may have several daemons at home, and each
+/// reports only its own guests.
 fn merge(state: &mut NodeState, other: NodeState) {
     let Ok(more) = other.load else { return };
     let Ok(load) = &mut state.load else {

@@ -41,13 +41,14 @@ pub struct SaveRequest {
     pub exit: bool,
 }
 
-/// A checkpoint to restore on a node, for which the client has created the future deputies.
+/// A request to restore a checkpoint on a node. The client has already created the processes that will become
+/// the deputies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreRequest {
     /// The absolute path of the checkpoint file.
     pub file: OsString,
-    /// The timestamp of the checkpoint that the client has read, for detecting that the file has since been
-    /// updated.
+    /// The checkpoint's timestamp, as read by the client. Home's daemon compares it to detect that the file
+    /// has since been replaced.
     pub taken_us: u64,
     /// The node, and its name as given by the user.
     pub node: (Place, String),
@@ -112,9 +113,9 @@ pub enum Reply {
     Failed(String),
     Saved(Saved),
     Restored,
-    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if
-    /// resuming from the last checkpoint would lose no input, because the job is known not to have read its
-    /// input pipe since.
+    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if the
+    /// job has certainly not read its input pipe since the last checkpoint. Resuming from that checkpoint
+    /// then loses no input.
     Scheduled {
         is_input_unread: bool,
     },
@@ -157,9 +158,11 @@ pub fn restore(
     ask(runtime, CheckpointRequest::Restore(request), channels, drop).map(drop)
 }
 
-/// Replaces or cancels the periodic checkpoints of `pid`; afterwards, the old schedule no longer writes to
-/// its checkpoint file. Returns true if the job is known not to have read its input pipe since the last
-/// checkpoint, so that resuming from it loses no input.
+/// Replaces or cancels the periodic checkpoints of `pid`. After this returns, the old schedule writes no more
+/// checkpoints.
+///
+/// Returns true if the job has certainly not read its input pipe since the last checkpoint. Resuming from
+/// that checkpoint then loses no input.
 pub fn schedule(runtime: &RuntimeDir, pid: u32, schedule: Option<Schedule>) -> Result<bool, ClientError> {
     let reply = ask(runtime, CheckpointRequest::Schedule(pid, schedule), &[], drop)?;
     Ok(matches!(

@@ -67,8 +67,8 @@ pub enum Stopped {
     Ended,
     /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
     Busy(u32),
-    /// Home's daemon refused to stop, because programs have this many locks, service names and mailbox
-    /// messages in it. Stopping with `force` would discard them.
+    /// Home's daemon refused to stop, because it holds state for programs. The value counts the locks,
+    /// service names and mailbox messages that `force` would discard.
     Holds(u32),
 }
 
@@ -155,7 +155,8 @@ pub fn nodes(
     }
 }
 
-/// Sends a management request to the agent, if one is running. Returns the nodes in use, with their names.
+/// Asks home's daemon to reload its configuration, or to list or close node connections. Returns the address
+/// and name of each node in use. The list is empty if no daemon is running.
 pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, String)>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
@@ -166,8 +167,8 @@ pub fn manage(runtime: &RuntimeDir, request: Management) -> Result<Vec<(Place, S
     }
 }
 
-/// Lists the devices that a node offers to jobs, and those that `names` specifies by absolute path. Call
-/// right after [`nodes`] has connected to the node.
+/// Lists the devices, such as GPUs, that a node offers to jobs. Also includes each device file whose absolute
+/// path is in `names`. Call right after [`nodes`] has connected to the node.
 pub fn devices(
     runtime: &RuntimeDir,
     node: &(Place, String),

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// An operation on a process and its descendants.
+/// A request to freeze or thaw a process and its descendants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Freeze {
     /// Pauses the processes without a job-control stop. Their memory stays resident.

@@ -74,16 +74,16 @@ pub enum Request {
         /// Number of remote procedure calls to time.
         calls: u32,
     },
-    /// Subscribe the supervisor of a `--spread` job to updates about its nodes and guests, sent as
-    /// [`ToSupervisor`] until the connection closes. The supervisor may send [log
-    /// entries](crate::activity::LogEntry) on the same connection.
+    /// Subscribe to updates about a `--spread` job's nodes and guests. The client is the job's supervisor,
+    /// the process that distributes its programs over nodes. It receives [`ToSupervisor`] messages until the
+    /// connection closes, and may send [log entries](crate::activity::LogEntry).
     Spread {
         /// The nodes to monitor, each with its user-visible name.
         nodes: Vec<(Place, String)>,
         /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
-        /// Set if the job is sandboxed at home because it uses untrusted nodes. Holds the sandbox's access
-        /// rules, and the directory in which the agent creates a socket for the job's processes.
+        /// The job's sandbox at home, needed if the job uses untrusted nodes. Holds the access rules and a
+        /// directory. Home's daemon creates a socket there for the sandboxed processes.
         jail: Option<(Box<View>, std::path::PathBuf)>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
@@ -95,8 +95,8 @@ pub enum Request {
         /// Timeout after which a node is reported as unreachable.
         time_max: Duration,
     },
-    /// List the devices that a connected node offers to jobs, and those that the second field specifies by
-    /// absolute path. Answered by [`Answer::Devices`].
+    /// List the devices, such as GPUs, that a connected node offers to jobs. The second field may name
+    /// further device files by absolute path. Answered by [`Answer::Devices`].
     Devices((Place, String), Vec<String>),
     /// Queue a job until capacity is available. Answered by [`Answer::Turn`] whenever its position changes.
     Queue(Box<QueueRequest>),
@@ -137,17 +137,17 @@ pub enum Request {
     Journal,
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
-    /// Terminate a slow program of the client's `--spread` job as if its node were lost, because a duplicate
-    /// run has finished first. Ignored unless all of the program's side effects can be undone. No reply is
-    /// sent.
+    /// Terminate a slow program because a duplicate run has finished first. The program must belong to the
+    /// client's `--spread` job, and is treated as if its node were lost. Ignored unless all of its side
+    /// effects can be undone. No reply is sent.
     Supersede {
         /// The pid of the slow program to end, whose duplicate on another machine has finished first.
         pid: u32,
     },
 }
 
-/// Maximum number of sandboxes on one node in which home tries to start a job, each with its own connection.
-/// The next sandbox is tried if the job's pid is already in use.
+/// Maximum number of sandboxes tried on one node when starting a job. If the job's pid is already in use in
+/// one sandbox, home tries the next. Each sandbox has its own connection to home.
 pub const SANDBOXES_MAX: u32 = 4;
 
 /// A request to run a job on a node.
@@ -159,10 +159,11 @@ pub struct RunRequest {
     pub place_name: String,
     /// Whether the user chose the node for this job explicitly, rather than as a default.
     pub is_named: bool,
-    /// Number of nodes that the shell command in `place` can provide. The job may run on any of them.
+    /// Number of nodes to choose from, if `place` is a shell command. Such a command can provide several
+    /// nodes, and the job may run on any of them.
     pub instances: u32,
-    /// Index of the sandbox on the node in which the job is to run. Each sandbox has its own session. The
-    /// index is 0 unless the job's pid is already in use in all lower-numbered sandboxes.
+    /// Index of the node's sandbox in which to run the job, normally 0. If the job's pid is already in use in
+    /// one sandbox, home tries the next. Each sandbox has its own session.
     pub sandbox: u32,
     /// The job's file-system layers and access rules. If the node is restricted, the agent adds its
     /// restrictions.
@@ -173,22 +174,23 @@ pub struct RunRequest {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
-    /// Whether the job's first process may run at home, with only the programs that it launches sent to the
-    /// node.
+    /// Whether home's daemon may start the job at home instead of on the node. It does so if the previous run
+    /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,
-    /// Whether the client can restart the job as the child of a supervisor process. Migrating the job home
-    /// needs this on systems where only ancestors may trace a process.
+    /// Whether the client can restart the job as the child of a supervisor process. Migrating a job home
+    /// requires ptrace, which some systems allow only to a process's ancestors.
     pub may_have_parent: bool,
-    /// The job's supervisor, if any: a parent process that may trace the job in order to migrate it home.
+    /// The job's supervisor, if it is the job's parent process. As the parent, it may trace the job in order
+    /// to migrate it home.
     ///
-    /// If set, the client follows this request with an empty frame that has a socket attached. Home's daemon
-    /// uses that socket to tell the supervisor which processes migrate home.
+    /// If set, the client follows this request with an empty frame that carries a socket. On that socket,
+    /// home's daemon tells the supervisor which processes migrate home.
     pub parent: Option<ParentSupervisor>,
     /// True if this request carries a descriptor of the job's working directory, which is needed when no path
     /// leads to that directory.
     pub directory: bool,
-    /// The program to start, with its open files' handles numbered from 0. Home's daemon shifts the handles
-    /// into a range that it allocates, and replaces the pid with that of the connected client.
+    /// The program to start. The client numbers the handles of its open files from 0, and home's daemon
+    /// shifts them into a newly allocated range. The daemon also replaces the pid with the client's.
     pub spawn: Spawn,
 }
 
@@ -221,8 +223,8 @@ pub enum Answer {
     Ending,
     /// Shutdown refused: this many processes are running on nodes.
     Busy(u32),
-    /// Shutdown refused: the agent's coordination service holds this many locks, services and messages, which
-    /// would be lost.
+    /// Home's daemon refuses to shut down, because programs' state would be lost. The value counts the locks,
+    /// service names and mailbox messages that it holds.
     HoldsState(u32),
     /// The nodes that jobs are using, with their names, or the reason why the request failed.
     InUse(Result<Vec<(Place, String)>, String>),
@@ -254,10 +256,11 @@ pub enum ToSupervisor {
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
     MissingInstruction(u32),
-    /// The process with this pid, or a descendant, must migrate home because it shares memory or IPC objects.
+    /// The program with this pid, or a descendant, shares memory or IPC objects. That requires running at
+    /// home, so the supervisor starts the program's later runs there.
     Shares(u32),
-    /// A guest whose parent runs at home is exiting. The supervisor must add the guest's resource usage to
-    /// the totals that its ancestors see for their children.
+    /// Reports the resource usage of an exiting guest whose parent runs at home. The supervisor must add it
+    /// to the child usage that the guest's ancestors see.
     Charge {
         /// Pid and start time of the process, then of each ancestor.
         lineage: Vec<(u32, u64)>,
@@ -308,8 +311,8 @@ pub struct RemoteUsage {
     pub descendants_cpu: Duration,
     /// Peak resident set size of the largest descendant.
     pub descendants_memory_bytes: u64,
-    /// True if the program could have been restarted after losing its node, because all of its and its
-    /// descendants' effects could have been undone.
+    /// True if the program was still safe to restart when it exited. That means that all side effects,
+    /// including those of its descendants, could have been undone after a node failure.
     pub can_rerun: bool,
 }
 
@@ -320,8 +323,8 @@ pub struct RemoteProgress {
     pub pid: u32,
     /// The CPU time of the program's own process.
     pub cpu: Duration,
-    /// The CPU time of the program and its descendants, or `None` if the program can no longer be replaced by
-    /// a duplicate run on another machine.
+    /// The CPU time of the program and its descendants. A slow program may be replaced by a duplicate run on
+    /// another machine; this is `None` if that is not possible.
     pub repeatable_cpu: Option<Duration>,
 }
 
@@ -338,8 +341,8 @@ pub enum ToDeputy {
     /// Home's daemon has accepted the job and is about to start it on the node. The deputy must number the
     /// handles of the job's inherited open files from `handle_first`.
     Accepted {
-        /// The first handle that the agent allocated for the job's open files. The handles in the run request
-        /// are relative to it.
+        /// The start of the handle range allocated for the job's open files. Add it to each handle in the run
+        /// request, where they are numbered from 0.
         handle_first: u64,
     },
     /// The job was rejected for the given reason. No further messages follow.
@@ -356,8 +359,8 @@ pub enum ToDeputy {
         /// How long the program waited for replies from home the last time it ran on the node.
         lost: Duration,
     },
-    /// The job must restart under a [parent supervisor](RunRequest::parent) that may trace it, or it could
-    /// never migrate home. No further messages follow.
+    /// Restart the job under a [parent supervisor](RunRequest::parent). Migrating the job home requires
+    /// ptrace, which this system allows only to ancestors. No further messages follow.
     StartSupervised {
         /// The node that the agent selected.
         place: Place,
@@ -456,8 +459,8 @@ pub enum ToDeputy {
         /// The child's pid.
         pid: u32,
     },
-    /// Tells the deputy to open a file for its guest. The attached `O_PATH` descriptor identifies the file.
-    /// The deputy's reply has this frame's `id` and the format of a read or write result.
+    /// Tells the deputy to open a file for its guest. The attached descriptor, normally `O_PATH`, identifies
+    /// the file. The deputy replies with the same `id`, in the format used for read and write results.
     Open {
         /// The handle to assign to the file.
         handle: u64,
@@ -465,16 +468,16 @@ pub enum ToDeputy {
         flags: u32,
         /// The initial file offset. Ignored if negative.
         offset: i64,
-        /// Whether the attached descriptor is a normal open file rather than `O_PATH`. If so, the deputy uses
-        /// it without reopening it, which preserves its locks.
+        /// True if the attached descriptor is already open for I/O, rather than `O_PATH`. The deputy then
+        /// skips reopening the file, so that the descriptor's locks are preserved.
         is_open: bool,
     },
     /// Tells the deputy to enforce these access restrictions on everything that it does for its guest from
     /// now on.
     Confine(Box<View>),
-    /// Carries an `O_PATH` descriptor that the deputy must use instead of resolving a path argument of a
-    /// forwarded system call. One such message per path precedes the call, in argument order and with the
-    /// call's `id`.
+    /// Supplies an already resolved path argument for a forwarded system call. The deputy must use the
+    /// attached `O_PATH` descriptor instead of the path. One such message per path precedes the call, in
+    /// argument order and with the call's `id`.
     Resolved {
         /// The name of the file to create, if the attached descriptor refers to its parent directory.
         name: Option<Vec<u8>>,
@@ -490,7 +493,7 @@ pub enum ToDeputy {
     /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
     /// [`FromDeputy::Unlocked`] (same `id`).
     Unlock {
-        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
+        /// The FUSE inode ID of the file whose record locks are to be released.
         node: u64,
     },
     /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
@@ -501,9 +504,9 @@ pub enum ToDeputy {
         /// The handle of the open file whose descriptor the agent needs.
         handle: u64,
     },
-    /// Asks the deputy for the descriptor of a guest's connection, so that home's daemon can take over
-    /// sending its incoming data and readiness to the node. Answered by [`FromDeputy::ReadAhead`], or by
-    /// [`FromDeputy::Shared`] if the handle is closed.
+    /// Asks the deputy for the descriptor of a guest's connection. Home's daemon then sends the incoming data
+    /// and readiness to the node itself. Answered by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`]
+    /// if the handle is closed.
     ReadAhead {
         /// The connection's handle.
         handle: u64,
@@ -535,8 +538,8 @@ pub enum ToDeputy {
     /// Home's connection to the node has ended, so the deputy must print this reason and exit. If it has not
     /// yet received [`Spawned`](Self::Spawned), it may instead try to start the job again.
     SessionEnded(String),
-    /// Print this message about the node's reachability on the job's standard error, unless that is the job's
-    /// terminal.
+    /// Print this message, typically about an unreachable node, on the job's standard error. Once the job has
+    /// started, nothing is printed if standard error is the job's terminal or would block.
     Outage(String),
     /// Close the inherited files that the guest has already closed. The deputy kept them open in case the
     /// node was lost and the program had to be restarted.
@@ -607,19 +610,20 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the pre-forked deputy's
     /// channel is attached.
     Spare(Result<u32, i32>),
-    /// Reply to [`ToDeputy::Activate`]: the parent's deputy has done its part of the guest's fork, and has
-    /// forwarded all signals that it received before then.
+    /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy has been assigned to the guest's new child. The
+    /// parent's deputy sends this after forwarding all signals that it has received so far.
     Activated {
         /// The child's pid.
         pid: u32,
     },
-    /// The deputy's first message, with a semaphore `eventfd` attached. The deputy increments the `eventfd`
-    /// before dequeuing signals or readiness events, to tell home's daemon that it is about to forward some.
+    /// The deputy's first message, with a semaphore `eventfd` attached. The `eventfd` tells home's daemon
+    /// that signals or readiness events are about to be forwarded. The deputy increments it before dequeuing
+    /// them.
     EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
-    /// The deputy has finished forwarding a batch of signals and readiness events to home's daemon. The
-    /// deputy announces each batch by incrementing an `eventfd`, and the daemon then expects this message.
+    /// The deputy has finished forwarding a batch of signals and readiness events. It announces each batch to
+    /// home's daemon by incrementing an `eventfd`; this message marks the batch's end.
     EventsFlushed,
     /// The deputy has created an epoll instance, because its guest has started polling files at home. The
     /// epoll descriptor is attached; it is readable while readiness events are pending.
@@ -654,8 +658,9 @@ pub enum FromDeputy {
         /// The inherited file's handle.
         handle: u64,
     },
-    /// Reply to [`ToDeputy::ReadAhead`] (same `id`): the deputy has stopped polling a guest's connection, so
-    /// that home's daemon can take over. Carries the connection's descriptor and its state at that moment.
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor and current state of a guest's
+    /// connection. Home's daemon now polls the connection instead of the deputy. A writable non-socket is the
+    /// exception: the deputy keeps polling it.
     ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
@@ -664,17 +669,20 @@ pub enum FromDeputy {
     /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
     /// [`ToDeputy::PathFd`]. Only one request may be outstanding.
     RequestPathFd {
-        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
+        /// The FUSE inode ID of the file whose record locks are to be released.
         node: u64,
     },
-    /// The guest has reaped a child, whose resource usage is now charged to the guest.
+    /// The deputy has reaped a child for its guest. The child's resource usage now counts toward the guest's
+    /// totals for children.
     Reaped {
         /// The child's pid.
         pid: u32,
     },
     /// Reply to [`ToDeputy::PrepareRestore`], which prepares a guest's migration home. Carries the deputy's
-    /// credentials or an error message. On success, a socket is attached; its peer is a child of the deputy
-    /// in which restoring the guest is tried out first.
+    /// credentials or an error message.
+    ///
+    /// The restore is first tried out in a child of the deputy. On success, this message also carries a
+    /// socket connected to that child.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
@@ -701,11 +709,12 @@ impl FromDeputy {
 /// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// The guest's open descriptors. For a file, the `node` field is an index into the `O_PATH` descriptors
-    /// that the deputy received in earlier `RestoreFile` messages.
+    /// The guest's open descriptors. The deputy has already received the files as `O_PATH` descriptors, one
+    /// per `RestoreFile` message. A file's `node` field is its index in that sequence.
     pub descriptors: Vec<Descriptor>,
-    /// The files that the guest has mapped, encoded like `descriptors`. They are opened at descriptor numbers
-    /// above all of the guest's own, starting at `afield_deputy::restore::first_mapped`.
+    /// The files that the guest has mapped, encoded like `descriptors`. The deputy opens them at consecutive
+    /// descriptor numbers above the guest's own. `afield_deputy::restore::first_mapped` gives the first
+    /// number.
     pub mapped: Vec<Inherited>,
     /// The index of the executable in `mapped`.
     pub program: u32,
@@ -722,13 +731,13 @@ pub struct RestoreSpec {
     pub locked: Vec<u64>,
 }
 
-/// Describes a job's supervisor to the agent. Used when the supervisor is the parent of the job's first
-/// process.
+/// A supervisor that is the parent of a job's first process. As an ancestor, it may use ptrace to migrate the
+/// job home.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
     /// The supervisor's pid.
     pub pid: u32,
-    /// A random value that exempts an `execve` from the job's seccomp filters when passed as its fourth
-    /// argument.
+    /// A random token for bypassing the job's seccomp filters. They do not intercept an `execve` that has
+    /// this value as its fourth argument.
     pub pass: u64,
 }

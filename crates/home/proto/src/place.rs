@@ -28,8 +28,8 @@ pub enum Place {
 pub struct Shell {
     /// The program and its arguments.
     pub words: Vec<String>,
-    /// Selects the node (counting from 1) if the command can provide several. Passed to the command as
-    /// `AFIELD_INSTANCE`.
+    /// The number of the node to reach, counting from 1. One shell command can provide several nodes; it
+    /// receives this number in `AFIELD_INSTANCE`.
     pub instance: u32,
     /// Time without a job after which the node shuts down.
     pub idle_seconds: u32,
@@ -42,8 +42,8 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
-    /// For a `Shell` command, which can provide several nodes, returns the address of node number `instance`.
-    /// Other addresses name a single node and are returned unchanged.
+    /// Returns this address with node number `instance` selected. Only a `Shell` command can provide several
+    /// nodes, so other addresses are returned unchanged.
     pub fn instance(&self, instance: u32) -> Self {
         match self {
             Self::Shell(shell) => Self::Shell(Shell {

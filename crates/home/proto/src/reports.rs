@@ -194,7 +194,7 @@ impl Platform {
 /// each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measured {
-    /// Nanoseconds that the measured RPC spent in home's client stub, until its arguments were marshalled.
+    /// Nanoseconds from the start of the measured RPC until home had marshalled its arguments.
     pub stub: u64,
     /// Nanoseconds spent assigning the measured RPC its call number and building its header.
     pub envelope: u64,
@@ -229,7 +229,8 @@ pub struct Moved {
     pub processes: usize,
     /// The system call that forced the process to migrate home, if any.
     pub for_call: Option<String>,
-    /// The time that the job had spent waiting for round trips to home, if that is why it migrated home.
+    /// How many round trips to home the job waited for, and over what period. Set only if that waiting is why
+    /// the job migrated home.
     pub loss: Option<Loss>,
 }
 

@@ -52,8 +52,8 @@ pub struct RuntimeDir {
     path: PathBuf,
     /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
     fallback_reason: Option<String>,
-    /// If true, clients connect to the daemon in this runtime directory even if its mount namespace or root
-    /// differs from theirs.
+    /// True if clients must use the daemon in exactly this runtime directory. Normally they choose the daemon
+    /// that shares their mount namespace and root.
     pub(crate) is_exact: bool,
 }
 
@@ -67,8 +67,8 @@ impl RuntimeDir {
         }
     }
 
-    /// Returns a copy of `self` that always selects the daemon in this runtime directory, even if the
-    /// daemon's mount namespace differs from the caller's.
+    /// Returns a copy of `self` that selects the daemon in exactly this directory. Normally clients choose
+    /// the daemon that shares their mount namespace and root.
     pub fn exact(&self) -> Self {
         Self {
             is_exact: true,
@@ -105,7 +105,8 @@ impl RuntimeDir {
         )
     }
 
-    /// Returns the subdirectories of agents with other mount namespaces or roots.
+    /// Returns the runtime directories nested in this one. Jobs with a different mount namespace or root get
+    /// their own daemon, which uses such a subdirectory.
     pub fn views(&self) -> Vec<Self> {
         let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
         let is_one = |entry: &fs::DirEntry| {
@@ -137,8 +138,8 @@ impl RuntimeDir {
         fs::write(self.path.join("view"), own_view())
     }
 
-    /// Removes the runtime directory if it was made for one particular mount namespace and root, since no
-    /// later agent may need it. The agent calls this on exit.
+    /// Removes this runtime directory if it belongs to one particular mount namespace and root. Such a
+    /// directory might never be used again. Home's daemon calls this on exit.
     pub fn remove_if_view_specific(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
@@ -156,8 +157,9 @@ impl RuntimeDir {
         self.path.join("agent.lock")
     }
 
-    /// Returns the path of the file on which each `afield node --share` process holds a shared lock. If the
-    /// file exists, the daemon in this runtime directory exits when the last lock is released.
+    /// Returns the path of the lock file that keeps this directory's daemon running. Each `afield node
+    /// --share` process holds a shared lock on it. If the file exists, the daemon exits when the last lock is
+    /// released.
     pub fn owners_lock(&self) -> PathBuf {
         self.path.join("owners.lock")
     }

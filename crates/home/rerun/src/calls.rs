@@ -50,8 +50,9 @@ impl Journal {
         }
     }
 
-    /// Records a signal forwarded to a program's first process as a reason not to restart the program, since
-    /// the new run would not receive it. Ignores job-control signals, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
+    /// Records a signal to the program's first process as a reason against restarting it. A restarted program
+    /// would not receive the signal again. Job-control signals, `SIGCHLD`, `SIGWINCH` and `SIGURG` are
+    /// ignored.
     pub fn record_signal(&self, signal: i32) {
         let severity = match signal {
             libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return,

@@ -66,13 +66,14 @@ impl Fence {
         lock(&self.0).evicted.insert(pid);
     }
 
-    /// Returns the pids of the guests that home has abandoned, but that may still be running on the node.
+    /// Returns the pids of the guests that have lost their deputies. They may still be running on the node,
+    /// so they are barred from changing home's files.
     pub fn evicted(&self) -> HashSet<u32> {
         lock(&self.0).evicted.clone()
     }
 
-    /// Lifts the ban on file changes for the pids of guests that had lost their deputies. Call once the node
-    /// has confirmed that those guests are gone.
+    /// Stops barring `pids` from changing home's files. They belonged to guests that had lost their deputies.
+    /// Call once the node has confirmed that those guests are gone.
     pub fn forget_evicted(&self, pids: &HashSet<u32>) {
         lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
     }
@@ -84,14 +85,14 @@ impl Fence {
             .extend(pids.into_iter().map(|pid| (pid, holder)));
     }
 
-    /// Lets guest `holder` change home's files again after the expiry of its lock had barred it. Call when it
-    /// is granted a new lock, since it then knows that it lost the old one.
+    /// Lets guest `holder` change home's files again. A guest is barred when its lock expires. Call when the
+    /// guest is granted a new lock, since it then knows that it lost the old one.
     pub fn renew(&self, holder: u32) {
         lock(&self.0).expired.remove(&holder);
     }
 
-    /// Returns true if guest `pid` is barred from changing home's files because its own lock has expired,
-    /// rather than an ancestor's.
+    /// Returns true if guest `pid` is barred from changing files because its own lock expired. The holder's
+    /// descendants are barred too, but for them this returns false.
     pub fn has_lost_lock(&self, pid: u32) -> bool {
         lock(&self.0).expired.get(&pid) == Some(&pid)
     }

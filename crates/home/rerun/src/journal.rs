@@ -32,8 +32,8 @@ pub(crate) const STREAMS_START: usize = 4096;
 /// offset is mapped into memory.
 pub(crate) const LOG_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
 
-/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` needed to record a program's side effects. The mapped memfd that
-/// holds the record counts against both limits.
+/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` needed to record a program's side effects. They are recorded in a
+/// mapped memfd, which counts against both limits.
 const LIMIT_MIN: u64 = 4 * LOG_START as u64;
 
 /// The conditions under which a program is restarted after its node is lost.
@@ -58,11 +58,12 @@ pub enum Severity {
 /// The indices of the atomic counters in the shared memory that records a restartable program's side effects.
 #[derive(Clone, Copy)]
 pub(crate) enum Word {
-    /// Length of the stored text that explains why a rerun would repeat a side effect, or 0 if there is none.
+    /// Length of the stored explanation for `Severity::Noticeable`. That text names a side effect that
+    /// restarting the program would repeat.
     NoticeableLength,
     FinalLength,
-    /// A bit mask with one bit per `Severity`, set once there is a reason of that severity not to restart the
-    /// program. Only the first process to set a bit stores the text of its reason.
+    /// A bit mask of the reasons against restarting the program, one bit per `Severity`. The first process to
+    /// set a bit stores the text of its reason.
     ReasonsClaimed,
     /// Number of times that the program has been restarted.
     Attempt,
@@ -74,8 +75,8 @@ pub(crate) enum Word {
     /// Number of tokens that the program has taken from make's job server, minus those it has returned, in
     /// two's complement.
     Tokens,
-    /// A token byte that the program has read from make's job server. It is written back for each token that
-    /// the program holds when its node is lost.
+    /// The byte value of a token read from make's job server. If the program's node is lost, home writes this
+    /// byte back once for each token that the program held.
     Token,
     /// Nonzero if the deputy holds descriptors that its guest has closed.
     Closed,
@@ -84,8 +85,8 @@ pub(crate) enum Word {
     Diverged,
     /// Nonzero if the program has moved the offset of an inherited read-only file.
     ReadFile,
-    /// The first of the counters that track the program's I/O on inherited files. Each recorded file has one
-    /// group of counters per direction.
+    /// The index at which the I/O counters for inherited files begin. Each recorded file has one group of
+    /// counters per direction.
     Streams,
 }
 
@@ -139,8 +140,8 @@ impl Journal {
         self.word(word).store(value, SeqCst);
     }
 
-    /// Locates in shared memory the text that explains why the program cannot be restarted. Returns the
-    /// counter that holds the text's length, and the text's offset.
+    /// Returns where shared memory stores this severity's reason against restarting the program. The result
+    /// is the counter that holds the text's length, and the text's offset.
     fn reason_slot(severity: Severity) -> (Word, usize) {
         match severity {
             Severity::Noticeable => (Word::NoticeableLength, WORDS_BYTES),
@@ -148,8 +149,8 @@ impl Journal {
         }
     }
 
-    /// Records why the program should not be restarted if its node is lost, such as "it appends to /x". Only
-    /// the first reason of each severity is stored.
+    /// Records a reason not to restart the program if its node is lost. `reason` is a phrase such as "it
+    /// appends to /x". Only the first reason of each severity is stored.
     pub fn rule_out(&self, severity: Severity, reason: &str) {
         let bit = 1 << severity as u64;
         if self.word(Word::ReasonsClaimed).fetch_or(bit, SeqCst) & bit == 0 {
@@ -219,20 +220,20 @@ impl Journal {
         self.set(Word::ReadFile, 1);
     }
 
-    /// Returns whether the program has read from an inherited regular file. If not, the offsets of such files
-    /// are left alone, since other processes share them.
+    /// Returns whether the program has read from an inherited regular file. Only then does a restart reset
+    /// the offsets of such files, since other processes share them.
     pub fn has_read_file(&self) -> bool {
         self.get(Word::ReadFile) != 0
     }
 
-    /// Flags that the guest has closed an inherited file, which the deputy keeps open in case the program is
-    /// restarted. Home's daemon polls the flag and later tells the deputy to close the file.
+    /// Sets a flag saying that the guest has closed an inherited file. The deputy keeps the file open in case
+    /// the program is restarted. Home's daemon polls the flag, and later tells the deputy to close the file.
     pub fn note_closed(&self) {
         self.set(Word::Closed, 1);
     }
 
-    /// Clears the flag set by [`note_closed`](Self::note_closed). Returns true if it was set: the guest has
-    /// closed an inherited file, which the deputy keeps open in case the program is restarted.
+    /// Returns and clears the flag set by [`note_closed`](Self::note_closed). True means that the guest has
+    /// closed an inherited file. The deputy keeps such files open in case the program is restarted.
     pub fn take_closed(&self) -> bool {
         self.word(Word::Closed).swap(0, SeqCst) != 0
     }

@@ -23,9 +23,9 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Number of initial reads or writes on an inherited file that home's daemon makes in a `vfork` child. The
-/// child records the data for a restart of the program even if the daemon is killed. The cost is acceptable
-/// for a compiler's messages, but not for bulk data.
+/// Number of initial reads or writes per inherited file that are protected against crashes. Home's daemon
+/// makes them in a `vfork` child. Even if the daemon is killed, the child records the data needed to restart
+/// the program. The cost is acceptable for a compiler's messages, but not for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -51,26 +51,26 @@ pub enum Role {
     Messages,
 }
 
-/// The indices of the shared-memory counters that track a restartable program's input from, or output to, one
-/// inherited file.
+/// The indices of the shared-memory counters for one inherited file. They track the program's input or
+/// output, so that a restart can replay it.
 #[derive(Clone, Copy)]
 enum Field {
-    /// Whether the inherited file carries input, output data or diagnostics, as a `Role`. The value is 0 if
-    /// no file has been assigned to this group of counters.
+    /// The inherited file's `Role`: input, output data or diagnostics. 0 means that this slot has no file
+    /// yet.
     Role,
     Device,
     Inode,
     /// Number of bytes that the program has read from or written to this inherited file since it was last
     /// started.
     Position,
-    /// Number of bytes that the program had read from or written to this inherited file before it lost its
-    /// node and was restarted.
+    /// Number of bytes that earlier runs of the program transferred on this inherited file. After a restart,
+    /// input is replayed and output is skipped up to this position.
     Replay,
     /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
     /// the daemon dies while it is nonzero, the recorded data may be incomplete.
     Unrecorded,
-    /// Number of reads or writes that home's daemon has begun on this inherited file since the program was
-    /// last started.
+    /// Number of reads or writes on this inherited file during the program's current run. Only those begun by
+    /// home's daemon are counted.
     Transfers,
     Count,
 }
@@ -112,8 +112,8 @@ impl Journal {
         })
     }
 
-    /// Returns true if a restarted program has not yet repeated all input and output from before its node was
-    /// lost. Until it has, it cannot run as an ordinary process at home, where nothing would replay them.
+    /// Returns true while a restarted program is still repeating its earlier input and output. Meanwhile it
+    /// cannot run as an ordinary process at home, where nothing would replay that I/O.
     pub fn is_replaying(&self) -> bool {
         self.streams().any(|stream| stream.outstanding() > 0)
     }
@@ -125,8 +125,8 @@ impl Journal {
         self.get(Word::Diverged) != 0 || self.streams().any(is_short)
     }
 
-    /// Records a reason not to restart the program if home's daemon died while reading its input or writing
-    /// its output, before it could record the data.
+    /// Rules out an automatic restart if the program's recorded I/O is incomplete. That happens when home's
+    /// daemon dies between transferring data and recording it.
     pub fn check_transfers(&self) {
         for stream in self.streams().filter(|stream| stream.get(Field::Unrecorded) > 0) {
             stream.rule_out("an unknown amount of");
@@ -148,8 +148,8 @@ impl<'a> Stream<'a> {
         self.get(Field::Role) == role as u64
     }
 
-    /// Returns true if a restarted program must write the same bytes to this file as before, or else fail.
-    /// That applies to output other than diagnostics, unless `--retry` was given.
+    /// Returns true if a restarted program must reproduce its earlier output on this file. A write of
+    /// different bytes then fails. Diagnostics are exempt, and so is all output if `--retry` was given.
     fn is_strict(self) -> bool {
         self.is(Role::Data) && self.journal.get(Word::Retries) == 0
     }
@@ -165,8 +165,8 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Locates a byte range of the program's recorded input or output in shared memory, and returns its
-    /// offset and length there. The range is cut off at `STREAM_BYTES`, the most that is recorded per file.
+    /// Converts a range of recorded input or output into a shared-memory offset and length. Only the first
+    /// `STREAM_BYTES` of each file are recorded, so the range is cut off there.
     fn stored(self, position: u64, length: usize) -> (usize, usize) {
         let position = (position as usize).min(STREAM_BYTES);
         let offset = STREAMS_START + self.index * STREAM_BYTES + position;
@@ -192,8 +192,9 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Consumes up to `length` bytes that an earlier run of the program transferred. Returns the count and
-    /// the recorded data, which is shorter if the recording limit was reached.
+    /// Replays up to `length` bytes of input or output from the program's earlier run. Returns how far the
+    /// position advanced, and the recorded data. The data is shorter than that count if the recording had
+    /// reached its size limit.
     pub fn replay(self, length: usize) -> (usize, Vec<u8>) {
         let end = self.get(Field::Replay);
         let count = |position: u64| end.saturating_sub(position).min(length as u64);
@@ -234,14 +235,15 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// Records the data that home's daemon reads from or writes to an inherited file on a guest's behalf, in case
-/// the program must be restarted. The `Default` value records nothing.
+/// A recorder for a guest's input or output on one inherited file. Home's daemon passes its reads and writes
+/// through it, in case the program must be restarted. The `Default` value records nothing.
 #[derive(Debug, Default)]
 pub struct Tap(Option<(Arc<Journal>, usize)>);
 
 impl Tap {
-    /// Creates a recorder for the data that a restartable program reads from `file` (if `is_input`) or writes
-    /// to it. If `file` is not registered in `journal`, rules out an automatic restart instead.
+    /// Creates a recorder for a restartable program's I/O on `file`. It records reads if `is_input` is set,
+    /// and writes otherwise. If `file` is not registered in `journal`, nothing is recorded and an automatic
+    /// restart is ruled out.
     pub fn new(journal: &Arc<Journal>, file: BorrowedFd<'_>, is_input: bool) -> Self {
         let stream = file_id(file).and_then(|id| journal.stream(id, is_input));
         if stream.is_none() {

@@ -117,8 +117,9 @@ impl Initial {
         }
     }
 
-    /// Returns the mode, uid and gid to report for a copied file, given the copy's current values. A value
-    /// that is unchanged since the copy was made is replaced by the original file's.
+    /// Returns the mode, uid and gid to report for a file copied on write. The copy may have been created
+    /// with different values than the original, such as another owner. Each of the original's values is
+    /// therefore reported until a job changes it on the copy.
     pub fn translate(&self, original: &Snapshot, (mode, uid, gid): (u16, u32, u32)) -> (u16, u32, u32) {
         (
             if mode == self.mode { original.mode } else { mode },
@@ -138,8 +139,8 @@ pub struct Entry {
     /// True if `--scratch` jobs no longer see home's original at this path. False for a directory in which
     /// they see the entries of both the original and its copy.
     pub hidden: bool,
-    /// For a directory that jobs see merged with its copy-on-write copy, the mode, owner and extended
-    /// attributes with which that copy was created.
+    /// The initial mode, owner and extended attributes of a directory's copy in the store. Set only for a
+    /// merged directory, in which jobs see the entries of both the copy and home's original.
     pub initial: Option<Initial>,
 }
 
@@ -154,7 +155,7 @@ pub struct FileCopy {
     pub path: PathBuf,
     /// The attributes that home's original file had when it was copied into the copy-on-write store.
     pub original: Snapshot,
-    /// The mode, owner and extended attributes with which the copy-on-write copy was created, for detecting
+    /// The copy's initial mode, owner and extended attributes. Comparing them with the current ones shows
     /// whether a job has changed them.
     pub initial: Initial,
 }
@@ -165,9 +166,9 @@ pub struct FileCopy {
 pub(crate) enum Record {
     Entry(Entry),
     Copy(FileCopy),
-    /// `afield changes --keep` is about to change the link count of home's file `id` or, if `rewrite` is
-    /// true, to modify it in place. A repeated `--keep` must not mistake that for another process's
-    /// conflicting change.
+    /// Records that `afield changes --keep` is about to change home's file `id`. If the command is repeated,
+    /// it must not mistake its own change for a conflict. `rewrite` is true if the file is modified in place,
+    /// and false if only its link count changes.
     Touch {
         id: FileId,
         rewrite: bool,
@@ -190,8 +191,8 @@ pub struct Journal {
     pub(crate) copies: HashMap<u64, FileCopy>,
     /// Maps an original file at home to the number that names its copy in the copy-on-write store.
     originals: HashMap<FileId, u64>,
-    /// Maps the inode number of a copy-on-write copy to its numeric file name in the `copies` directory. It
-    /// is not saved to disk, so that the copies can be moved.
+    /// Maps a copied file's inode number to its numeric name in the `copies` directory. The map is not saved
+    /// to disk, because moving the copy-on-write store may change inode numbers.
     pub(crate) inodes: HashMap<u64, u64>,
     hidden_links: HashMap<FileId, u32>,
     /// The files at home that `afield changes --keep` has begun to change. The value is true if the file is

@@ -25,9 +25,9 @@ const TEMPORARY: &str = ".afield-keep";
 /// Number of files above which syncing their whole file system is cheaper than syncing each.
 const SYNCED_FILES_MAX: usize = 256;
 
-/// Splits the file changes of `--scratch` jobs into those to apply to home and the rest. The first list has
-/// the changes at or below `paths`, other hard links to those files, and the new directories that contain
-/// them.
+/// Splits the changes of `--scratch` jobs into those selected by `paths` and the rest. A change is selected
+/// if it is at or below one of `paths`. So are a selected file's other hard links and its new parent
+/// directories.
 fn select<'a>(changes: &'a [Change], paths: &[PathBuf]) -> (Vec<&'a Change>, Vec<&'a Change>) {
     let named = changes.iter().filter(|change| change.is_within(paths));
     let inodes: HashSet<u64> = named.filter_map(Change::inode).collect();
@@ -54,8 +54,8 @@ struct Keeper<'a> {
     store: &'a Store,
     /// The changes to apply, sorted by path.
     changes: Vec<&'a Change>,
-    /// Maps the inode number of a file in the copy-on-write store to its destination file at home. If the
-    /// stored file has further hard links, they become hard links to that destination.
+    /// Each file's destination at home, by its inode number in the copy-on-write store. This preserves hard
+    /// links: a file's other names are linked to the same destination.
     placed: HashMap<u64, (PathBuf, FileId)>,
 }
 
@@ -175,8 +175,8 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// Returns the path and attributes of an existing file at home to modify in place so that it matches
-    /// `source`, a job's version of it. Returns `None` if a new file is needed.
+    /// Finds a file at home that can be updated in place to match `source`. `source` is a job's version of
+    /// the file. Returns the path and attributes of home's file, or `None` if a new file is needed.
     fn reusable(&self, change: &Change, source: &Source) -> io::Result<Option<(PathBuf, Snapshot)>> {
         if change.file_type == FileType::Directory {
             return Ok(change
@@ -268,8 +268,8 @@ impl Keeper<'_> {
         }
     }
 
-    /// Installs `source`, a job's version of a file, at its path at home by renaming a new copy or hard link
-    /// into place.
+    /// Installs `source`, a job's version of a file, at home. A copy or hard link is created under a
+    /// temporary name and then renamed into place.
     fn install(&mut self, change: &Change, source: &Source) -> io::Result<()> {
         let (parent, name) = split(&change.path);
         let (parent, temporary) = (self.store.home.get(parent)?, OsStr::new(TEMPORARY));
@@ -294,9 +294,8 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// Copies `source` from the copy-on-write store into home's directory `parent`, under the name
-    /// `TEMPORARY`. Makes a hard link instead, where possible, if home already has the file under another
-    /// name.
+    /// Copies a job's file `source` into home's directory `parent`, under the name `TEMPORARY`. If home
+    /// already has the file under another name, tries to make a hard link instead.
     fn prepare(&self, source: &Source, parent: &Item) -> io::Result<FileId> {
         let temporary = OsStr::new(TEMPORARY);
         if let Some(&(ref path, id)) = self.placed.get(&source.stat.stx_ino)
@@ -318,8 +317,8 @@ impl Keeper<'_> {
         Ok(FileId::of(&new.stat))
     }
 
-    /// Call before unlinking a file at home. If it has other hard links, logs that their ctime is about to
-    /// change, so that this is not later mistaken for a conflicting change.
+    /// Logs that a file at home is about to lose one of several hard links. The unlink changes the file's
+    /// ctime, which could later be mistaken for a conflicting change. Call before unlinking any file at home.
     fn before_unlink(&self, change: &Change) -> io::Result<()> {
         match change.home.filter(|home| home.links > 1 && !home.is_directory()) {
             Some(Snapshot { id, .. }) => self.store.record(Record::Touch { id, rewrite: false }),

@@ -35,8 +35,9 @@ impl Store {
         Ok(dropped.len())
     }
 
-    /// Removes from the copy-on-write store the changes at exactly the paths in `finished`, and all files and
-    /// log records that no remaining change needs. Consumes `self`, because the log file is replaced.
+    /// Removes applied or discarded changes from the copy-on-write store. `finished` lists their exact paths.
+    /// Also removes all files and log records that no remaining change needs. Consumes `self`, because the
+    /// log file is replaced.
     pub(crate) fn prune(self, finished: &[PathBuf]) -> Result<(), Error> {
         let survey = self.survey()?;
         let finished: HashSet<&PathBuf> = finished.iter().collect();

@@ -269,9 +269,9 @@ impl Store {
         })
     }
 
-    /// Copies home's file `original`, which is at `path` and is not a directory. Returns an `O_PATH`
-    /// descriptor of the copy, which has no name in the store's directory tree until
-    /// [`link_copy`](Self::link_copy).
+    /// Copies `original`, home's non-directory at `path`, into the copy-on-write store. Returns an `O_PATH`
+    /// descriptor of the copy. Call [`link_copy`](Self::link_copy) to give the copy a name in the store's
+    /// directory tree.
     pub fn copy_file(&self, path: &Path, original: BorrowedFd<'_>, with_data: bool) -> io::Result<OwnedFd> {
         let original = Item::of(original)?;
         let (number, copy) = self.duplicate(&original, with_data)?;
@@ -286,8 +286,8 @@ impl Store {
         Ok(copy.fd)
     }
 
-    /// Links a copy-on-write copy into `parent`, the copy of its directory, so that jobs see it at `path`
-    /// instead of home's original.
+    /// Makes jobs see `copy` at `path` instead of home's original file. `parent` is the containing directory
+    /// in the copy-on-write store, where the link is created.
     pub fn link_copy(
         &self,
         path: &Path,

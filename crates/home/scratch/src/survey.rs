@@ -60,8 +60,8 @@ pub struct Change {
     pub file_type: FileType,
     /// The conflicting change at home that applying this change would overwrite, if any.
     pub conflict: Option<Conflict>,
-    /// The attributes of home's file at this path when the job's changes were listed, or `None` if there was
-    /// no file.
+    /// The attributes of home's file at this path, or `None` if there was none. They were read when the job's
+    /// changes were listed.
     pub(crate) home: Option<Snapshot>,
     pub(crate) source: Option<Source>,
 }
@@ -106,8 +106,8 @@ pub(crate) struct Survey {
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// Updated log records for the directories that now exist both in the copy-on-write store and at home.
-    /// They replace the old records when the store's log is rewritten.
+    /// New log records for directories present both in the copy-on-write store and at home. They replace the
+    /// old records when the store's log is rewritten.
     pub merged: Vec<Entry>,
 }
 
@@ -116,18 +116,19 @@ struct Pair {
     path: PathBuf,
     upper: Option<Item>,
     home: Option<Item>,
-    /// The uid and gid that a file newly created at this path gets at home, or `None` to keep its creator's.
-    /// Set when root applies a user's changes in a directory that belongs to someone else.
+    /// The uid and gid for a new file at this path at home. `None` keeps the creator's. When root applies a
+    /// user's changes, a new file in someone else's directory gets that directory's owner, unless the
+    /// directory is world-writable.
     new_owner: Option<(u32, u32)>,
 }
 
 struct Surveyor<'a> {
     journal: &'a Journal,
-    /// The uid that owns the copy-on-write store, if this process is root and the owner is not.
+    /// The owner of the copy-on-write store, if root is examining another user's store.
     other_user: Option<u32>,
     survey: Survey,
-    /// Directories that were copied into the copy-on-write store, not modified there, and since removed at
-    /// home. They count as changes only if a job changed something inside them.
+    /// Directories removed at home that still have an unmodified copy in the copy-on-write store. They count
+    /// as changes only if a job changed something inside them.
     vanished: Vec<Change>,
 }
 
@@ -285,8 +286,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Adds a change to the results if a `--scratch` job modified a file and then unlinked it, but home has
-    /// other hard links to it that must get the modification.
+    /// Detects a file that a `--scratch` job modified and then unlinked. If home has other hard links to the
+    /// file, they must still get the modification, so it is listed as a change.
     fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
         if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
             return Ok(());
@@ -312,8 +313,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Determines the metadata that `upper`, a file in the copy-on-write store, would get if installed at
-    /// home. Also returns true if `upper` was copied from home and no job has changed its attributes since.
+    /// Determines the metadata that a job's file `upper` would get if installed at home. The returned flag is
+    /// true if `upper` is a copy of home's file and no job has changed its attributes.
     fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
         let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
         let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());
@@ -339,8 +340,8 @@ impl Surveyor<'_> {
         (source, is_pristine)
     }
 
-    /// Describes a job's change to one path: `source` is the job's version of the file, or `None` if the job
-    /// removed it. Also detects a conflict if the file has changed at home too.
+    /// Builds the description of a job's change to one path. `source` is the job's version of the file, or
+    /// `None` for a removal. If the file has also changed at home, the result is marked as a conflict.
     fn change(&self, pair: &Pair, file_type: FileType, source: Option<Source>) -> io::Result<Change> {
         let then = self.journal.entry(&pair.path).map(|entry| entry.original);
         let conflict = match (&then, &pair.home) {

@@ -32,8 +32,8 @@ pub struct DeferredFrame {
 pub enum Disposition {
     /// Forward the guest's I/O request to its deputy without delay.
     Forward,
-    /// Forward the guest's request to the deputy. Also ask the deputy for the descriptor that the request
-    /// uses, so that home's daemon can start read-ahead and write-behind on it.
+    /// Forward the guest's request to the deputy, and start read-ahead or write-behind on this file. To do
+    /// so, home's daemon must ask the deputy for the file's descriptor.
     Begin,
     /// The guest's I/O request has been queued until earlier writes and requests on the same open file have
     /// completed.
@@ -48,8 +48,8 @@ pub enum Disposition {
     Ended(Vec<DeferredFrame>),
 }
 
-/// A guest's I/O request on a socket, pipe, terminal or file, with the properties that decide whether the
-/// request must wait for earlier writes.
+/// A guest's I/O request on a socket, pipe, terminal or file. The fields determine whether it must wait for
+/// earlier writes.
 pub struct Request<'a> {
     pub kind: Kind,
     pub id: u64,
@@ -111,8 +111,8 @@ impl Flow {
         next
     }
 
-    /// Removes and returns the guests' I/O requests that `is_such` selects from those waiting for earlier
-    /// writes to this open file.
+    /// Removes and returns the queued I/O requests that match `is_such`. Guests' requests are queued while
+    /// earlier writes to this open file are unfinished.
     pub fn dismiss(&mut self, is_such: impl Fn(&DeferredFrame) -> bool) -> Vec<DeferredFrame> {
         let waiting = std::mem::take(&mut self.waiting);
         let (such, others): (Vec<_>, Vec<_>) = waiting.into_iter().partition(is_such);
@@ -121,8 +121,9 @@ impl Flow {
         such
     }
 
-    /// Handles the last close of a connection that still has buffered writes. Returns `true` if a zero
-    /// `SO_LINGER` demands an immediate reset, which discards them.
+    /// Handles the last close of a connection that still has buffered writes. If `SO_LINGER` is zero,
+    /// discards the writes and returns `true`: the connection must be reset at once. Otherwise sets a timeout
+    /// for delivering them.
     pub fn is_orphaned(&mut self) -> bool {
         if sockopt::socket_linger(&self.file) == Ok(Some(Duration::ZERO)) {
             self.abandon();
@@ -133,8 +134,8 @@ impl Flow {
         false
     }
 
-    /// Arranges for the socket to be shut down for writing once home has written the guests' buffered data.
-    /// Returns the guests' write requests that were still queued, which the caller must fail.
+    /// Handles a guest's `shutdown` of a socket that still has buffered data. The write side is shut down
+    /// once that data has been written. Returns the queued write requests, which the caller must fail.
     fn end(&mut self, how: Shutdown) -> Vec<DeferredFrame> {
         if how == Shutdown::Both {
             // The connection may already be broken.

@@ -22,9 +22,9 @@ use crate::input::Input;
 use crate::output::Output;
 use crate::readers::OtherReaders;
 
-/// Once the node has discarded more than this many bytes of a socket's or pipe's read-ahead, home sends it
-/// only readiness and no data. The node discards read-ahead when a guest's read is larger than it, or
-/// concurrent with a write.
+/// Limit on wasted read-ahead per socket or pipe, in bytes. Above it, home sends the node only readiness and
+/// no data. The node discards read-ahead data when a guest asks for more than the node has, or reads during a
+/// write.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
 /// Maximum number of new bytes that one `MSG_PEEK` read fetches for read-ahead. Each such read also returns
@@ -49,16 +49,15 @@ pub struct CreditExceeded;
 struct ReportedState {
     ready: PollFlags,
     more: bool,
-    /// Whether some of the guest's written data had not yet reached home's kernel when this state was sent to
-    /// the node.
+    /// Whether home was still buffering guests' writes when it last updated the node.
     behind: bool,
-    /// Total bytes that the socket or pipe had received when home sent this state to the node.
+    /// Total bytes received on the socket or pipe when home last updated the node.
     arrived: u64,
-    /// Number of bytes that a node on home's machine may read through its own descriptor of the socket,
-    /// starting at the position in `DirectRead::Since`.
+    /// Number of bytes that the node may read directly from the socket. Applies only to a node on home's
+    /// machine, which has its own descriptor. The count starts at the position in `DirectRead::Since`.
     available: u64,
     limit: u64,
-    /// Bytes that the node could still write without waiting for home when this state was sent to it.
+    /// The write credit last granted to the node. Guests may write this many bytes without waiting for home.
     credit: u64,
 }
 
@@ -70,18 +69,18 @@ enum DirectRead {
     /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
     /// socket's state.
     Soon,
-    /// The node reads the socket through its own descriptor. The value is how many bytes had been read when
-    /// home last sent the node the socket's full state. Home's limit on the node's reads counts from there.
+    /// The node reads the socket through its own descriptor. Home tells it how many bytes it may read,
+    /// counted from this stream position. The position is the total that had been read when home last sent
+    /// the socket's full state.
     Since(u64),
 }
 
-/// Buffers and limits for building a message that gives the node the new data, readiness and write credit of
-/// its guests' sockets, pipes, terminals and files.
+/// Buffers and limits for building one I/O update for the node. An update carries the new data, readiness and
+/// write credit of guests' sockets, pipes, terminals and files.
 #[derive(Debug)]
 pub struct UpdateBuffer<'a> {
     pub payload: &'a mut Vec<u8>,
-    /// Number of bytes of socket and pipe read-ahead data that may still be added to this message to the
-    /// node.
+    /// Remaining space for read-ahead data in the message being built, in bytes.
     pub budget: usize,
     /// Buffer for peeking at received data.
     pub scratch: &'a mut Vec<u8>,
@@ -112,8 +111,8 @@ pub struct Flow {
     /// Total bytes that home's daemon has consumed from this pipe or Unix socket on the guest's behalf.
     /// `None` for TCP, where the kernel counts received bytes.
     taken_locally: Option<u64>,
-    /// Whether the node reads this socket through its own descriptor, which is possible only for a node on
-    /// home's machine.
+    /// Whether the node reads directly from this socket. Only a node on home's machine can, because it needs
+    /// its own descriptor.
     here: DirectRead,
     /// The readiness and the read and write limits last sent to the node; `None` if the node no longer has a
     /// valid copy of them.
@@ -124,15 +123,15 @@ pub struct Flow {
     /// `peeked_sent` bytes have already been sent to the node.
     peeked: Vec<u8>,
     peeked_sent: usize,
-    /// Bytes sent ahead to the node that it discarded unread, minus those that guests have read since. Above
-    /// `WASTED_BYTES_MAX`, home stops sending data ahead.
+    /// Net bytes of read-ahead that the node has discarded unread. Each byte of read-ahead that a guest does
+    /// read is subtracted again. Above `WASTED_BYTES_MAX`, home stops sending data ahead.
     wasted: usize,
-    /// Total flow-control credit used by writes for which guests did not wait, in bytes. For a socket, it
-    /// includes an estimate of the kernel's buffer overhead.
+    /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
+    /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// True if home has told the node to discard this open file's cached data and readiness, and the node has
-    /// sent no I/O request on the file since. Meanwhile, the node may still report reads that guests made
-    /// from the cache earlier.
+    /// True if home has invalidated the node's cached data and readiness for this file. The node's next I/O
+    /// request on the file clears the flag. Until then, the node may still report earlier reads from its
+    /// cache.
     invalidated: bool,
     /// True if read-ahead and write-behind are disabled for this socket or pipe, for example because other
     /// processes may use it.
@@ -148,12 +147,12 @@ pub struct Flow {
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Pids of the guests with unwritten data in `backlog`. A guest that exits is replaced by its parent
-    /// process.
+    /// Pids of the guests with unwritten data in `backlog`. When one of them exits, its parent is added, if
+    /// the parent is also a guest.
     pub writers: HashSet<u32>,
-    /// The deputies that must finish their guests' earlier system calls before home writes the buffered data
-    /// to this open file. Each entry is a deputy's pid and the sequence number that the deputy must
-    /// acknowledge.
+    /// The acknowledgements that home awaits from deputies before writing this file's buffered data. They
+    /// keep a guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and a
+    /// sequence number.
     pub awaited: Vec<(u32, u64)>,
     /// The errno of a write that failed at home after the guest had been told that it succeeded. Cleared when
     /// the error is reported to the guest.
@@ -164,8 +163,8 @@ pub struct Flow {
     /// Guests' I/O requests on this open file that must wait until home has written the data buffered in
     /// `backlog`.
     pub waiting: VecDeque<DeferredFrame>,
-    /// The ID of the guest I/O request that has just finished waiting for earlier writes. It is remembered so
-    /// that the request is not queued again.
+    /// The ID of the I/O request just taken from the `waiting` queue. Remembering it keeps that request from
+    /// being queued again.
     pub freed: Option<u64>,
     /// Total size in bytes of the guests' I/O requests that are queued in `waiting`.
     pub waiting_bytes: usize,
@@ -267,7 +266,7 @@ impl Flow {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Appends to `notes` a message that updates or invalidates what the node caches for this open file:
+    /// Appends to `notes` an update or invalidation of the node's cache for this file. The node caches
     /// incoming data, readiness and write credit. Set `happened` if home's kernel has signalled an event on
     /// the file. Returns `false` if more remains to be sent.
     pub fn write_update(
@@ -411,8 +410,9 @@ impl Flow {
         self.peeked_sent == self.peeked.len() && (!more || held || self.pushed > LOW_WATER_BYTES)
     }
 
-    /// Grants the node new write credit for a pipe, terminal or file, if that more than doubles what the node
-    /// has left. Revokes the credit if write-behind is not possible.
+    /// Updates the node's write credit for a pipe, terminal or file. Credit lets guests write without waiting
+    /// for home. It is topped up to `capacity` once less than half of that is left, and revoked if
+    /// write-behind is not possible.
     fn write_credit(
         &mut self,
         (handle, after): (u64, u64),
@@ -465,8 +465,8 @@ impl Flow {
         Err(libc::EAGAIN)
     }
 
-    /// Returns the total bytes received on this socket or pipe. Except for TCP, counts only the bytes that
-    /// are still unread or that guests have read from the node's read-ahead copy.
+    /// Returns the total bytes received on this socket or pipe. For TCP, the kernel supplies the count.
+    /// Otherwise it is the unread bytes plus those that guests have consumed through read-ahead.
     fn arrived(&self) -> Result<u64, i32> {
         match self.taken_locally {
             Some(taken) => stream::unread_bytes(self.file.as_fd()).map(|waiting| taken + waiting as u64),
@@ -474,9 +474,10 @@ impl Flow {
         }
     }
 
-    /// Returns how many bytes had been read from the socket when home last sent the node the socket's full
-    /// state. Returns `None` unless the node runs on home's machine and reads the socket through its own
-    /// descriptor.
+    /// Returns the stream position from which the node's direct reads of this socket are counted. It is the
+    /// total that had been read when home last sent the socket's full state.
+    ///
+    /// Returns `None` unless the node has its own descriptor, which is possible only on home's machine.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -500,17 +501,18 @@ impl Flow {
         left
     }
 
-    /// Sets `bytes` as the next read-ahead data to send to the node. They are a copy of data that is still
-    /// unread in the socket or pipe.
+    /// Replaces the read-ahead data that is waiting to be sent to the node. `bytes` is a copy; the original
+    /// is still unread in the socket or pipe.
     fn set_peeked(&mut self, bytes: &[u8]) {
         self.peeked.clear();
         self.peeked.extend_from_slice(bytes);
         self.peeked_sent = 0;
     }
 
-    /// Returns the number of unread bytes in the socket or pipe, including those already copied to the node,
-    /// or `None` if another process has consumed some. If the node needs more read-ahead, also copies further
-    /// data without consuming it.
+    /// Peeks at more data in the socket or pipe, if the node needs more read-ahead.
+    ///
+    /// Returns the number of unread bytes, including those already sent to the node. Returns `None` on error,
+    /// or if another process has consumed some of them.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;

@@ -24,12 +24,12 @@ const TERMINAL_BYTES: usize = 32 << 10;
 /// checked before more is allowed.
 const FILE_BYTES: usize = 4 << 20;
 
-/// The reduced write-behind allowance, in bytes, for a regular file after a write to it blocked on the disk.
-/// Such a write stalls all guests of the node.
+/// The reduced write-behind limit for a regular file after a slow write, in bytes. A write that blocks on the
+/// disk stalls all guests of the node.
 const SLOW_FILE_BYTES: usize = 256 << 10;
 
-/// How long home's daemon stops writing to a file for guests after a write blocked on the disk. Meanwhile
-/// each deputy makes its own guest's writes, so that a slow write blocks only that guest.
+/// How long write-behind to a file is suspended after a write blocks on the disk. Meanwhile the deputies make
+/// the writes instead of home's daemon, so that a slow write blocks only one guest.
 const SLOW_DISK_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,8 +44,8 @@ enum OutputKind {
 pub struct Output {
     sort: OutputKind,
     flags: ReadWriteFlags,
-    /// Number of bytes that the node will next be allowed to write to a regular file without waiting for
-    /// home.
+    /// Size of the next write credit for a regular file, in bytes. Credit lets guests write without waiting
+    /// for home. The size doubles with each grant, up to `FILE_BYTES`.
     file_bytes: usize,
     /// The last time a write blocked on the disk.
     slow_since: Option<Instant>,

@@ -15,12 +15,12 @@ const WAITS: &[u8] = b"do_wait";
 /// work without read-ahead.
 const SEARCHES_MAX: usize = 16;
 
-/// Counts the running searches of `/proc` for a pipe's other readers: each search holds a clone of this
-/// `Arc`.
+/// Counts the `/proc` scans in progress, each of which holds a clone of this `Arc`. Home scans `/proc` to
+/// find the other readers of a guest's input pipe.
 static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 
-/// The other processes at home that could read a guest's input pipe, but are waiting for a child. Holds their
-/// `/proc/PID/wchan` files, to check that they are still waiting.
+/// The other processes at home that could read a guest's input pipe. Read-ahead is safe only while all of
+/// them are waiting for a child, as a shell does. Holds their `/proc/PID/wchan` files to check that.
 #[derive(Debug, Default)]
 pub struct OtherReaders(Vec<File>);
 

@@ -88,8 +88,8 @@ impl Accounting {
         }
     }
 
-    /// Starts tracing a thread that is about to call `wait4` or `getrusage`, if resource usage on nodes may
-    /// have to be added to the result.
+    /// Starts tracing a thread that is about to call `wait4` or `getrusage`. This allows resource usage on
+    /// nodes to be added to the call's result. Does nothing if the result cannot need that correction.
     pub fn intercept(&mut self, call: &Notification) {
         let Some(process) = caller::process_of(call.thread) else {
             return;

@@ -14,8 +14,8 @@ use serde::de::DeserializeOwned;
 
 use crate::Spread;
 
-/// Maximum number of bytes of event log entries that a job's supervisor queues while home's afield daemon is
-/// not reading them.
+/// Maximum bytes of event log entries queued for home's afield daemon. If the daemon is not reading, further
+/// entries are dropped.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 
 /// A connection from the supervisor to the agent.
@@ -90,7 +90,8 @@ impl Connection {
         }
     }
 
-    /// Adds entries to the agent's event log without blocking. A broken connection is noticed when reading.
+    /// Sends event log entries to home's afield daemon without blocking. Errors are ignored, because the next
+    /// read detects a broken connection.
     pub fn log(&mut self, entries: &[LogEntry]) {
         let _ = self.outgoing.flush(self.socket.as_fd());
         if !entries.is_empty()
@@ -103,7 +104,7 @@ impl Connection {
         }
     }
 
-    /// The agent's pid.
+    /// Returns the pid of home's afield daemon.
     pub fn agent(&self) -> Option<u32> {
         let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
         Some(peer.pid.as_raw_nonzero().get() as u32)
@@ -132,7 +133,7 @@ impl Connection {
     }
 }
 
-/// Returns this process's environment, which the agent passes to ssh.
+/// Returns this process's environment, for home's afield daemon to pass to ssh.
 fn environment() -> Vec<Vec<u8>> {
     let environment = process::environment().into_iter();
     environment.map(|entry| entry.into_bytes()).collect()

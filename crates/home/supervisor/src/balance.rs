@@ -24,8 +24,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
-    /// A migration that cannot start until the program lets home's afield daemon trace it. The number is the
-    /// id of the program's thread into which `prctl(PR_SET_PTRACER)` will be injected.
+    /// A thread id, and a migration that is waiting for ptrace permission. The thread will be made to call
+    /// `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace its process.
     awaiting_permission: Option<(u32, PlannedMove)>,
 }
 
@@ -61,8 +61,9 @@ impl Balance {
         self.current.is_some() || self.awaiting_permission.is_some()
     }
 
-    /// Returns true if a guest is migrating home and `process` is its deputy, or the child in which that
-    /// deputy first tests restoring the guest. An `execve` by such a process is part of the migration.
+    /// Returns true if `process` is taking part in a guest's migration to home. It may be the guest's deputy,
+    /// or a child in which the deputy first tests the restore. An `execve` by either belongs to the
+    /// migration.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());
@@ -164,8 +165,8 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Starts a migration that was delayed until home's afield daemon had permission to trace the process.
-    /// Does nothing while the supervisor is still injecting the `prctl` call that grants this permission.
+    /// Starts the migration that was waiting for ptrace permission, if there is one. An injected `prctl` call
+    /// lets home's afield daemon trace the process. Does nothing while that injection is in progress.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);
@@ -194,7 +195,7 @@ impl Supervisor {
         }
     }
 
-    /// Handles the agent's messages about the current migration.
+    /// Handles reports from home's afield daemon about the migration in progress.
     pub(crate) fn handle_move_messages(&mut self) {
         let Some(current) = &mut self.balance.current else {
             return;

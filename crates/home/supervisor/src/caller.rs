@@ -13,8 +13,9 @@ use afield_sched::Program;
 use crate::commands;
 use crate::sys::{self, Notification};
 
-/// Maximum number of `execve` arguments examined when choosing a machine for a program. If this limit hides a
-/// `-march=native`, which needs home's CPU, the node detects the option and sends the program home.
+/// Maximum number of `execve` arguments examined when choosing a machine for a program. A `-march=native`
+/// beyond this limit is missed, although it needs home's CPU. The node then detects the option and sends the
+/// program home.
 const ARGUMENTS_MAX: usize = 512;
 
 /// Maximum number of bytes read from a path or argument.
@@ -33,8 +34,9 @@ const EXECUTE_BITS: u32 = 0o111;
 /// Otherwise home's afield daemon would misinterpret the process's paths and ids.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
-/// Reads an intercepted `execve` from the calling process's memory. Returns the executable's path, a
-/// description of the program for the scheduler, the executable's metadata and the start of the command line.
+/// Reads the arguments of an intercepted `execve` from the intercepted process's memory. Returns the
+/// executable's path, a description of the program for the scheduler, the executable's metadata and the start
+/// of the command line.
 ///
 /// If `with_files` returns true, the description also lists the input and output files named in the
 /// arguments.
@@ -143,7 +145,8 @@ pub fn gains_privilege(status: &Metadata) -> bool {
     user || group
 }
 
-/// The namespaces, root and user that a process must share with the supervisor to be dispatched to a node.
+/// A process's namespaces, root directory, user and executable. A process can be sent to a node only if the
+/// first three match those of the job's supervisor.
 #[derive(Debug)]
 pub struct ProcessContext {
     namespaces: [u64; NAMESPACES.len()],

@@ -24,8 +24,8 @@ pub fn is_compilation(path: &Path, arguments: &[Vec<u8>]) -> bool {
         && path.canonicalize().is_ok_and(|real| has_compiler_name(&real))
 }
 
-/// Returns whether a compiler with these arguments can safely run at the same time as a duplicate that writes
-/// to a copy-on-write overlay.
+/// Returns true if two copies of this compiler command can safely run at once. The second copy would write
+/// its files to a copy-on-write overlay.
 pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
     let is_fortran = arguments
         .first()
@@ -44,8 +44,8 @@ pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
         })
 }
 
-/// Returns true if the compiler argument `word` makes the compiler write files that other processes may use
-/// before it exits, such as module files or Rust crate metadata.
+/// Returns true if argument `word` makes a compiler share files with other processes. Module files and Rust
+/// crate metadata, for example, may be used before the compiler exits.
 fn shares_files(word: &str) -> bool {
     const FORTRAN: [&str; 8] = ["f", "for", "ftn", "fpp", "f90", "f95", "f03", "f08"];
     // A duplicate would find the original's module files up to date, and lose them when the original is undone.

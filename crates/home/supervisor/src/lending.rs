@@ -13,12 +13,12 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Maximum number of jobs that may wait to borrow one finished job's seccomp listener. Also the maximum
-/// number of such listeners that one job asks to borrow.
+/// Limit on the connections for borrowing finished jobs' seccomp listeners. At most this many jobs wait for
+/// one listener, and one job asks for at most this many listeners.
 const PEERS_MAX: usize = 128;
 
-/// Returns the name prefix of the abstract sockets on which finished jobs offer their seccomp listeners to
-/// later jobs. Each runtime directory has its own prefix.
+/// Returns the name prefix of the abstract sockets for borrowing finished jobs' seccomp listeners. Each
+/// runtime directory has its own prefix.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);
@@ -39,8 +39,8 @@ fn is_same_user(connection: &OwnedFd) -> bool {
     rustix::net::sockopt::socket_peercred(connection).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
-/// Creates the socket on which a job's standby process offers the job's seccomp listener to later
-/// supervisors.
+/// Creates the socket from which later jobs can borrow this job's seccomp listener. They need it to intercept
+/// `execve` in processes that outlive this job.
 pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     let (socket, name) = (socket()?, format!("{}{}", prefix(runtime), std::process::id()));
     rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
@@ -48,16 +48,16 @@ pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Accepts a connection on `offer` from a later job's supervisor, sends it the seccomp `listener`, and
-/// returns the connection. That supervisor answers the listener's notifications until the connection closes.
+/// Lends the seccomp `listener` to a later job that has connected to `offer`. Returns the accepted
+/// connection. That job's supervisor answers the seccomp notifications until the connection closes.
 pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
     channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
     Some(connection)
 }
 
-/// A connection through which a supervisor borrows an earlier job's seccomp listener from that job's standby
-/// process.
+/// A connection for borrowing an earlier job's seccomp listener. The peer is a helper process that keeps the
+/// listener open after that job ends.
 #[derive(Debug)]
 pub struct Loan {
     pub connection: OwnedFd,
@@ -65,8 +65,8 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// Asks to borrow the seccomp listeners of all earlier jobs, by connecting to the standby processes that
-    /// hold them.
+    /// Asks to borrow the seccomp listeners of earlier jobs. Each listener is kept open by a helper process;
+    /// this returns a connection to each helper.
     pub fn request_all(runtime: &RuntimeDir) -> Vec<Self> {
         let table = std::fs::read("/proc/net/unix").unwrap_or_default();
         let (table, prefix) = (String::from_utf8_lossy(&table), prefix(runtime));
@@ -89,8 +89,8 @@ impl Loan {
         names.into_iter().filter_map(connect).take(PEERS_MAX).collect()
     }
 
-    /// Receives the seccomp listener that this supervisor asked to borrow from an earlier job. Returns `None`
-    /// unless the listener has just arrived, and fails if the process that lends it has exited.
+    /// Receives a seccomp listener borrowed from an earlier job, without blocking. Returns `None` if no
+    /// listener is waiting on the socket. Fails if the lending process has exited.
     pub fn receive(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
         if self.incoming.receive(self.connection.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);

@@ -96,7 +96,7 @@ pub struct Spread {
 /// A job that was started at home because it ran poorly on its node before.
 #[derive(Debug, Clone)]
 pub struct HomeStart {
-    /// The program identity used to recognize later runs of the job.
+    /// The job's program, by which later runs of the same job are recognized.
     pub program: Program,
     /// The time that an earlier run on the node spent waiting for replies from home. If the current run at
     /// home uses that much CPU time, the job's next run starts on the node again.
@@ -185,11 +185,12 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Forks a job that starts on the only node of `spread`. This process stays its parent, and supervises it if
-/// it migrates home. Used on systems where only ancestors may trace a process.
+/// Starts a job on a node, with this process as the job's parent. If the job later migrates home, this
+/// process supervises it. Used on systems where only ancestors may trace a process. The node is the only one
+/// in `spread`.
 ///
-/// `execute` runs in the child: it becomes the deputy of the job's first process, or returns an exit code.
-/// This process exits with the job's status, and the job is killed if this process dies.
+/// `execute` runs in the forked child. It makes the child the deputy of the job's first process, or returns
+/// an exit code. This process exits with the job's status, and the job is killed if this process dies.
 ///
 /// The preconditions of [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
@@ -312,7 +313,8 @@ fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, S
     }
 }
 
-/// Returns whether this process is a guest or has an ancestor that also runs afield.
+/// Returns true if this process already runs under afield. It is then either a guest or a descendant of a
+/// process running the same afield executable.
 fn is_afield(runtime: &RuntimeDir) -> bool {
     let own = std::process::id();
     if client::ps(runtime).is_ok_and(|guests| guests.iter().any(|guest| guest.pid == own)) {
@@ -327,7 +329,8 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
     this.is_some() && parents.take_while(|pid| *pid > 1).any(|pid| program(pid) == this)
 }
 
-/// Returns a random token for marking afield's own `execve` calls. No other program will pass it by accident.
+/// Returns a random token for marking afield's own `execve` calls. The token goes in an unused argument,
+/// where no other program will put it by accident.
 pub fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

@@ -1,5 +1,5 @@
-//! Reads and writes the file that lists jobs to start at home even though the user names a node. Home's
-//! afield daemon and each job's supervisor lock the file while they update it.
+//! Stores the list of jobs to start at home instead of on their node. These jobs ran poorly on the node
+//! before. Home's afield daemon and each job's supervisor update the list under a file lock.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -10,11 +10,12 @@ use afield_sched::HomeStarts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Maximum time to wait for the lock on the stored list of jobs to start at home. A supervisor cannot serve
-/// its job while it waits.
+/// Maximum time to wait for the lock on the `starts` file. That file lists the jobs to start at home instead
+/// of on their node. A job's supervisor cannot serve the job while waiting.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Interval between attempts to lock the stored list of jobs to start at home.
+/// Interval between attempts to lock the `starts` file. That file lists the jobs to start at home instead of
+/// on their node.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
 /// Returns the path of the `starts` file, which lists jobs to start at home instead of on their node. It is
@@ -30,8 +31,8 @@ pub fn read(profiles: &Path) -> HomeStarts {
     HomeStarts::decode(&stored).unwrap_or_default()
 }
 
-/// Applies `change` to the stored list of jobs to start at home instead of on their node, holding the file's
-/// lock.
+/// Applies `change` to the `starts` file under a lock. The file lists the jobs to start at home instead of on
+/// their node.
 pub fn change(profiles: &Path, change: impl FnOnce(&mut HomeStarts)) -> io::Result<()> {
     let path = file(profiles);
     if let Some(folder) = path.parent() {

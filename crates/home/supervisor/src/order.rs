@@ -1,5 +1,5 @@
-//! Starts a program on the node that the supervisor chose. The process executes afield in the program's
-//! place, with a [`Dispatch`] as an argument.
+//! Starts one of a job's programs on the node chosen for it. The process at home executes afield instead of
+//! the program. A [`Dispatch`] argument tells afield which node to use.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -16,12 +16,13 @@ use serde::{Deserialize, Serialize};
 use crate::second_copy::{self, CopyOrder};
 use crate::{Spread, sys};
 
-/// The subcommand with which afield is executed in place of another program, to start it on a node. It is
-/// followed by the encoded `Dispatch`, the program's path, and its arguments including `argv[0]`.
+/// The internal subcommand that starts one of a job's programs on a node. It is executed in place of the
+/// program. It takes the encoded `Dispatch`, the program's path, and the program's arguments including
+/// `argv[0]`.
 pub const SUBCOMMAND: &str = "spread-program";
 
-/// The parameters passed to afield when it is executed in place of a program, to start that program on a
-/// node: which node, and how to fall back to home.
+/// The parameters for starting one of a job's programs on a node. afield receives them as an argument when it
+/// is executed in place of the program. They name the node and say how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Dispatch {
     /// The target node.
@@ -34,10 +35,11 @@ pub struct Dispatch {
     pub verbose: bool,
     /// The value of `run --retry`.
     pub retries: u32,
-    /// The agent's runtime directory.
+    /// The runtime directory through which to reach home's afield daemon.
     pub runtime: Vec<u8>,
-    /// A token to pass as the fourth argument of `execve` if the program cannot start on its node. It tells
-    /// the supervisor that the program is being executed at home instead.
+    /// A token that marks an `execve` as a fallback to home. If the program cannot start on its node, it is
+    /// executed at home with this fourth argument. The job's supervisor intercepts the call and recognizes
+    /// the token.
     pub fallback_token: u64,
     /// Set if the program is a duplicate of a slow compiler, started on another machine to race it.
     pub(crate) copy: Option<CopyOrder>,
@@ -91,8 +93,8 @@ pub(crate) fn from_hex(text: &[u8]) -> Option<Vec<u8>> {
     text.chunks(2).map(byte).collect()
 }
 
-/// Entry point when afield is executed in place of a program: runs that program on its node, or else executes
-/// it at home. Returns only if both fail or the arguments are invalid.
+/// Runs a program on its assigned node, or at home if that fails. This is the entry point when afield is
+/// executed in place of the program. Returns only if both attempts fail or the arguments are invalid.
 pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let mut words = words.into_iter();
     let order = words.next().and_then(|text| Dispatch::decode(&text.into_vec()));

@@ -18,11 +18,12 @@ use afield_sched::{
 use crate::report::Reason;
 use home_load::{HomeLoad, spare_memory};
 
-/// Expected run time below which a program that stays at home is reported as too short for a node.
+/// Expected run time below which a program counts as short. If such a program stays at home, the user is told
+/// that it was too short for a node.
 const SHORT: Duration = Duration::from_millis(50);
 
-/// How long after a job's start a new compiler may be delayed, when all CPUs are busy, to wait for nodes that
-/// are still connecting.
+/// Maximum time to wait for nodes to connect, counted from the job's start. During this time, a new compiler
+/// is delayed if all CPUs are busy.
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Name of the file that records which of home's files each node has cached. It is stored in the same
@@ -62,8 +63,8 @@ pub struct Placer {
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
     file: PathBuf,
-    /// The change counter of the programs' resource profiles when they were loaded. The profiles are saved
-    /// only if the counter has since advanced.
+    /// The modification count of the programs' recorded resource usage at load time. The records are saved
+    /// again only if the count has changed.
     changes: u64,
 }
 
@@ -154,8 +155,8 @@ impl Placer {
         (placement.ticket, node, reason)
     }
 
-    /// Returns how much longer a new compiler may be delayed to wait for nodes to connect. Returns `None` if
-    /// a CPU is free, no node is connecting, or the time is up.
+    /// Returns how much longer a compiler's start may wait for nodes to connect. Returns `None` if a CPU is
+    /// free, no node is connecting, or the job is older than `CONNECT_TIME_MAX`.
     pub fn connect_time_left(&self) -> Option<Duration> {
         let now = self.began.elapsed();
         CONNECT_TIME_MAX.checked_sub(now).filter(|_| {
@@ -165,20 +166,22 @@ impl Placer {
         })
     }
 
-    /// Returns whether the location of a program's inputs can affect its placement.
+    /// Returns true if `program`'s input files should influence the choice of its node. They do for compilers
+    /// and long-running programs, if the job has several nodes.
     pub fn considers_files(&self, program: &Program) -> bool {
         let is_long = || self.planner.profiles().estimate(program).cpu >= SHORT;
         self.nodes.len() > 1 && (program.is_compiler || is_long())
     }
 
-    /// Records the CPU time that a program and its descendants have used on a node, to decide whether to race
-    /// it against a duplicate. `cpu` is `None` if the program must not run twice.
+    /// Records the CPU time that a program and its descendants have used on a node. The scheduler uses this
+    /// to decide whether to start a duplicate that may finish sooner. `cpu` is `None` if the program must not
+    /// run twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
         self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
     }
 
-    /// Selects a slow program to race against a duplicate of itself, and a machine for the duplicate. Only
-    /// machines for which `is_usable` returns true are considered.
+    /// Selects a slow program to duplicate, and a machine for the duplicate. The two copies then race to
+    /// finish. Only machines accepted by `is_usable` are considered.
     pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool) -> Option<SecondCopy> {
         self.planner.second_copy(is_usable, self.began.elapsed())
     }
@@ -229,8 +232,8 @@ impl Placer {
         }
     }
 
-    /// Samples the load that processes outside this job put on home, at most once per `HOME_SAMPLE_INTERVAL`.
-    /// `own` returns how many of the runnable threads to attribute to this job.
+    /// Samples home's load from processes outside this job, at most once per `HOME_SAMPLE_INTERVAL`. `own`
+    /// counts this job's runnable threads, which are subtracted from the total.
     pub fn sample_home_load(&mut self, own: impl FnOnce() -> usize) {
         let now = Instant::now();
         if now < self.home_next {

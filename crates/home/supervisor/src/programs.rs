@@ -44,8 +44,8 @@ pub struct Running {
     pub used: Usage,
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
-    /// The command with which to start a duplicate if this program is slow. Set only for a compiler on a node
-    /// that has not been duplicated yet.
+    /// The compiler's path and arguments, saved for starting a duplicate if it is slow. Set only for
+    /// compilers sent to a node, and cleared when the duplicate starts.
     pub invocation: Option<Invocation>,
     started: Instant,
     next_sample: Instant,
@@ -58,8 +58,9 @@ pub struct Running {
 pub struct Programs {
     running: HashMap<u32, Running>,
     schedule: BTreeSet<(Instant, u32)>,
-    /// An epoll instance with the pidfds of programs too young to have had their usage sampled. It is checked
-    /// without blocking, so their exits do not wake the supervisor.
+    /// An epoll instance with the pidfds of recently started programs. It holds each one until the program's
+    /// resource usage is first sampled. The job's supervisor polls it without blocking, so these exits
+    /// normally cause no wakeup.
     unsampled_epoll: OwnedFd,
 }
 
@@ -150,7 +151,8 @@ impl Programs {
         Some(running)
     }
 
-    /// Counts the programs at home that have used CPU time. The rest are mostly waiting for other processes.
+    /// Counts the job's programs at home whose sampled CPU time is nonzero. The others are mostly waiting for
+    /// other processes.
     pub fn computing_here(&self) -> usize {
         let computes = |running: &&Running| running.node.is_none() && !running.used.cpu.is_zero();
         self.running.values().filter(computes).count()

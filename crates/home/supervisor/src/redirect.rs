@@ -21,8 +21,8 @@ const CODE_SEGMENT: u64 = 0x33;
 /// used to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 
-/// Maximum bytes of extra `execve` arguments written to a new program's stack. The kernel has already mapped
-/// this much below the original arguments.
+/// Maximum size of the extra `execve` arguments written to a traced process's stack. The kernel has already
+/// mapped this much stack below the original arguments.
 const STACK_BYTES: usize = 64 << 10;
 
 /// The state to restore if the injected `execve` fails.
@@ -33,9 +33,9 @@ pub struct Undo {
     arguments: u64,
 }
 
-/// Patches a process stopped at its exec event so that, when resumed, it executes `program` with `first`
-/// prepended to its arguments. `pass` is the token that exempts this `execve` from the seccomp filter, as its
-/// fourth argument.
+/// Patches a process so that it executes `program` when resumed. The process must be stopped at its ptrace
+/// exec event. `first` is prepended to its arguments. The token `pass` becomes the fourth argument of
+/// `execve`, which exempts the call from the seccomp filter.
 pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io::Result<Undo> {
     let registers = sys::registers(pid)?;
     if registers.cs != CODE_SEGMENT {

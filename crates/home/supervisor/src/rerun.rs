@@ -16,19 +16,20 @@ use afield_proto::place::Place;
 use crate::order::Dispatch;
 use crate::sys;
 
-/// Size of the buffer in which the job's supervisor tells a deputy where to rerun a program whose node was
-/// lost.
+/// Size of a deputy's buffer for the reply from the job's supervisor. The reply says where to rerun a program
+/// whose node was lost.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
-/// Number of attempts to find a new node for a program that lost its node and cannot run directly at home.
-/// With the pauses between them, they last long enough for home's afield daemon to restart.
+/// Maximum number of attempts to find a new node after a program's node is lost. Retries are needed if the
+/// program cannot run directly at home. Including pauses, they last long enough for home's afield daemon to
+/// restart.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// The kind of machine that a deputy asks for in order to rerun a program whose node was lost.
+/// A deputy's request for a machine on which to rerun its program. The deputy sends it after losing its node.
 ///
-/// The deputy sends this value in a dummy `execve` that the job's supervisor intercepts. The unused fourth
-/// argument holds the value XORed with a token that identifies such calls.
+/// The request is a dummy `execve`, which the job's supervisor intercepts. The unused fourth argument holds
+/// this value, XORed with a token that identifies such calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Asks for the machine best suited to rerun the program, whether a node or home.
@@ -37,8 +38,9 @@ pub(crate) enum Question {
     AnyNode,
 }
 
-/// Restarts a program whose node was lost, trying other nodes until it runs to its exit. Returns only if it
-/// should be executed at home instead; the result is the error from the last node that refused it.
+/// Restarts a program whose node was lost, trying other nodes until the program finishes. Returns only if the
+/// caller should execute the program at home instead. The result is the last node's refusal, or `why` if no
+/// node refused.
 pub(crate) fn run_again(
     mut job: Job,
     program: &CStr,

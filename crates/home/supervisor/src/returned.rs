@@ -1,13 +1,13 @@
-//! The supervisor of a job that migrated home because it spent most of its time on the node waiting for round
-//! trips.
+//! Supervises a job that has migrated home. A job migrates home when it spends most of its time on the node
+//! waiting for round trips.
 //!
-//! The job is treated as [spread](super) over that one node: short programs run at home, and CPU-bound ones
-//! return to the node. The agent sends the supervisor each process that migrates home ([`ReturnChannel`]), with
-//! the listener of its seccomp filter. The supervisor may outlive the agent.
+//! The job is then [spread](super) over home and that node: short programs run at home, and CPU-bound ones
+//! return to the node. Home's afield daemon reports each process that migrates home ([`ReturnChannel`]), and
+//! passes on its seccomp listener. The supervisor process may outlive the daemon.
 //!
-//! Normally the agent starts the supervisor on demand ([`main`]), and it exits when no process uses its
-//! filters. Where only ancestors may trace a process, it is instead the parent of the job's first process
-//! from the start ([`supervise`](super::supervise)).
+//! Normally the daemon starts the supervisor on demand ([`main`]). The supervisor exits when no process uses
+//! the job's seccomp filters. On systems where only ancestors may trace a process, the supervisor instead
+//! runs from the start, as the parent of the job's first process ([`supervise`](super::supervise)).
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -30,14 +30,16 @@ use crate::event_loop::{Supervised, Supervisor};
 use crate::order::{from_hex, to_hex};
 use crate::{Spread, caller};
 
-/// The subcommand that runs afield as the supervisor of a job that migrated home. Its argument is an encoded
-/// [`SupervisorArgs`], and its standard input is the channel from the agent.
+/// The internal subcommand for supervising a job that has migrated home. Its argument is an encoded
+/// [`SupervisorArgs`], and its standard input is a socket to home's afield daemon.
 pub const SUBCOMMAND: &str = "supervise-returned";
 
-/// The parameters with which home's afield daemon starts a process to supervise a job that has migrated home.
+/// The parameters for supervising a job that has migrated home. Home's afield daemon passes them to the
+/// supervisor process that it starts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SupervisorArgs {
-    /// The node that the job migrated home from, and to which its CPU-bound programs are sent back.
+    /// The node on which the job ran before it migrated home. The job's CPU-bound programs are sent back
+    /// there.
     pub place: Place,
     /// The node's user-visible name.
     pub place_name: String,
@@ -47,8 +49,8 @@ pub struct SupervisorArgs {
     pub profiles: Vec<u8>,
     /// Names of the programs pinned to home, and of those pinned to nodes.
     pub pins: (Vec<String>, Vec<String>),
-    /// A random value that exempts an `execve` from the job's seccomp filters when passed as its fourth
-    /// argument.
+    /// A random token that exempts an `execve` from the job's seccomp filters. It is passed as the call's
+    /// unused fourth argument.
     pub bypass_token: u64,
 }
 
@@ -59,8 +61,8 @@ impl SupervisorArgs {
     }
 }
 
-/// A message from home's afield daemon to a job's supervisor, saying that a process has migrated home and is
-/// about to resume. The descriptor of that process's seccomp listener is sent with the message.
+/// A notice that a process has migrated home and is about to resume. Home's afield daemon sends it to the
+/// job's supervisor, with the process's seccomp listener attached.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Returned {
     /// The migrated process's pid.
@@ -69,7 +71,8 @@ pub struct Returned {
     pub command: String,
 }
 
-/// The channel on which the agent announces processes that migrate home.
+/// A socket for learning which of a job's processes have migrated home. Home's afield daemon reports each one
+/// to the job's supervisor.
 #[derive(Debug)]
 pub struct ReturnChannel {
     socket: OwnedFd,
@@ -85,8 +88,8 @@ impl ReturnChannel {
         }
     }
 
-    /// Unblocks the job's first process, which waits for one byte on this socket before it starts. That
-    /// process then hands its end of the socket to home's afield daemon.
+    /// Lets the job's first process start, by writing one byte to this socket. That process then hands its
+    /// end of the socket to home's afield daemon.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())

@@ -33,8 +33,8 @@ use crate::{caller, commands};
 /// a node.
 const COPIES_MAX: usize = 4;
 
-/// Environment variables that name the descriptors of a `make` or Cargo jobserver. They are removed when a
-/// duplicate of a slow compiler is started, because the duplicate does not inherit those descriptors.
+/// Environment variables that name the descriptors of a `make` or Cargo jobserver. A duplicate started to
+/// race a slow compiler does not inherit those descriptors, so it does not get these variables.
 const JOB_SERVER_VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 
 /// A compiler's path and arguments, saved so that a duplicate can be started on another machine if the
@@ -73,8 +73,8 @@ pub struct CopyOrder {
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines that get no further duplicates of slow compilers, because afield itself failed to run one
-    /// there.
+    /// The machines on which afield itself failed while running a duplicate of a slow compiler. They get no
+    /// further duplicates.
     unusable: Vec<Site>,
 }
 
@@ -92,8 +92,8 @@ struct Race {
     /// `stdout` and `stderr`.
     directory: PathBuf,
     has_terminal: bool,
-    /// True if the duplicate has succeeded and the original compiler's deputy has not collected its output
-    /// yet.
+    /// True if the duplicate compiler has finished with usable output. Cleared when the original compiler's
+    /// deputy collects that output.
     has_result: bool,
 }
 
@@ -199,8 +199,9 @@ impl Supervisor {
         Some(race)
     }
 
-    /// Handles the exit of child `pid` if it ran the duplicate of a slow compiler. If the duplicate's output
-    /// is usable, asks home's afield daemon to end the original compiler; otherwise deletes that output.
+    /// Handles the exit of a duplicate that was racing a slow compiler. If its output is usable, home's
+    /// afield daemon is asked to end the original compiler; otherwise the output is deleted. Does nothing if
+    /// child `pid` was not running a duplicate.
     pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
         let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
         let Some(race) = self.copies.races.iter_mut().find(is_it) else {
@@ -229,8 +230,8 @@ impl Supervisor {
         self.discard_copy(original);
     }
 
-    /// Returns the output directory of the duplicate of the slow compiler `process`, if the duplicate has
-    /// succeeded. Later calls return `None`.
+    /// Takes the result of the duplicate that raced the slow compiler `process`. Returns the duplicate's
+    /// output directory, or `None` if it has not succeeded or the result was already taken.
     pub(crate) fn take_copy_result(&mut self, process: u32) -> Option<OsString> {
         let mut races = self.copies.races.iter_mut();
         let race = races.find(|race| race.process == process && race.has_result)?;
@@ -248,8 +249,8 @@ impl Supervisor {
     }
 }
 
-/// Creates a directory in `parent` for the output of a duplicate of the slow compiler `pid`. Also removes
-/// such directories left over from compilers that have exited.
+/// Creates a directory in `parent` for a duplicate compiler's output. `pid` is the slow compiler that the
+/// duplicate will race. Leftover directories of compilers that have exited are removed.
 fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     // Machines and pid namespaces may share the cache directory.
     let boot = proc::read("sys/kernel/random/boot_id")?;
@@ -272,8 +273,8 @@ fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     fs::create_dir(&directory).map(|()| directory)
 }
 
-/// Runs `job`, the duplicate of a slow compiler, with its file changes held in a copy-on-write overlay. The
-/// calling process becomes its deputy and exits with its status.
+/// Runs `job`, a duplicate started to race a slow compiler. The duplicate's file changes go to a
+/// copy-on-write overlay. The calling process becomes the duplicate's deputy and exits with the same status.
 pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     process::end_with_parent(libc::SIGKILL);
     process::new_session();
@@ -299,8 +300,8 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     Err("the second copy was not started".to_owned())
 }
 
-/// Finishes a slow compiler with the result of its faster duplicate: applies the file changes and prints the
-/// messages saved in `directory`, then exits with status 0. Runs in the slow compiler's deputy.
+/// Makes a slow compiler exit with the result of its faster duplicate. Runs in the slow compiler's deputy. It
+/// applies the file changes and prints the messages saved in `directory`, then exits with status 0.
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;

@@ -54,8 +54,8 @@ fn has_argument(pid: u32, prefixes: &[&str]) -> bool {
     })
 }
 
-/// Whether a process is a JVM that is, or may start, a Gradle or Bazel server. If it ran on a node, all the
-/// compilers that it starts would be confined to that node.
+/// Returns true if a process is a Gradle or Bazel server, or may start one. Such a JVM must stay at home: on
+/// a node, all its compilers would be confined to that node.
 pub fn is_java_tool(pid: u32) -> bool {
     has_argument(pid, &[GRADLE_SERVER, "-Dorg.gradle.appname=", BAZEL_SERVER])
 }
@@ -65,8 +65,8 @@ impl Tool {
         TOOLS.iter().find(|tool| tool.clients.contains(&program))
     }
 
-    /// Returns advice for the user if the programs started by this build tool's server cannot be distributed
-    /// over nodes.
+    /// Returns advice for the user if this build tool's server cannot use nodes. This happens if the server
+    /// was started outside `afield run --spread`, or if only ancestors may trace a process.
     pub fn advice(&self) -> Option<String> {
         let Self {
             name, stop_command, ..

@@ -24,8 +24,8 @@ pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
     witness_socket: UnixStream,
-    /// Sequence number of the last query to the helper process that detects group-directed signals. Replies
-    /// echo it, so that a late reply is not mistaken for the next.
+    /// Sequence number of the last request to the helper process. The helper detects signals sent to the
+    /// whole process group. Its replies echo this number, so that a late reply is not mistaken for the next.
     number: u8,
 }
 
@@ -36,7 +36,7 @@ pub enum Signal {
     Child,
     /// The signal must be forwarded to the job's first process.
     ForJob(i32),
-    /// The signal went to the process group, so the job already has it.
+    /// The signal was sent to the whole process group. The job has received it too, so it is not forwarded.
     GroupDirected,
 }
 
@@ -107,16 +107,17 @@ impl Signals {
         Some(Signal::GroupDirected)
     }
 
-    /// Returns the pending signals of the helper process that detects signals sent to the whole process
-    /// group. Reads them from `/proc`, because on a busy machine the helper could be slow to answer a query.
+    /// Returns the signals pending for a helper process in the same process group. A signal pending there too
+    /// was sent to the whole group. The set is read from `/proc`, because on a busy machine the helper could
+    /// be slow to answer.
     fn witness_pending(&self) -> Option<Set> {
         let status = proc::read(&format!("{}/status", self.witness)).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
         Set::from_str_radix(mask.trim(), 16).ok()
     }
 
-    /// Tells the helper process that detects group-directed signals to discard one pending instance of
-    /// `signal`, and waits until it has done so.
+    /// Makes the helper process discard one pending instance of `signal`, and waits for confirmation. The
+    /// helper's pending signals show which signals were sent to the whole process group.
     fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number, signal as u8])?;

@@ -11,14 +11,15 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::{lending, sys};
 
-/// A standby process that takes over the seccomp listener when the supervisor exits, even if it is killed.
+/// A process that answers a job's seccomp notifications once the job's supervisor is gone. It takes over even
+/// if the supervisor is killed.
 #[derive(Debug)]
 pub struct Standby(u32);
 
 impl Standby {
-    /// Forks a process that answers the job's seccomp notifications after the supervisor exits, so that
-    /// surviving processes can still call `execve`. Given a runtime directory, it also [passes](lending) the
-    /// listener to later jobs' supervisors. The caller must be single-threaded.
+    /// Forks a process to answer the job's seccomp notifications after the job's supervisor exits. Without
+    /// it, surviving processes could not call `execve`. If `runtime` is given, the new process also
+    /// [passes](lending) `listener` to later jobs. The caller must be single-threaded.
     pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
         let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;
@@ -40,8 +41,9 @@ impl Standby {
         }
     }
 
-    /// Kills the process that is waiting to take over the seccomp `listener`, unless some process still runs
-    /// under that listener's filter. Call when this process stops serving `listener`.
+    /// Kills the standby process if the job's seccomp filter is no longer in use. Otherwise the standby
+    /// process stays, to answer the filter's notifications on `listener`. Call when this process stops
+    /// answering them.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

@@ -316,9 +316,9 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments that the kernel ignores, and returns the errno on failure.
-/// `fourth` is a token that marks the call as afield's own, and `fifth` is a message for the supervisor
-/// process that intercepts the call through seccomp.
+/// Calls `execve` with two extra arguments, and returns the errno on failure. The kernel ignores them, but
+/// the job's supervisor sees them through seccomp. `fourth` is a token that marks the call as afield's own,
+/// and `fifth` is a message for the supervisor.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],
@@ -349,9 +349,8 @@ pub fn execute_with_token(
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// Sends `message` to the job's supervisor process by making a dummy `execve`, which the supervisor
-/// intercepts and recognizes by `token`. The supervisor may write a reply to `answer` before the call fails
-/// with `EFAULT`.
+/// Sends `message` to the job's supervisor process through a dummy `execve`. The supervisor intercepts the
+/// call, recognizes it by `token`, and may write a reply to `answer`. The call then fails with `EFAULT`.
 pub fn ask_supervisor(program: &CStr, arguments: &[CString], token: u64, message: &CStr, answer: &mut [u8]) {
     let pointers = arguments.iter().map(|argument| argument.as_ptr());
     let arguments: Vec<_> = pointers.chain([std::ptr::null()]).collect();

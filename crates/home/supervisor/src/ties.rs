@@ -14,8 +14,8 @@ pub fn must_stay(pid: u32) -> bool {
     proc::variable(pid, "FAKEROOTKEY").is_some() || servers::is_java_tool(pid)
 }
 
-/// Whether a process has a shared mapping of a file or IPC object that another process at home could still
-/// open by name.
+/// Returns whether a process has a shared mapping of a named file or IPC object. Another process at home
+/// could still open that name and share the memory.
 pub fn maps_named_object(pid: u32) -> bool {
     let maps = proc::bytes(&format!("{pid}/maps")).unwrap_or_default();
     let program = proc::read(&format!("{pid}/comm")).unwrap_or_default();

@@ -59,9 +59,9 @@ impl CallError {
     }
 }
 
-/// System calls that the node intercepts (class `Event` in the syscall table) and may then forward home:
-/// signals to other processes' threads, and file operations that the node's kernel does not pass to the FUSE
-/// server (ACLs and privileged operations).
+/// System calls of class `Event` that home agrees to execute. The node intercepts the calls of this class in
+/// the syscall table, and forwards only some. These are signals to other processes' threads, and file
+/// operations that never reach the FUSE server (ACLs and privileged operations).
 const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,

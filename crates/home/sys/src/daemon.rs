@@ -1,7 +1,7 @@
-//! Sets up the agent as a daemon and starts its child processes.
+//! Sets up home's afield daemon and starts its child processes.
 //!
-//! The descriptors through which the agent does I/O for guests live in a table that its main thread does not
-//! share ([`with_private_fd_table`]), so that tools that list or kill a file's users do not find the agent.
+//! The daemon holds files open for guests, but tools such as `fuser` should not list or kill it. It therefore
+//! keeps those descriptors out of its main thread's table ([`with_private_fd_table`]).
 
 use std::ffi::OsString;
 use std::io;

@@ -151,7 +151,8 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
 
-    /// A blocking call must return whether it is interrupted just before, while or after it starts.
+    /// An interrupted blocking call must always return. The interruption may come just before, during or
+    /// after entry to the call.
     #[test]
     fn no_interruption_is_lost() {
         install();

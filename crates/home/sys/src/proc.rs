@@ -85,8 +85,8 @@ pub fn start_time(pid: u32) -> Option<u64> {
     stat_field(pid, 22)?.parse().ok()
 }
 
-/// Returns a map from the pids in the pid namespace of process `member` to the same processes' pids in the
-/// caller's namespace. The map is empty if the two namespaces are the same.
+/// Returns a map for translating pids from `member`'s pid namespace into the caller's. The map is empty if
+/// process `member` is in the caller's namespace.
 pub fn outer_pids(member: u32) -> std::collections::HashMap<u32, u32> {
     let namespace = |pid: u32| link(&format!("{pid}/ns/pid")).ok();
     let theirs = namespace(member).filter(|theirs| link("self/ns/pid").is_ok_and(|own| own != *theirs));

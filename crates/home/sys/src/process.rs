@@ -353,7 +353,8 @@ struct MemoryMap {
 #[derive(Debug)]
 pub struct Title {
     map: MemoryMap,
-    /// Address and length of the mapping that holds the current arguments, if `show` allocated it.
+    /// Address and length of the memory allocated for the visible command line. `None` until `show` has
+    /// replaced the original command line.
     area: Option<(usize, usize)>,
 }
 

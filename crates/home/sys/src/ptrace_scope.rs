@@ -14,8 +14,9 @@ const CAP_SYS_PTRACE: u64 = 1 << 19;
 pub enum Scope {
     /// This process may trace any process of the same user.
     All,
-    /// This process may trace only its descendants, and processes that have named it or one of its ancestors
-    /// as their tracer ([`allow_tracer`](crate::signals::allow_tracer)).
+    /// This process may trace only its descendants and processes that have opted in. A process opts in by
+    /// naming this process, or an ancestor of this process, as its tracer
+    /// ([`allow_tracer`](crate::signals::allow_tracer)).
     Descendants,
     /// Tracing is not permitted.
     Nobody,

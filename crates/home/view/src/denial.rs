@@ -11,8 +11,8 @@ pub enum Denial {
     Network,
     /// A guest tried to signal a process outside its job.
     Signal,
-    /// An action that only setting `restrict = false` for the node would allow. Holds a verb phrase that
-    /// describes it to the user.
+    /// Any other denied action, described by a verb phrase for the user. The only way to allow it is to set
+    /// `restrict = false` for the node.
     Other(String),
 }
 

@@ -1,19 +1,20 @@
-//! Checks file requests against a job's access rules, and reports the requests that a restricted node is
-//! denied.
+//! Checks file requests against a job's access rules. A request denied by the limits configured for a node is
+//! also reported.
 
 use std::path::Path;
 use std::sync::Arc;
 
 use crate::{Access, Denial, Restriction, TemporaryNames, View, procfs};
 
-/// A callback that receives each denied request, with the name of the node whose restrictions denied it.
+/// A callback for requests denied by a node's access limits. It receives the node's name and the denied
+/// action.
 type Sink = Box<dyn Fn(&str, Denial) + Send + Sync>;
 
 /// Allows or denies the file requests of one session. Errors are errno values.
 pub struct Guard {
     view: View,
     sink: Sink,
-    /// Tells whether a restricted node may see the process with a given pid in `/proc`.
+    /// Returns true for the pids visible in `/proc` to a node with limited access.
     is_member: Box<dyn Fn(u32) -> bool + Send + Sync>,
     temporary: Arc<TemporaryNames>,
 }
@@ -30,9 +31,9 @@ impl Guard {
         }
     }
 
-    /// Tells this access checker which processes and temporary files belong to a node whose access to home is
-    /// limited. `is_member` selects the pids that the node may see in `/proc`, and `temporary` records the
-    /// files that the node has created in directories such as `/tmp`.
+    /// Specifies which processes and temporary files a node with limited access may see. `is_member` selects
+    /// the visible pids in home's `/proc`. `temporary` records the files that the node has created in
+    /// directories such as `/tmp`.
     pub fn with_ownership(
         self,
         is_member: impl Fn(u32) -> bool + Send + Sync + 'static,
@@ -104,8 +105,8 @@ impl Guard {
         }
     }
 
-    /// Checks an action against the access limits of each node on which the job has run. Returns true if
-    /// `allows` accepts every node's limits; otherwise reports `denial` to the user.
+    /// Returns true if `allows` accepts every set of node access limits on the job. The job is subject to the
+    /// limits of each node on which it has run. On a refusal, `denial` is reported to the user.
     pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
         let cause = self
             .view
@@ -117,8 +118,8 @@ impl Guard {
             .is_none()
     }
 
-    /// Returns the job's level of access to `path` before the limits configured for individual nodes are
-    /// applied. Those limits can only lower the level.
+    /// Returns the job's level of access to `path`, ignoring the per-node file rules. Those rules can only
+    /// lower the level.
     fn ceiling(&self, path: &Path) -> Access {
         let most = match path.strip_prefix("/proc") {
             Ok(entry) if self.view.confines() => {

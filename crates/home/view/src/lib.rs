@@ -21,8 +21,8 @@ pub use private_tmp::PrivateTmp;
 pub use rules::{Access, Rules};
 pub use temporary::TemporaryNames;
 
-/// The environment variable that tells a nested afield command that it runs inside a job with limited access
-/// to home.
+/// The environment variable that marks a job as having limited access to home. An afield command run inside
+/// the job checks for it.
 pub const CONFINED_VARIABLE: &str = "AFIELD_CONFINED";
 
 /// The settings that limit or alter a job's access to home, such as hidden paths and copy-on-write
@@ -47,8 +47,8 @@ pub struct View {
     pub restrictions: Vec<Restriction>,
     /// The node's devices that `--device` and `--gpus` ask for.
     pub devices: afield_link::devices::DeviceRequest,
-    /// A random number that makes these settings unique, so that no other job shares the session with the
-    /// node. Set if the job has an audit log or a private `/tmp`.
+    /// A random number that gives the job its own session with the node. Jobs share a session only if their
+    /// settings are equal, including this number. Set if the job has an audit log or a private `/tmp`.
     pub exclusive: Option<u64>,
 }
 
@@ -82,7 +82,7 @@ impl std::fmt::Debug for Encrypted {
     }
 }
 
-/// The access to home that a restricted node has while it runs a job.
+/// The limits on one node's access to home's files, network and processes.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Restriction {
     /// The node to which these access limits apply, named as in home's configuration file.
@@ -117,8 +117,8 @@ impl View {
         !self.restrictions.is_empty()
     }
 
-    /// Returns true if `self` has the same settings for access to home as `other`, apart from any extra
-    /// entries at the end of `rules` and `restrictions`.
+    /// Returns true if `self` equals `other`, or only adds further limits on access to home. The additions
+    /// must be at the end of `rules` and `restrictions`.
     pub fn includes(&self, other: &View) -> bool {
         let mut original = self.clone();
         original.rules.truncate(other.rules.len());
@@ -142,8 +142,8 @@ impl View {
         self.rule_sets().next().is_some()
     }
 
-    /// Returns true if `--private-tmp`, `--scratch` or `--encrypt` applies to `path`, so that the job may see
-    /// a different file there than other processes at home do.
+    /// Returns true if `--private-tmp`, `--scratch` or `--encrypt` applies to `path`. The job and other
+    /// processes at home may then see different files there.
     pub fn is_layered(&self, path: &Path) -> bool {
         self.is_private(path)
             || self
@@ -163,8 +163,8 @@ impl View {
             .is_some_and(|private| private.covers(path))
     }
 
-    /// Returns the sets of file access rules that apply to the job: its own, and those configured for each
-    /// node on which it has run. An access must satisfy all of them.
+    /// Returns all sets of file access rules that apply to the job. Besides its own, the job has one set for
+    /// each restricted node on which it has run. An access must satisfy all of them.
     pub fn rule_sets(&self) -> impl Iterator<Item = &Rules> {
         self.rules
             .iter()

@@ -22,9 +22,9 @@ impl PrivateTmp {
     /// follows it.
     pub const STORE_PREFIX: &str = "afield-private-";
 
-    /// Creates the settings that give a job its own temporary directory in place of home's `directory`.
-    /// Entries of `directory` that are or contain one of the `needed` paths remain visible to the job. `id`
-    /// names the new directory and must be random.
+    /// Creates the settings for a job's private replacement of home's temporary `directory`. An entry of
+    /// `directory` stays visible to the job if a `needed` path is at or below it. `id` names the new
+    /// directory and must be random.
     pub fn new(directory: PathBuf, id: u64, needed: impl Iterator<Item = PathBuf>) -> Self {
         let entry = |path: PathBuf| Some(path.strip_prefix(&directory).ok()?.iter().next()?.to_owned());
         Self {

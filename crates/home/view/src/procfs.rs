@@ -12,12 +12,13 @@ use crate::Access;
 const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_map limits loginuid mountinfo mounts \
     oom_score oom_score_adj sessionid setgroups stat statm status uid_map wchan";
 
-/// The entries of `/proc` that a restricted node may read, besides those of its processes.
+/// The system-wide entries of home's `/proc` that a node with limited access may read. The `/proc/PID`
+/// directories have separate rules.
 const MACHINE_ENTRIES: &str = "cgroups cpuinfo filesystems loadavg meminfo mounts self stat swaps sys sysvipc \
     thread-self uptime version vmstat";
 
-/// Returns the level of access that a confined job has to `path`, which is relative to home's `/proc`. If
-/// `is_restricted` is set, the job sees only the processes whose pid `is_member` accepts.
+/// Returns what a job with limited access may do with an entry of home's `/proc`. `path` is relative to
+/// `/proc`. If `is_restricted` is set, a process is visible only if `is_member` accepts its pid.
 pub(crate) fn access(path: &Path, is_restricted: bool, is_member: impl Fn(u32) -> bool) -> Access {
     let names: Vec<&str> = path
         .iter()

@@ -33,7 +33,8 @@ impl Rules {
         self.0.insert(path.into(), access);
     }
 
-    /// Gives at least `access` to the tree at `path`, except for the parts that are hidden by their own rules.
+    /// Grants at least `access` to `path` and everything below it. Subtrees that a rule explicitly hides stay
+    /// hidden.
     pub fn raise(&mut self, path: &Path, access: Access) {
         if access > Access::Traverse {
             self.0

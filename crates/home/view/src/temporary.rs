@@ -8,32 +8,33 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of entries in home's temporary directories that are recorded as created by restricted
-/// nodes.
+/// Maximum number of temporary file names reserved for nodes with limited access to home.
 const NAMES_MAX: usize = 1 << 16;
 
-/// Records which node created each entry in directories such as `/tmp`, for nodes that may access only their
-/// own entries there. All sessions share one table, because a job keeps its files when it migrates.
+/// Records which node created each entry in home's shared directories, such as `/tmp`. A node with limited
+/// access may use only its own entries there. All sessions share one table, because a job keeps its files
+/// when it migrates.
 #[derive(Debug, Default)]
 pub struct TemporaryNames(Mutex<HashMap<PathBuf, Claim>>);
 
 #[derive(Debug)]
 struct Claim {
     node: String,
-    /// True if the node has reserved this temporary file name since `prune` last ran. `prune` then keeps the
-    /// reservation even if the file is missing, since the node may not have created it yet.
+    /// True if this temporary file name was reserved since `prune` last ran. The node may not have created
+    /// the file yet, so `prune` keeps the reservation even if the file is missing.
     is_new: bool,
 }
 
 impl TemporaryNames {
-    /// Revokes nodes' ownership of temporary files that have been deleted, since other programs may reuse the
-    /// names. Call every few seconds.
+    /// Forgets which node owned each deleted temporary file. Another program may reuse the name, so the node
+    /// must lose its access. Call every few seconds.
     pub fn prune(&self) {
         self.lock()
             .retain(|path, claim| std::mem::take(&mut claim.is_new) || !is_missing(path));
     }
 
-    /// Records that the restricted node `node` owns `path`, unless a file already exists there.
+    /// Reserves the temporary file name `path` for `node`, whose access to home is limited. Does nothing if
+    /// the file exists, its name starts with `afield-`, or too many names are reserved.
     pub(crate) fn claim(&self, path: &Path, node: &str) {
         // These may become the `TMPDIR` of another working tree, or an agent's directory.
         let is_reserved = path
@@ -51,7 +52,7 @@ impl TemporaryNames {
         }
     }
 
-    /// Returns whether `path` is in a tree that `node` has created.
+    /// Returns true if `node` created `path` or one of its ancestor directories.
     pub(crate) fn belongs_to(&self, path: &Path, node: &str) -> bool {
         let names = self.lock();
         path.ancestors()

@@ -61,8 +61,8 @@ pub enum BridgeError {
     /// The `authorized_homes` file could not be updated.
     #[error(transparent)]
     Keys(#[from] FileError),
-    /// The on-disk list of running sessions could not be opened, or the sessions that a crashed daemon left
-    /// in it could not be cleaned up.
+    /// The on-disk list of sessions could not be opened or cleaned up. Cleanup kills the sessions left behind
+    /// by a crashed daemon.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
     /// An I/O operation that no other variant covers failed.
@@ -388,7 +388,8 @@ fn lock_unused(bridge: &Path) -> Option<File> {
     free("daemon").map(|_| lock)
 }
 
-/// Returns the state directory of the daemon that ssh logins start from `program` on `machine`.
+/// Returns the state directory of a node daemon started over ssh. The directory lies next to the executable
+/// `program`, and is named after `program` and `machine`.
 pub fn directory_of(program: &Path, machine: &str) -> PathBuf {
     let mut name = program.file_name().unwrap_or_default().to_owned();
     let machine: String = machine

@@ -86,8 +86,8 @@ pub fn read(
     }
 }
 
-/// Starts the thread that sends FUSE cache invalidations to the kernel. The returned channel signals when
-/// they are applied, so that later frames from home can be delivered.
+/// Starts the thread that sends FUSE cache invalidations to the kernel. Frames from home wait until earlier
+/// invalidations are applied; the returned channel signals when that has happened.
 fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
@@ -151,8 +151,8 @@ fn take(
     Ok(None)
 }
 
-/// Delivers the frames from home that were waiting for the kernel to apply a cache invalidation, up to the
-/// next invalidation.
+/// Resumes delivering frames from home after the kernel has applied a cache invalidation. Stops at the next
+/// invalidation in the queue.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let supervisor = &server.supervisor;
     let barrier = &supervisor.mount.files.coherent.barrier;

@@ -93,8 +93,8 @@ pub fn drain(directory: &Path) -> io::Result<Vec<Draining>> {
     Ok(draining)
 }
 
-/// Waits up to `time` for node daemons that are evacuating their guests to exit, then sends them `SIGTERM`
-/// repeatedly until they do. A daemon kills its remaining guests on the second `SIGTERM`.
+/// Gives node daemons up to `time` to evacuate their guests and exit. After that, sends them `SIGTERM`
+/// repeatedly until they exit. A daemon kills its remaining guests on the second `SIGTERM`.
 pub fn stop_after(daemons: &[Draining], time: Duration) {
     let begun = Instant::now();
     let is_alive = |daemon: &&Draining| {

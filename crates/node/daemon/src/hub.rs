@@ -54,8 +54,8 @@ pub(crate) fn serve(
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects on behalf of `home` to the hub, the process through which homes share locks, mailboxes and
-/// service names. Starts the hub if it is not running.
+/// Connects to this node's hub on behalf of `home`, starting the hub if necessary. The hub is the process
+/// through which homes share locks, mailboxes and service names.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
     // Identify the home before relaying any of its packets.

@@ -1,13 +1,16 @@
-//! The session journal, used to clean up after a daemon or agent has died.
+//! Records running sessions on disk, so that they can be killed after a crash. The crash may be of the node
+//! daemon or of home's afield daemon.
 //!
 //! Before creating its sandbox, each session writes a file that names its processes and its home. A new
-//! session kills the sessions of the same home's earlier epochs, and a starting daemon kills those of dead
-//! daemons. Everything in a sandbox dies with the session process, so killing that is enough. Init is listed
-//! only for the window between the session's death and init's parent-death signal.
+//! session kills the sessions left by earlier runs of that home's daemon. A starting node daemon kills the
+//! sessions of dead node daemons.
+//!
+//! Everything in a sandbox dies with the session process, so killing that is enough. The sandbox's init is
+//! listed only because it briefly outlives the session, until its parent-death signal arrives.
 //!
 //! A process is identified by pid, start time, boot ID and pid namespace, so a stale entry matches no
-//! process. The files therefore need not survive a crash and are not synced. An unreadable file is removed;
-//! its session dies by itself, at the latest with its link.
+//! process. The files therefore need not survive a system crash and are not synced. An unreadable file is
+//! removed; its session dies by itself, at the latest when the connection to home ends.
 
 use std::fs;
 use std::io;
@@ -26,15 +29,16 @@ use tracing::warn;
 /// Maximum wait for a killed process to exit.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of bytes read from a file in the directory that records running sessions for cleanup after
-/// a crash.
+/// Maximum number of bytes read from a journal file. The journal records running sessions for cleanup after a
+/// crash.
 const ENTRY_BYTES_MAX: u64 = 4096;
 
-/// Maximum number of homes whose latest epoch (generation number of the home's agent) is remembered.
+/// Maximum number of homes whose latest epoch is stored on disk. A home's epoch increases each time its
+/// afield daemon starts.
 const HOMES_MAX: usize = 1024;
 
-/// The on-disk list in which this process records its session for cleanup after a crash, and the key
-/// fingerprint of the home it serves. `None` until `enable` is called.
+/// The on-disk session list, and the key fingerprint of the home being served. This process adds its session
+/// to the list, for cleanup after a crash. `None` until `enable` is called.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
 /// Makes this process and its children record their sessions in `directory`. Kills the sessions that dead
@@ -53,9 +57,9 @@ pub fn set_home_key(key: &str) {
     }
 }
 
-/// Records on disk that this process serves a session of `home`, for cleanup after a crash. First kills the
-/// sessions left from earlier runs of that home's afield daemon, which have a lower `epoch`. Returns `None`
-/// if `enable` has not been called.
+/// Records this process's session on disk, for cleanup after a crash. First kills the sessions of the same
+/// `home` that have a lower `epoch`. Those are left from earlier runs of that home's afield daemon. Returns
+/// `None` if `enable` has not been called.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -92,8 +96,8 @@ pub enum JournalError {
         /// increases each time that daemon starts.
         latest: u64,
     },
-    /// The process with this pid could not be killed. It is left over from a session with an earlier instance
-    /// of the home's afield daemon.
+    /// The process with this pid could not be killed. It is left over from a session with an earlier run of
+    /// home's afield daemon.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Unkillable(u32),
 }

@@ -83,8 +83,8 @@ pub struct Options {
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
     pub cache_policy: Policy,
-    /// State directory of the hub, the service through which several homes share locks, message queues and
-    /// service names. `None` disables sharing.
+    /// State directory of this node's hub, or `None` to disable the hub. The hub lets several homes share
+    /// locks, mailboxes and service names.
     pub shared: Option<PathBuf>,
 }
 
@@ -187,11 +187,11 @@ struct Child {
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
-    /// True if the home connected in order to run guests. False if it connected to use the locks and queues
-    /// shared between homes, or to get its key authorized.
+    /// True if the home connected in order to run guests. A home can also connect to get its key authorized,
+    /// or to share locks and mailboxes with other homes.
     runs_guests: bool,
-    /// The contents of `authorized_homes` when the session began, kept to detect later changes to its home's
-    /// resource limits.
+    /// The contents of `authorized_homes` when the session began. They are kept to detect later changes to
+    /// the home's resource limits.
     admissions: Admissions,
     /// The time at which the node daemon asked this session process to exit.
     end_requested: Option<Instant>,
@@ -570,8 +570,8 @@ struct SessionStart {
     session: SessionId,
     place: usize,
     socket: TcpStream,
-    /// The socket on which the session process reports its home's key to the node daemon, and receives the
-    /// daemon's requests to evacuate guests or exit.
+    /// The session process's socket to the node daemon. The session reports its home's key on it, and
+    /// receives requests to evacuate guests or to exit.
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
@@ -581,8 +581,8 @@ struct SessionStart {
     admissions: Admissions,
 }
 
-/// Returns the address at which the home reaches this machine. Through ssh the connection is on loopback, so
-/// `SSH_CONNECTION` is used instead.
+/// Returns the address at which the home reaches this machine. A connection relayed over ssh arrives on
+/// loopback, so the address then comes from `SSH_CONNECTION`.
 fn own_address(socket: &TcpStream) -> Option<IpAddr> {
     let address = socket.local_addr().ok()?.ip();
     // Client address, client port, server address, server port.
@@ -661,8 +661,8 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     session::serve(reader, writer, &options.name, terms)
 }
 
-/// Receives the sockets of reconnecting homes from the node daemon, until the daemon exits. The session
-/// resumes on such a socket only if the peer authenticates with the original home's `key`.
+/// Resumes the session on a new socket each time its home reconnects. The node daemon passes these sockets
+/// over `arrivals`, and the peer must authenticate with the same `key`. Returns when the daemon exits.
 fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identity, key: Fingerprint) {
     while let Ok(Received {
         count: 1, descriptor, ..

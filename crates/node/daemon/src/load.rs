@@ -13,8 +13,8 @@ use tracing::debug;
 
 use crate::admission::{Limits, Quota, bytes_at_most, resident_bytes};
 
-/// Maximum age of the previous CPU time sample for it to serve as the start of a load measurement. The
-/// minimum age is [`SPAN_MIN`].
+/// Maximum interval between the two CPU time samples of a load measurement. If the previous sample is older,
+/// a new one is taken. The minimum interval is [`SPAN_MIN`].
 const SPAN_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum interval between CPU time samples. The kernel counts in 10 ms ticks.
@@ -32,7 +32,8 @@ pub enum LoadQuery {
     Uses(Answer<Vec<GuestUsage>>),
 }
 
-/// A sample of the machine's CPU times and of the share used by this session and its guests.
+/// A reading of the machine's CPU time counters. It also holds the CPU time used by this session and its
+/// guests.
 #[derive(Clone, Copy)]
 struct CpuSample {
     times: CpuTimes,

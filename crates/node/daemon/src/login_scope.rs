@@ -15,8 +15,8 @@ use crate::logind;
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns true if processes under the user's service manager (`systemd --user`) survive a logout for longer
-/// than those in the login session's scope unit.
+/// Returns true if moving under `systemd --user` lets a process survive a logout for longer. The alternative
+/// is to stay in the login session's scope unit.
 fn manager_outlives_login() -> io::Result<bool> {
     // Root is exempt by default (`KillExcludeUsers`).
     let is_root = rustix::process::geteuid().is_root();

@@ -62,8 +62,8 @@ impl Container {
         }
     }
 
-    /// Formats advice that tells the user which container option a node needs. The array spells that option
-    /// for each container runtime, and `self` selects one.
+    /// Formats advice to set a container option. The array holds the option's spelling for each container
+    /// runtime; `self` is the runtime in use.
     fn remedy(self, [podman, docker, kubernetes]: [&str; 3]) -> String {
         match self {
             Self::Podman => format!("start the container with `{podman}`"),

@@ -79,7 +79,8 @@ fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, DescriptorTarge
     Some(held)
 }
 
-/// Identifies a stateless device such as `/dev/null` (major 1), which is equivalent on the node and at home.
+/// Identifies `path` if it is a character device with major number 1, such as `/dev/null`. Such stateless
+/// devices are equivalent on the node and at home.
 fn device(path: &CStr) -> Option<DescriptorTarget> {
     let status = rustix::fs::stat(path).ok()?;
     let is_one = FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice

@@ -40,8 +40,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Answers an RPC from home by running `find` on a new thread and sending its result, so that the thread
-    /// that reads from home does not block.
+    /// Answers an RPC from home with the result of `find`. `find` runs on a new thread, because the thread
+    /// that reads from home must not block.
     fn reply_from_thread<T: Serialize + Send + 'static>(
         &self,
         answer: Answer<T>,

@@ -164,8 +164,8 @@ impl std::fmt::Debug for SessionOptions {
     }
 }
 
-/// Refuses a home's connection with the reason `why`. Then discards incoming data for about `limit` at most,
-/// since closing the socket with unread data could lose the refusal.
+/// Refuses a home's connection with the reason `why`. Closing the socket with unread data could lose the
+/// refusal. Incoming data is therefore discarded until the home disconnects or roughly `limit` has passed.
 pub fn refuse(link: Socket, name: &str, why: &str, limit: Duration) -> Result<(), SessionError> {
     let (mut reader, writer) = stream::split(link)?;
     refuse_home(&writer, name, why)?;
@@ -244,9 +244,10 @@ fn serve_until_end(
     }
 }
 
-/// Runs `work` on another thread and removes the descriptors from the main thread, so that `/proc/PID/fd`
-/// does not list them. The session holds sockets on behalf of guests, and `fuser -k` should kill only the
-/// guests.
+/// Runs `work` with this process's descriptors hidden from `/proc/PID/fd`. That directory shows the main
+/// thread's descriptor table, so `work` gets another thread and the main thread drops its descriptors.
+///
+/// The session holds sockets on behalf of guests, and `fuser -k` should kill only the guests.
 fn with_hidden_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()
@@ -430,8 +431,8 @@ fn open_store(terms: &SessionOptions) -> Option<Store> {
     }
 }
 
-/// The byte that the node daemon sends on a session's control socket to have the guests migrated off the
-/// node. Any other data on that socket ends the session and gives the reason.
+/// The byte that asks a session to have its guests migrated off the node. The node daemon sends it on the
+/// session's control socket. Any other data there ends the session, and is the text of the reason.
 pub const VACATE: u8 = 0;
 
 /// Handles the daemon's requests to evacuate guests or end the session.

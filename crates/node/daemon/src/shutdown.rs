@@ -1,13 +1,15 @@
-//! Delays a shutdown until a login's jobs have left.
+//! Delays a system shutdown until guests have migrated off a node started over ssh.
 //!
-//! At shutdown systemd ends logins, and with them the connection to home, before the daemon could move
-//! anything. A delay lock makes logind announce the shutdown and wait up to `InhibitDelayMaxSec`. logind
+//! At shutdown, systemd ends login sessions, which would cut the connection to home before any guest could
+//! migrate. An inhibitor lock makes logind announce the shutdown and wait up to `InhibitDelayMaxSec`. logind
 //! grants the lock to ordinary users only where polkit runs.
 //!
-//! The D-Bus connection only holds the lock and wakes this thread. No message is parsed: after each one,
-//! `busctl` asks logind whether a shutdown has begun, so another user's forged signal has no effect.
+//! The D-Bus connection serves only to obtain the lock and to wake the waiting thread. No message is parsed:
+//! after each one, `busctl` asks logind whether a shutdown has begun, so another user's forged signal has no
+//! effect.
 //!
 //! # References
+//!
 //! org.freedesktop.login1(5); the D-Bus specification, "Message Protocol"
 
 use std::io::{self, Read, Write};

@@ -33,12 +33,13 @@ pub enum Task {
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
 }
 
-/// A request to create the process that receives a migrating guest's memory while the guest still runs
-/// elsewhere.
+/// A request to create a migrating guest's new process. The process receives the guest's memory while the
+/// guest still runs elsewhere.
 #[derive(Debug)]
 pub struct PrecopySpawn {
-    /// The process to create. It starts with descriptors only for the guest's memory-mapped files and for the
-    /// [socket](Inherited::Channel) on which it later receives the others.
+    /// The settings of the process to create for a migrating guest. At first, the process has only the
+    /// guest's memory-mapped files and a [socket](Inherited::Channel) open. The guest's own descriptors
+    /// arrive on that socket later.
     pub spawn: Spawn,
     /// Numbers of the guest's descriptors whose file offset is maintained at home.
     pub seekable: Vec<u32>,
@@ -46,14 +47,13 @@ pub struct PrecopySpawn {
     pub channel: OwnedFd,
 }
 
-/// A request to open a migrating guest's descriptors and send them to the process that holds its pre-copied
-/// memory.
+/// A request to reopen a migrating guest's descriptors and send them to its new process. That process was
+/// created earlier, to receive the guest's memory in advance.
 #[derive(Debug)]
 pub struct DescriptorTransfer {
     /// The guest's descriptors.
     pub descriptors: Vec<Descriptor>,
-    /// The socket over which the descriptors are sent to the process that holds the guest's pre-copied
-    /// memory.
+    /// The socket for sending the descriptors to the migrating guest's new process.
     pub channel: OwnedFd,
     /// Receives the result once all descriptors are sent.
     pub answer: Sender<Result<(), SpawnError>>,
@@ -157,8 +157,8 @@ impl Spawner {
         }
     }
 
-    /// Returns true if the sandbox's init process has died, which ends the session. Home retries any job that
-    /// it tried to start here after that.
+    /// Returns true if the sandbox's init process has died, which ends the session. If a job fails to start
+    /// for that reason, home retries it.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }
@@ -178,9 +178,9 @@ impl Spawner {
         seat.map_err(|most| failure(&admission::limit_message(most), libc::EAGAIN))
     }
 
-    /// Has the sandbox's init process fork a guest, attaches to the guest with ptrace, and takes it through
-    /// its setup. In a pre-copy migration, `channel` is the socket on which the new process will receive its
-    /// descriptors.
+    /// Creates a guest process and guides it through its setup. The sandbox's init forks the guest, and this
+    /// process attaches with ptrace. In a pre-copy migration, the guest later receives its descriptors on
+    /// `channel`.
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),
@@ -313,8 +313,8 @@ impl Spawner {
     }
 }
 
-/// Registers with the FUSE server those of a new guest's descriptors that are held at home. Returns the
-/// numbers of those whose file offset is maintained at home.
+/// Tells the FUSE server which of a new guest's descriptors are held at home. Returns the numbers of the
+/// seekable ones, whose file offsets home maintains.
 fn note_objects(handles: &Handles, descriptors: &[Descriptor]) -> Vec<u32> {
     let inherited = descriptors
         .iter()

@@ -17,7 +17,7 @@ use crate::open_files::ReportedFiles;
 /// How often guests' names, command lines and open files are polled.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A guest whose name, command line and open files are polled, as copied from the guest registry.
+/// A snapshot of a guest's registry entry. It is used to poll the guest's name, command line and open files.
 #[derive(Debug, Clone, Copy)]
 struct Guest {
     serial: u64,

@@ -8,7 +8,7 @@ use afield_link::devices::{Device, Inventory, NAMES_MAX, Vendor};
 use crate::edits::{Bind, Edits, check_path, is_device};
 use crate::{Grant, cdi, discovery, entries, name_of, reservations};
 
-/// A named device, and all that a sandbox needs for it.
+/// A device of the node, with the files and settings needed to use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Definition {
     pub name: String,
@@ -21,8 +21,8 @@ pub(crate) struct Definition {
 }
 
 impl Definition {
-    /// Defines a device by the files and settings that a sandbox needs to use it. `common` holds those shared
-    /// by all devices of its driver, and `own` those specific to this device.
+    /// Creates a device definition from the files and settings needed to use the device. Those in `common`
+    /// apply to all devices with the same driver; those in `own` apply only to this device.
     pub fn new(name: String, description: String, common: &Edits, own: &Edits) -> Self {
         let (mut edits, mut units) = (common.clone(), own.units());
         edits.merge(own);
@@ -38,8 +38,8 @@ impl Definition {
         }
     }
 
-    /// Defines a device from a request for `PATH` or `PATH:PATH_IN_JOB`, where `PATH` is a device file on the
-    /// node or a directory of such files.
+    /// Defines a device that a job requested by path. `name` is `PATH` or `PATH:PATH_IN_JOB`, where `PATH` is
+    /// a device file on the node or a directory of such files.
     fn of_path(name: &str) -> Self {
         let (source, target) = name
             .find(":/")
@@ -150,8 +150,8 @@ impl Catalog {
         Self::new(definitions, warnings)
     }
 
-    /// Creates a catalog from `definitions`. Reserving a device named `VENDOR/CLASS=all` will reserve the
-    /// hardware of every device with that vendor and class.
+    /// Creates the list of the node's devices from `definitions`. A device named `VENDOR/CLASS=all` stands
+    /// for every device of that vendor and class, so reserving it reserves them all.
     pub fn new(mut definitions: Vec<Definition>, warnings: Vec<String>) -> Self {
         let members: Vec<(String, String)> = (definitions.iter())
             .flat_map(|device| {

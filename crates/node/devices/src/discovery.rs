@@ -25,7 +25,7 @@ const LIBRARY_DIRECTORIES: [&str; 5] = [
 /// Prefixes of those NVIDIA libraries whose names do not contain the driver's version.
 const UNVERSIONED_LIBRARIES: [&str; 3] = ["libnvidia-egl-", "libnvidia-api.so", "libnvidia-nvvm70.so"];
 
-/// Directories in which NVIDIA's driver registers with the loaders of OpenCL, Vulkan and EGL.
+/// Directories with the configuration files that tell OpenCL, Vulkan and EGL about NVIDIA's driver.
 const LOADER_DIRECTORIES: [&str; 7] = [
     "/etc/OpenCL/vendors",
     "/etc/vulkan/icd.d",
@@ -90,7 +90,8 @@ pub(crate) fn gpus() -> Vec<Definition> {
     found
 }
 
-/// Returns whether AMD's compute driver has a GPU or partition behind a render node such as `renderD129`.
+/// Returns true if AMD's compute driver (KFD) lists a GPU or GPU partition for `render_node`. This is a
+/// device name such as `renderD129`.
 fn is_in_kfd_topology(render_node: &str) -> bool {
     let property = render_node.replace("renderD", "drm_render_minor ");
     entries("/sys/class/kfd/kfd/topology/nodes").iter().any(|node| {
@@ -115,7 +116,8 @@ fn drm_files(device: &Path) -> Edits {
     }
 }
 
-/// Returns the GPUs of NVIDIA's driver, by index in the order of their PCI addresses and by UUID.
+/// Lists the node's NVIDIA GPUs. Each GPU is listed under its index, and again under its UUID if that is
+/// known. The indices follow the order of the PCI addresses.
 fn nvidia() -> Vec<Definition> {
     let directories = entries("/proc/driver/nvidia/gpus");
     if directories.is_empty() {
@@ -217,7 +219,8 @@ fn nvidia_driver() -> Edits {
     edits
 }
 
-/// Returns NVIDIA's libraries, given the suffix with the driver's version.
+/// Finds the NVIDIA driver's shared libraries on the node. Most of their file names end in `suffix`, which
+/// contains the driver's version.
 fn nvidia_libraries(suffix: &str) -> Vec<PathBuf> {
     let cache = LinkerCache::parse(&fs::read(linker_cache::PATH).unwrap_or_default()).unwrap_or_default();
     // Debian keeps the files in a directory of their own, behind symbolic links.

@@ -9,7 +9,8 @@ use rustix::fs::Access;
 
 use crate::{describe, name_of};
 
-/// Device files that all GPUs of a driver have in common, and that no job can reserve.
+/// Device files that belong to a GPU driver rather than to one GPU. All its GPUs need them, so no job can
+/// reserve them.
 const CONTROL_FILES: [&str; 5] = [
     "kfd",
     "nvidiactl",
@@ -18,7 +19,7 @@ const CONTROL_FILES: [&str; 5] = [
     "nvidia-uvm-tools",
 ];
 
-/// A file or directory of the node, and where a job sees it.
+/// A bind mount of a node's file or directory into a job's sandbox.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Bind {
     pub target: PathBuf,
@@ -78,8 +79,9 @@ impl Edits {
         self.obstacle = self.obstacle.take().or_else(|| other.obstacle.clone());
     }
 
-    /// Removes the inaccessible files in `/dev/dri` that a GPU can compute without, and the links to them. CUDA
-    /// needs none of them, and other drivers need only the render node.
+    /// Omits optional `/dev/dri` files from the sandbox if the node's user cannot open them. Links to those
+    /// files are omitted too. CUDA needs no file in `/dev/dri`, and other drivers need only the `renderD*`
+    /// file.
     pub fn drop_inaccessible_drm_files(&mut self) {
         let has_prefix = |file: &Bind, prefix: &str| file.target.to_string_lossy().starts_with(prefix);
         let has = |prefix| self.device_files.iter().any(|file| has_prefix(file, prefix));

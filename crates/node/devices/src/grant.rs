@@ -39,8 +39,9 @@ impl Grant {
         Ok(())
     }
 
-    /// Returns an `afield trust limit` command line that, with a device name appended, allows `home` one more
-    /// device. It repeats the devices already allowed, because the command replaces the whole list.
+    /// Returns the start of an `afield trust limit` command that allows `home` another device. The caller
+    /// appends the device's name. The devices already allowed are repeated, because the command replaces the
+    /// whole list.
     pub(crate) fn command(&self, home: &str) -> String {
         let start = format!("afield trust limit {home} devices=");
         self.patterns
@@ -76,9 +77,9 @@ impl Grant {
             })
     }
 
-    /// Returns true if the home's `devices=` options name `device`, or already allow everything that `device`
-    /// gives access to. A GPU allowed by index may thus also be requested by UUID or device file. `all` lists
-    /// the node's devices.
+    /// Returns true if the home's `devices=` options allow `device`. They may name it directly, or allow
+    /// everything that it gives access to. A GPU allowed by index may thus also be requested by UUID or
+    /// device file. `all` lists the node's devices.
     pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
         if self.covers_name(device) {
             return true;

@@ -3,8 +3,8 @@
 
 use crate::edits::Edits;
 
-/// Adds to `edits` the symbolic links or library directories that an NVIDIA container hook with this command
-/// line would set up, without running it. Returns false for an unknown hook.
+/// Emulates an NVIDIA container hook, given its command line. The symbolic links or library directories that
+/// the hook would set up are added to `edits`. Returns false for an unknown hook.
 pub(crate) fn interpret(arguments: &[String], edits: &mut Edits) -> Result<bool, String> {
     // Older specs call `nvidia-ctk hook NAME`, newer ones `nvidia-cdi-hook NAME`.
     let name = arguments

@@ -208,8 +208,7 @@ fn read_cache() -> Option<LinkerCache> {
     LinkerCache::parse(&bytes)
 }
 
-/// State for adding the mount points, directories and symbolic links that devices need to the sandbox's file
-/// tree.
+/// Adds mount points, directories and symbolic links for devices to the sandbox's file tree.
 struct Tree<'a> {
     register: &'a mut dyn FnMut(Graft) -> io::Result<()>,
     /// The parent directories used so far, each with its path after resolving symbolic links.

@@ -1,6 +1,7 @@
-//! Selects the parts of the node's `/proc`, `/sys` and `/dev` through which libraries find a device.
+//! Selects the parts of the node's `/proc`, `/sys` and `/dev` needed for device discovery.
 //!
-//! The rest of these trees stays home's, since a job's network interfaces and disks are there.
+//! Libraries in the sandbox read these parts to find a device. The rest of these trees comes from home, since
+//! a job's network interfaces and disks are at home.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
@@ -15,12 +16,12 @@ const NODE_SYSFS: &str = "/sys/.node";
 
 const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
 
-/// Maximum number of GPUs that NVIDIA's driver supports. For each `N` below this, `/dev/nvidiaN` is hidden in
-/// the sandbox unless the job was given that GPU of the node.
+/// Maximum number of GPUs that NVIDIA's driver supports. This many of home's `/dev/nvidiaN` names are hidden
+/// in the sandbox, so that a job sees only its assigned GPUs.
 const NVIDIA_GPUS_MAX: u32 = 32;
 
-/// The parts of home's `/dev`, `/sys` and `/proc` that are hidden or replaced in a sandbox, so that GPU
-/// libraries use the node's devices and not home's.
+/// The parts of home's `/dev`, `/sys` and `/proc` to hide or replace in a sandbox. GPU libraries must find
+/// the node's devices there, not home's.
 #[derive(Debug, Default)]
 pub(crate) struct Overrides {
     /// Sandbox directories, such as `/dev/dri`, in which home's entries are hidden and only those added by
@@ -39,8 +40,8 @@ struct Collector {
     overrides: Overrides,
 }
 
-/// Adds to `edits` the mounts and symbolic links through which libraries find its devices in `/sys`, `/proc`
-/// and `/dev`. Returns the paths of home that must be hidden or replaced.
+/// Adds to `edits` the `/sys`, `/proc` and `/dev` entries needed for device discovery. Libraries read these
+/// to find the devices listed in `edits`. Returns the paths of home that the sandbox must hide or replace.
 pub(crate) fn collect(edits: &mut Edits) -> Overrides {
     let mut collector = Collector::default();
     for file in &edits.device_files {
@@ -91,7 +92,8 @@ impl Collector {
             .extend(fs::read_link(&path).ok().map(|target| (path, target)));
     }
 
-    /// Adds the sysfs directory of the hardware behind a device file, and the links that lead there.
+    /// Adds a device's sysfs directory to the sandbox, given the device file. The symbolic links to that
+    /// directory are added too.
     fn sysfs_device(&mut self, file: &Path) -> Option<()> {
         let found = fs::metadata(file).ok()?;
         let kind = if found.file_type().is_block_device() {
@@ -125,7 +127,8 @@ impl Collector {
         Some(())
     }
 
-    /// Adds the files of the kernel modules that are named like a device file, such as `kvm_amd` for `/dev/kvm`.
+    /// Adds the `/proc` and `/sys` entries of a device's kernel modules to the sandbox. Modules are matched
+    /// by name: `/dev/kvm` selects `kvm_amd`, for example.
     fn driver(&mut self, file: &Path) {
         let stem = match name_of(file).trim_end_matches(|character: char| character.is_ascii_digit()) {
             "kfd" => "amdgpu",

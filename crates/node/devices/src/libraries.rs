@@ -1,4 +1,5 @@
-//! Finds the shared libraries among a driver's files, and the names under which `ldconfig` would list them.
+//! Finds the shared libraries among a driver's files. Each gets the name that `ldconfig` would enter in the
+//! dynamic linker's cache.
 
 use std::fs::File;
 use std::io::Read;
@@ -19,8 +20,8 @@ pub(crate) struct Library {
     pub path: PathBuf,
 }
 
-/// Returns the shared libraries among the driver files to be mounted in the sandbox, and adds to `edits` a
-/// symbolic link for each soname.
+/// Returns the shared libraries among the driver files in `edits`. Also adds a symbolic link for each soname
+/// to `edits`, and removes the 32-bit libraries.
 pub(crate) fn collect(edits: &mut Edits) -> Vec<Library> {
     // One distribution's directory for 32-bit libraries is another's for 64-bit ones, and jobs need only the latter.
     edits

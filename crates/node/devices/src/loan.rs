@@ -1,4 +1,5 @@
-//! Reserves the devices of one job, and collects what its sandbox and its first process need.
+//! Reserves a node's devices, such as GPUs, for one job. Also collects the driver files and environment
+//! variables needed to use them.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -22,8 +23,8 @@ use crate::{Grant, install, name_of, reservations};
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Lists and reserves the node's devices, such as GPUs, for one home, within what that home is allowed to
-/// use.
+/// Lists and reserves the node's devices, such as GPUs, for one home. The home can reserve only devices that
+/// the node's owner has allowed it.
 #[derive(Debug, Clone)]
 pub struct Lender {
     pub grant: Grant,
@@ -38,7 +39,7 @@ pub struct Loan {
     pub(crate) edits: Edits,
     pub(crate) libraries: Vec<Library>,
     pub(crate) overrides: Overrides,
-    /// Copies of the device files that any user can open, as detached mounts keyed by sandbox path. Used
+    /// World-accessible copies of the device files, as detached mounts keyed by sandbox path. They are used
     /// instead of the originals if the node runs as root.
     pub(crate) copies: HashMap<PathBuf, OwnedFd>,
     /// The paths of the drivers' executables in the sandbox.
@@ -124,15 +125,15 @@ impl Loan {
         self.edits == Edits::default()
     }
 
-    /// Returns true if this process has set its supplementary groups to those needed to open the reserved
-    /// devices. Guests must then inherit these groups.
+    /// Returns true if this process has taken on supplementary groups to open the reserved devices. Guests
+    /// must then inherit these groups.
     pub fn has_groups(&self) -> bool {
         self.has_groups
     }
 
-    /// Adds the reserved devices' environment variables to a job's first process. If its command is the bare
-    /// name of a driver tool such as `nvidia-smi`, selects the node's copy, which home could not find in
-    /// `PATH`.
+    /// Adds the reserved devices' environment variables to a job's first process. If the command is the bare
+    /// name of a driver tool such as `nvidia-smi`, the node's copy is run. A `PATH` search at home cannot
+    /// find that copy.
     pub fn apply(&self, spawn: &mut Spawn) {
         for assignment in &self.edits.environment {
             let prefix = assignment.split_inclusive('=').next().unwrap_or_default();

@@ -15,15 +15,16 @@ use crate::sys::record_lock;
 
 static TABLE: OnceLock<OwnedFd> = OnceLock::new();
 
-/// Makes the sessions that this process forks from now on see each other's use of devices.
+/// Creates the file in which sessions record their device reservations. All sessions forked after this call
+/// share it.
 pub fn share_reservations() -> io::Result<()> {
     let table = memfd_create(c"afield-devices", MemfdFlags::CLOEXEC)?;
     TABLE.get_or_init(|| table);
     Ok(())
 }
 
-/// Applies an `fcntl` lock command to the byte that represents device `unit` in the file through which
-/// sessions reserve devices. Returns the resulting lock type.
+/// Runs an `fcntl` lock command for device `unit`, and returns the resulting lock type. Sessions reserve a
+/// device by locking one byte of a shared file.
 fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
     let mut hasher = DefaultHasher::new();
     unit.hash(&mut hasher);

@@ -28,8 +28,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::leases::SharedBuffer;
 use crate::request_buffers::RequestBuffer;
 
-/// The bit position at which a FUSE connection's index is stored in FUSE request IDs and poll handles, to
-/// make them unique across connections.
+/// Bit position of the connection index within FUSE request IDs and poll handles. The index makes these
+/// values unique across FUSE connections.
 const SHIFT: u32 = 48;
 const KERNEL_ID_MASK: u64 = (1 << SHIFT) - 1;
 
@@ -275,8 +275,8 @@ pub fn select(devices: &[OwnedFd], of: ConnectionSet) -> impl Iterator<Item = Bo
         .map(|(_, device)| device.as_fd())
 }
 
-/// Stores the index of a FUSE request's connection in the upper bits of its request IDs and poll handle, so
-/// that these are unique across connections.
+/// Stores `connection` in the upper bits of a FUSE request's IDs and poll handle. This makes them unique
+/// across FUSE connections.
 fn tag_request(request: &mut [u8], connection: usize) {
     let tag = (connection as u64) << SHIFT;
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
@@ -298,11 +298,11 @@ fn tag_request(request: &mut [u8], connection: usize) {
     }
 }
 
-/// Clears the pid of writeback and release requests, which have no caller. Linux 7.3 may report the thread
-/// that triggered them.
+/// Clears the caller's pid in FUSE writeback and release requests. The kernel issues these itself, but Linux
+/// 7.3 may name the thread that triggered them.
 ///
-/// Served as that thread's own write, the writeback of an `msync` would deadlock: it would wait for home,
-/// whose reply waits for the page's invalidation, which waits for the writeback.
+/// Treating a writeback as that thread's own write would deadlock an `msync`. The writeback would wait for
+/// home's reply, the reply for the page's invalidation, and the invalidation for the writeback.
 fn clear_false_caller(request: &mut [u8]) {
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
         return;

@@ -19,19 +19,20 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{HIDDEN, lock};
 
-/// The first of the consecutive inode IDs given to the directory entries that the node overlays on home's
-/// file tree.
+/// The first inode ID for the node's device and driver entries. The node overlays these entries on home's
+/// file tree, and numbers them consecutively.
 const FIRST_INODE: u64 = HIDDEN | 1 << 32;
 
-/// The upper 32 bits of the `readdir` offsets of entries that the node appends to home's directory listings.
-/// The value is arbitrary, so that home's own offsets are unlikely to have it.
+/// The value in a `readdir` offset's upper 32 bits that marks the node's own entries. The node appends such
+/// entries to home's directory listings. The value is arbitrary, so home's offsets are unlikely to contain
+/// it.
 const OFFSET_TAG: u64 = 0x7ffe_a51d;
 
 /// An entry that the node adds to a directory of the sandbox.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Graft {
-    /// The inode ID of the directory to which the node adds this entry. The directory must be held open, or
-    /// home may give it another ID.
+    /// The inode ID of this entry's parent directory. The directory must be held open, or home may give it
+    /// another ID.
     pub parent: u64,
     pub name: Vec<u8>,
     /// The absolute path at which guests see this directory entry.
@@ -39,7 +40,8 @@ pub struct Graft {
     pub kind: GraftKind,
 }
 
-/// The type of a directory entry that the node overlays on home's file tree to provide a device or driver.
+/// The type of a directory entry that the node overlays on home's file tree. Such entries provide the node's
+/// devices and drivers to guests.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GraftKind {
     /// The directory entry is an empty directory, or an empty file that serves as a mount point. The value is
@@ -63,14 +65,15 @@ pub struct Grafts {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The directory entries that the node overlays on home's file tree. The flag is true once home has
-    /// listed an entry with the same name, so that the name is not listed twice.
+    /// The device and driver entries that the node overlays on home's file tree. An entry's flag is set once
+    /// its name has appeared in a directory listing from home. The node then does not list that name a second
+    /// time.
     grafts: Vec<(Graft, bool)>,
     /// The index in `grafts` of each directory entry that the node has added, by parent inode ID and then by
     /// name.
     names: HashMap<u64, BTreeMap<Vec<u8>, usize>>,
-    /// The lookups and directory reads sent to home whose replies must be adjusted for the entries that the
-    /// node adds, by FUSE request ID.
+    /// The lookups and directory reads that await home's reply, by FUSE request ID. Only requests affected by
+    /// the node's added device and driver entries are listed, since their replies must be edited.
     pending: HashMap<u64, Pending>,
     is_growing: bool,
 }
@@ -115,8 +118,8 @@ pub fn is_graft(inode: u64) -> bool {
 }
 
 impl Grafts {
-    /// Starts adding the node's device and driver entries to the sandbox. Until [`finish`](Self::finish) is
-    /// called, the kernel may not cache lookups of home's files, which these entries may yet replace.
+    /// Starts adding the node's device and driver entries to the sandbox. These entries may replace files of
+    /// home, so the kernel must not cache lookups of those until [`finish`](Self::finish) is called.
     pub fn begin(&self) {
         lock(&self.table).is_growing = true;
         self.is_active.store(true, Ordering::SeqCst);
@@ -131,7 +134,7 @@ impl Grafts {
         grafts.push((graft, false));
     }
 
-    /// Records that all of the node's device and driver entries have been added to the sandbox, so that the
+    /// Records that the node has added all its device and driver entries to the sandbox. From now on, the
     /// kernel may cache lookups again.
     pub fn finish(&self) {
         lock(&self.table).is_growing = false;
@@ -155,8 +158,9 @@ impl Grafts {
         }
     }
 
-    /// Answers a FUSE request that concerns an entry that the node overlays on home's file tree, returning
-    /// the reply body or an errno. Returns `None` if the request must be served normally.
+    /// Answers a FUSE request if it concerns one of the node's device or driver entries. The node overlays
+    /// these entries on home's file tree. Returns the reply body or an errno, or `None` if the request must
+    /// be served normally.
     pub fn answer(
         &self,
         opcode: Opcode,
@@ -215,8 +219,9 @@ impl Grafts {
         is_change.then_some(Err(libc::EROFS))
     }
 
-    /// Adjusts home's reply to a FUSE lookup or directory read for the entries that the node overlays on
-    /// home's file tree. Returns `None` if `reply` is to be used unchanged.
+    /// Adapts a FUSE reply from home to the node's added device and driver entries. Directory listings gain
+    /// these entries. While entries are still being added, lookups of non-directories are made uncacheable.
+    /// Returns `None` if `reply` is to be used unchanged.
     pub fn edit(&self, reply: &[u8]) -> Option<Vec<u8>> {
         if !self.is_active() {
             return None;
@@ -251,8 +256,9 @@ impl Table {
         self.names.get(&directory)?.get(name).copied()
     }
 
-    /// Returns the inode number and file type that `readdir` reports for the node-added entry at `index`, or
-    /// `None` if that entry only hides a file of home.
+    /// Returns the inode number and file type that `readdir` reports for entry `index`. This is one of the
+    /// entries that the node overlays on home's file tree. Returns `None` if the entry only hides a file at
+    /// home.
     fn listed(&self, index: usize) -> Option<(u64, u32)> {
         let file_type = match self.grafts.get(index)?.0.kind {
             GraftKind::Placeholder(file_type) => file_type,
@@ -297,8 +303,8 @@ impl Table {
         Ok(entry.as_bytes().to_vec())
     }
 
-    /// Answers a FUSE request, such as `GETATTR` or `READLINK`, for the node-added mount point, link or
-    /// directory at `index`.
+    /// Answers a FUSE request, such as `GETATTR` or `READLINK`, for entry `index`. The entry is a mount
+    /// point, link or directory that the node overlays on home's file tree.
     fn serve(&self, opcode: Opcode, index: usize, body: &[u8]) -> Result<Vec<u8>, i32> {
         let attributes = self.attributes(index)?;
         let writes = || {
@@ -360,9 +366,9 @@ impl Table {
         entries
     }
 
-    /// Rewrites a `readdir` reply from home so that the entries added by the node replace home's entries of
-    /// the same name. The kernel would otherwise cache home's inodes under these names, and detach the mounts
-    /// on them.
+    /// Rewrites a `readdir` reply from home to show the node's device and driver entries. Each replaces
+    /// home's entry of the same name. The kernel would otherwise cache home's inodes under these names, and
+    /// detach the mounts on them.
     fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
         let mut entries = Vec::new();
         while !rest.is_empty() {

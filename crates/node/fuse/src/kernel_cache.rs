@@ -19,15 +19,15 @@ const NAMES_MAX: usize = 1 << 20;
 /// parent.
 const PARENTS_MAX: usize = 8;
 
-/// Maximum number of a directory's cached entries that are scanned to verify that an inode has no second name
-/// there. In a larger directory, the inode is assumed to have one.
+/// Maximum number of cached directory entries to search for an inode's second name. In a larger directory,
+/// the inode is assumed to have a second name.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
-    /// Invalidates an inode's attributes. `parents` lists the directories in which a concurrent lookup may be
-    /// instantiating the inode.
+    /// Invalidates an inode's cached attributes. `parents` lists its possible parent directories. A lookup in
+    /// progress in one of them may be about to add the inode to the kernel's cache.
     Attributes { node: u64, parents: Vec<u64> },
     /// Invalidates an inode's attributes and cached pages.
     Contents { node: u64, parents: Vec<u64> },
@@ -36,7 +36,7 @@ pub enum Invalidation {
     /// Invalidates a directory entry.
     Name { directory: u64, name: Box<[u8]> },
     /// Makes the kernel revalidate a directory entry that has a mount on or below it. Dropping the entry
-    /// would detach the mount, so that must happen only if the name now resolves differently.
+    /// would detach the mount. The kernel therefore drops it only if the name now resolves differently.
     Anchor { directory: u64, name: Box<[u8]> },
     /// Replaces the attributes that the node's kernel has cached for a file. The kernel accepts attributes
     /// only in a FUSE reply, so a helper process looks the file up to provoke a request.
@@ -74,18 +74,19 @@ struct Inode {
     /// True if home watches this inode, and will tell the node to invalidate its cached copy when the inode
     /// changes.
     watched: bool,
-    /// The FUSE connections on which the kernel has received the inode.
+    /// The FUSE connections on which the kernel may have cached the inode.
     connections: ConnectionSet,
 }
 
-/// The state of the kernel's cached file size, relative to the last invalidation.
+/// Whether the file size cached by the node's kernel is up to date.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum SizeState {
     /// The node's kernel has the current file size: home has reported no change to the file since the size
     /// was cached.
     #[default]
     Current,
-    /// The file size in the kernel's cache was current until the invalidation that is now in progress.
+    /// The file has just changed at home, and its cache invalidation is in progress. Before that change, the
+    /// kernel's cached size was up to date.
     Changed,
     /// The node's kernel may have an outdated size cached for this file, because the size was not refreshed
     /// after an earlier change at home.
@@ -136,8 +137,8 @@ impl KernelCache {
         self.anchored.insert((directory, name.into()));
     }
 
-    /// Records that the kernel can mark a directory entry for revalidation without dropping it, so that
-    /// entries on paths to mount points may be cached.
+    /// Records that the kernel can mark a directory entry for revalidation without dropping it. Only then may
+    /// paths to mount points be cached, since dropping an entry detaches the mounts below it.
     pub fn set_expires(&mut self) {
         self.expires = true;
     }
@@ -223,11 +224,11 @@ impl KernelCache {
         self.directories.get(&directory)?.names.get(name).copied()
     }
 
-    /// Returns the inode that the path `way` leads to from directory `from`. Returns `None` if a component is
-    /// `..` or is not cached as existing.
+    /// Resolves the path `way` from directory `from`, using only the kernel's cached entries. Returns the
+    /// inode ID, or `None` if a component is `..`, uncached or nonexistent.
     ///
-    /// `way` must be empty or end with a slash. The result is not checked to be a directory, since the kernel
-    /// makes no lookups in any other inode.
+    /// `way` must be empty or end with a slash. The result may be a non-directory; that is harmless, since
+    /// the kernel looks up names only in directories.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
         let mut names = way
             .split(|byte| *byte == b'/')
@@ -238,8 +239,8 @@ impl KernelCache {
         })
     }
 
-    /// Returns true if the kernel's cached directory entries resolve the absolute `path` to inode `node`, and
-    /// no inode along the path is known under a second name.
+    /// Returns true if the kernel's cache resolves the absolute `path` to inode `node`. Returns false if any
+    /// inode along the path may also have another cached name.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let Some(names) = path.strip_prefix(b"/") else {
             return false;
@@ -318,8 +319,8 @@ impl KernelCache {
         }
     }
 
-    /// Records whether home watches inode `node` for changes (`lasting`). If so, the attributes just received
-    /// from home stay valid until home invalidates them.
+    /// Records whether home watches inode `node` for changes. If it does, `lasting` is true, and the
+    /// attributes just received stay valid until home invalidates them.
     pub fn set_watched(&mut self, node: u64, lasting: bool) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.watched = lasting;
@@ -337,8 +338,8 @@ impl KernelCache {
     }
 
     /// Handles a FUSE `FORGET` by subtracting `lookups` from the lookup count of inode `node`. Returns
-    /// whether the count reached zero, and the amount to subtract from home's count, which excludes lookups
-    /// answered without asking home.
+    /// whether the count reached zero, and how many lookups home must forget. The latter excludes lookups
+    /// that were answered without asking home.
     pub fn forget(&mut self, node: u64, lookups: u64) -> (bool, u64) {
         let Some(known) = self.nodes.get_mut(&node) else {
             return (false, lookups);
@@ -431,13 +432,13 @@ impl KernelCache {
         });
     }
 
-    /// Returns the forced attribute refreshes to run before and after a batch of kernel cache invalidations.
-    /// Call once all changes have been passed to [`Self::changed`]; `now` holds the current attributes of
-    /// some of the files.
+    /// Returns the attribute refreshes to run before and after a batch of kernel cache invalidations. Call
+    /// once all changes have been passed to [`Self::changed`]. `now` holds current file attributes from home;
+    /// files missing from it are not refreshed.
     ///
-    /// Refreshing afterwards gives the kernel a file's size before any guest can learn of the change.
-    /// Refreshing beforehand is needed if the size may be stale from an earlier change, because the
-    /// invalidation makes the kernel discard attribute replies in flight.
+    /// The refresh afterwards gives the kernel a file's new size before any guest can learn of the change. A
+    /// refresh beforehand is needed if an earlier change may have left the size stale. An invalidation makes
+    /// the kernel discard attribute replies in flight, so it could otherwise use that stale size.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes {

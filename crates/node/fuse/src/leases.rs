@@ -1,8 +1,8 @@
-//! Allocates buffers for large reads and writes in the memory that a node shares with a home on the same
-//! machine.
+//! Allocates shared memory buffers for large reads and writes. A node shares memory with home if both run on
+//! the same machine.
 //!
-//! A buffer stays allocated until home has answered its operation, even if the guest has exited, because a
-//! deputy may still be using it.
+//! A buffer stays allocated until home has answered the read or write, even if the guest has exited. A deputy
+//! may still be using the buffer.
 
 use std::collections::HashMap;
 use std::io;
@@ -30,8 +30,8 @@ pub struct SharedBuffers {
     area: Area,
     /// For each fixed-size slot of the memory shared with home, whether it is allocated to a buffer.
     allocated: Mutex<[bool; SLOTS]>,
-    /// The shared memory buffers of the reads and writes that home has not answered yet, by the ID of the
-    /// frame that carried each request.
+    /// The shared memory buffers of reads and writes that await home's reply. The key is the request's frame
+    /// ID.
     in_flight: Mutex<HashMap<u64, SharedBuffer>>,
 }
 
@@ -79,8 +79,8 @@ impl SharedBuffers {
         })
     }
 
-    /// Keeps `lease`, a buffer in memory shared with home, allocated until home answers the read or write
-    /// that uses it. `id` identifies the frame that carries the read or write to home.
+    /// Keeps the shared memory buffer `lease` allocated until home answers request `id`. That request is the
+    /// read or write that uses the buffer, identified by its frame ID.
     pub fn keep(&self, id: u64, lease: SharedBuffer) {
         lock(&self.in_flight).insert(id, lease);
     }

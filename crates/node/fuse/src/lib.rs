@@ -23,13 +23,13 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub const TRANSFER_BYTES_MAX: usize = 1 << 20;
 /// Buffer size that fits the largest FUSE request.
 pub const REQUEST_BYTES: usize = TRANSFER_BYTES_MAX + 4096;
-/// Inode ID bit that marks a FUSE file as a proxy for a descriptor that a deputy holds at home, such as a
-/// socket or an inherited file.
+/// Inode ID bit that marks a proxy file for a descriptor held at home. A deputy holds the real descriptor,
+/// such as a socket or an inherited file.
 pub const HANDLE: u64 = 1 << 63;
-/// Inode ID of the hidden directory in which the sockets, pipes and files open at home appear as files.
+/// Inode ID of the hidden directory of proxy files. Each proxy file stands in for a socket, pipe or file that
+/// is open at home.
 pub const HIDDEN: u64 = 1 << 62;
-/// Inode ID bit that marks a FUSE file as a proxy for a special file, such as a terminal, that is opened at
-/// home.
+/// Inode ID bit that marks a proxy for a special file, such as a terminal. The real file is opened at home.
 pub const SPECIAL: u64 = 1 << 61;
 /// Inode ID bit that marks symbolic links in `/proc`, such as `/proc/self`, whose target depends on the
 /// process that reads them.

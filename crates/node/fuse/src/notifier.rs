@@ -22,14 +22,13 @@ pub struct NotifierDescriptors {
     pub devices: Vec<OwnedFd>,
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub liveness: OwnedFd,
-    /// The channel to the helper that looks files up so that the kernel refreshes their attributes
-    /// ([`Revalidator`](crate::revalidator::Revalidator)).
+    /// The socket to the revalidation helper ([`Revalidator`](crate::revalidator::Revalidator)). That process
+    /// looks up files to make the kernel refresh their attributes.
     pub revalidator: OwnedFd,
 }
 
 impl NotifierDescriptors {
-    /// Returns the numbers of the descriptors used to invalidate the kernel's FUSE caches, in the order that
-    /// [`NotifierDescriptors::keep_only`] expects.
+    /// Returns the raw descriptor numbers, in the order that [`NotifierDescriptors::keep_only`] expects.
     pub fn numbers(&self) -> Vec<RawFd> {
         let devices = self.devices.iter().map(AsRawFd::as_raw_fd);
         let others = [self.liveness.as_raw_fd(), self.revalidator.as_raw_fd()];

@@ -33,7 +33,8 @@ const NOBODY: u32 = 65534;
 /// A uid and a gid.
 pub type Owner = (u32, u32);
 
-/// Replaces, in file attributes from home, the uids and gids that the sandbox's user namespace does not map.
+/// Translates the owners in file attributes from home. A uid or gid is replaced if the sandbox's user
+/// namespace does not map it.
 #[derive(Debug)]
 pub struct Owners {
     /// The home user's uid and gid, which are always mapped in the sandbox.
@@ -47,8 +48,9 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Creates the translation of file owners for a sandbox that maps the home user's uid and gid (`shown`).
-    /// If `below` is given, the sandbox also maps all lower IDs.
+    /// Creates a translator for file owners that the sandbox's user namespace does not map. `shown` is the
+    /// home user's uid and gid, which are always mapped. If `below` is given, all IDs less than `below` are
+    /// mapped too.
     pub fn new(shown: Owner, below: Option<u32>) -> Self {
         Self {
             shown,
@@ -57,8 +59,8 @@ impl Owners {
         }
     }
 
-    /// Returns the real owner of the file with this inode number, if the kernel was given a substitute
-    /// because the sandbox does not map that owner.
+    /// Returns a file's real owner if the kernel was given a substitute. Substitutes are used for owners that
+    /// the sandbox's user namespace does not map.
     pub fn of(&self, inode: u64) -> Option<Owner> {
         lock(&self.real_owners).get(&inode).copied()
     }
@@ -112,8 +114,8 @@ impl Owners {
         )
     }
 
-    /// Replaces the uids and gids in a FUSE reply's body that the sandbox does not map. A truncated body is
-    /// left for the kernel to reject.
+    /// Substitutes mapped uids and gids for unmapped ones in a FUSE reply's body. The sandbox's user
+    /// namespace may not map all of home's IDs. A truncated body is left for the kernel to reject.
     pub fn hide_in_reply(&self, opcode: Opcode, body: &mut [u8]) {
         match opcode {
             Opcode::GetAttributes | Opcode::SetAttributes => {

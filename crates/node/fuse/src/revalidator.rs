@@ -19,12 +19,13 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::connections::{self, ConnectionSet};
 
-/// Prefix of the dummy names that a helper process looks up in the root of a FUSE mount, to make the kernel
-/// refresh an inode's attributes. The inode ID follows the prefix.
+/// Prefix of the dummy file names used to refresh an inode's cached attributes. The inode ID follows the
+/// prefix. A helper process looks up the name in a FUSE mount's root, and the reply gives the kernel the
+/// attributes.
 pub const REVALIDATE_PREFIX: &str = "look-";
 
-/// A message that asks a helper process to look up an inode, so that the kernel refreshes the inode's cached
-/// attributes. It is sent as raw bytes, since both processes run the same executable.
+/// A request for a helper process to look up an inode. The lookup makes the kernel refresh the inode's cached
+/// attributes. The request is sent as raw bytes, since both processes run the same executable.
 #[derive(Debug, Clone, Copy, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct RevalidateRequest {
@@ -33,7 +34,8 @@ struct RevalidateRequest {
     connections: u64,
 }
 
-/// A client for the helper process that makes the kernel refresh a file's cached size by looking the file up.
+/// A connection to the helper process for refreshing cached file sizes. The helper looks up a file, and the
+/// FUSE reply gives the kernel the new size.
 #[derive(Debug)]
 pub struct Revalidator {
     channel: UnixStream,
@@ -43,8 +45,8 @@ pub struct Revalidator {
 }
 
 impl Revalidator {
-    /// Creates a client for the helper process that makes the kernel refresh file attributes. `channel` is
-    /// connected to that process.
+    /// Wraps `channel`, a socket connected to the revalidation helper. That process makes the kernel refresh
+    /// cached file attributes.
     pub fn new(channel: OwnedFd) -> Self {
         Self {
             channel: channel.into(),
@@ -82,8 +84,8 @@ impl Revalidator {
     }
 }
 
-/// Forks the helper process that looks up files on request, so that the kernel refreshes their cached
-/// attributes. Returns the child's pid.
+/// Forks the revalidation helper and returns its pid. The helper looks up files on request, which makes the
+/// kernel refresh their cached attributes.
 pub fn start(channel: OwnedFd, roots: &[OwnedFd]) -> io::Result<u32> {
     let revalidator = clone::fork_with(0, libc::SIGCHLD, None)?;
     if revalidator == 0 {

@@ -215,7 +215,8 @@ mod tests {
             (record.handle, record.offset, data.to_vec())
         }
 
-        /// Returns the data of all writes that home receives before the frame `last`.
+        /// Returns the data of each write that the mock home receives. Stops at the frame whose payload is
+        /// `last`.
         fn until(&mut self, last: &[u8]) -> Vec<Vec<u8>> {
             let mut all = Vec::new();
             loop {

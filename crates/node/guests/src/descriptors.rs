@@ -168,13 +168,13 @@ pub struct CurrentCall {
 const SPIN_POLLS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// Maximum wait for a thread that has caused a FUSE request to block, so that its system call can be read.
-/// Only with asynchronous I/O (`io_submit`) might it never block.
+/// Maximum wait for a thread to block after it has caused a FUSE request. Its system call can be read only
+/// once it has blocked. It always blocks eventually, unless it uses asynchronous I/O (`io_submit`).
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns the system call through which thread `tid` caused a FUSE request, first waiting until the thread
-/// has blocked. Returns `None` if it is blocked outside a system call (in a page fault), or does not block in
-/// time.
+/// Returns the system call through which thread `tid` caused a FUSE request. The call can be read only once
+/// the thread has blocked, so this waits. Returns `None` if the thread is blocked outside a system call (in a
+/// page fault), or does not block in time.
 pub fn current_call(tid: i32) -> Option<CurrentCall> {
     match poll_until_blocked(|| call_now(tid)) {
         Call::Blocked(call) => call,

@@ -18,14 +18,14 @@ pub struct Slot {
     key: AtomicU64,
     /// Number of guests in the session.
     guests: AtomicU32,
-    /// Index of the next CPU to assign, round-robin, to a home with a CPU limit. The value applies to the
-    /// whole node, so only the first entry of the session table stores it.
+    /// Index of the next CPU to assign to a home with a CPU limit. CPUs are assigned round-robin across all
+    /// sessions, so this field is used only in the first session slot.
     cpu_next: AtomicU32,
-    /// Non-zero if the node accepts no new programs. The flag applies to the whole node, so only the first
-    /// entry of the session table stores it.
+    /// Non-zero if the node accepts no new programs. This applies to all sessions, so the field is used only
+    /// in the first session slot.
     draining: AtomicU32,
-    /// Non-zero once this session's home, having been asked to evacuate the node, has migrated away every
-    /// guest that can be moved.
+    /// Non-zero once this session's home has migrated every movable guest off the node. The home does that
+    /// when asked to evacuate the node.
     vacated: AtomicU32,
 }
 
@@ -43,8 +43,8 @@ impl QuotaTable {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Initializes entry `place` in the node's table of guest counts for a new session with no guests. `key`
-    /// identifies the session's home, and `most` is that home's maximum number of guests.
+    /// Assigns slot `place` to a new session, with a guest count of zero. `key` identifies the session's
+    /// home, and `most` is that home's maximum number of guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
         first.copy_from_slice(&key.bytes()[..8]);
@@ -89,7 +89,7 @@ impl QuotaTable {
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// Returns true if the session at index `place` in the node's table of guest counts has no guests.
+    /// Returns true if the session in slot `place` has no guests.
     pub fn is_idle(self, place: usize) -> bool {
         self.slots[place].guests.load(Ordering::SeqCst) == 0
     }
@@ -101,7 +101,8 @@ impl QuotaTable {
     }
 }
 
-/// A session's handle for counting its guests against the maximum that its home may run on this node.
+/// A session's handle for enforcing its home's limit on the number of guests. The limit covers all of that
+/// home's sessions on this node.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
     ledger: Option<(QuotaTable, usize)>,
@@ -121,7 +122,7 @@ impl Quota {
         self.ledger.is_some_and(|(ledger, _)| ledger.is_draining())
     }
 
-    /// Records that the session's home has evacuated all the guests it can.
+    /// Records that the session's home has migrated every movable guest off this node.
     pub fn note_vacated(&self) {
         if let Some((ledger, place)) = self.ledger {
             ledger.slots[place].vacated.store(1, Ordering::SeqCst);

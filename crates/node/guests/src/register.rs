@@ -54,13 +54,14 @@ pub struct Process {
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
-    /// True if the process runs a known compiler such as `cc1` or `clang`. These open hundreds of headers, so
-    /// they may close cached files without a FUSE `FLUSH` request.
+    /// True if the process runs a known compiler such as `cc1` or `clang`. Compilers open hundreds of
+    /// headers, so the FUSE `FLUSH` request is skipped when they close a cached file.
     pub is_compiler: bool,
-    /// Maps home's `st_dev` values to those that `stat` reports to this process, so that the process sees the
-    /// same device numbers after a migration. If `None`, it sees the numbers assigned by this node's kernel.
+    /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
+    /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
-    /// The open files held at home for which the process may have several descriptors.
+    /// Tracks which of the process's open files may have several descriptors, as after `dup`. Only files held
+    /// at home are tracked.
     pub duplicates: Duplicates,
     /// The `SIGCHLD` disposition as last reported to home.
     pub sigchld: SigchldDisposition,
@@ -117,8 +118,8 @@ impl SigchldDisposition {
     }
 }
 
-/// The open files held at home for which a process may have several descriptors. Closing such a descriptor
-/// requires checking whether it was the last.
+/// Tracks which of a process's open files may have several descriptors, as after `dup`. Only files held at
+/// home are tracked. When one of their descriptors is closed, the node must check whether it was the last.
 #[derive(Debug, Clone, Default)]
 pub struct Duplicates {
     handles: HashSet<u64>,
@@ -127,8 +128,8 @@ pub struct Duplicates {
     any: bool,
 }
 
-/// Maximum number of a process's open files at home that are tracked as having several descriptors. Beyond
-/// that, all are assumed to have several.
+/// Maximum number of a process's open files recorded as having duplicate descriptors. Beyond this, all its
+/// files held at home are assumed to have duplicates.
 const DUPLICATES_MAX: usize = 4096;
 
 impl Duplicates {
@@ -141,7 +142,7 @@ impl Duplicates {
         }
     }
 
-    /// Records that the process may have several descriptors for any of its open files held at home.
+    /// Marks all the process's files held at home as possibly having duplicate descriptors.
     pub fn add_any(&mut self) {
         self.any = true;
     }
@@ -151,8 +152,8 @@ impl Duplicates {
         self.any || self.handles.contains(&handle)
     }
 
-    /// Removes `handle`, an open file held at home, from the set of files for which the process may have
-    /// several descriptors. Call when its last descriptor is closed.
+    /// Records that the process has closed its last descriptor for `handle`. That file, held at home, no
+    /// longer counts as having duplicate descriptors.
     pub fn remove(&mut self, handle: u64) {
         self.handles.remove(&handle);
     }
@@ -232,9 +233,8 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.departing)
     }
 
-    /// Runs `work`, which injects system calls into guest `pid` with ptrace while the guest's other threads
-    /// are stopped. Meanwhile the guest is flagged so that its system calls run in the node's kernel instead
-    /// of at home.
+    /// Runs `work` with guest `pid`'s system calls executing on the node, not at home. `work` injects such
+    /// calls with ptrace while the guest's other threads are stopped.
     pub fn inject<T>(&self, pid: u32, work: impl FnOnce() -> T) -> T {
         self.lock().set_injected(pid, true);
         let result = work();
@@ -257,7 +257,8 @@ impl Guests {
         pid.is_some_and(|pid| self.is_injected(pid))
     }
 
-    /// Records a guest's pidfd inode. Called when a pidfd for the guest is being created.
+    /// Records the inode number of the pidfds that refer to guest `pid`. A pidfd can then be mapped to the
+    /// pid even after the guest exits. Called when such a pidfd is being created.
     pub fn record_pidfd_inode(&self, pid: u32) {
         let Some(leader) = self.leader_of(pid) else {
             return;
@@ -350,7 +351,8 @@ impl Registry {
         self.threads.get_mut(&tid)
     }
 
-    /// Marks a guest as moved away, so that descriptors closed here stay open in its deputy.
+    /// Records that a guest has migrated to another machine. When its leftover copy on this node closes
+    /// descriptors, the deputy keeps them open.
     pub fn leave(&mut self, pid: u32) {
         if let Some(process) = self.process_mut(pid) {
             process.has_left = true;
@@ -364,7 +366,7 @@ impl Registry {
         }
     }
 
-    /// Records whether a guest is moving in order to call `execve` elsewhere.
+    /// Records whether a guest is migrating in order to call `execve` on another machine.
     pub fn set_moves_for_exec(&mut self, pid: u32, takes_copy: bool) {
         if let Some(process) = self.process_mut(pid) {
             process.moves_for_exec = takes_copy;

@@ -68,8 +68,8 @@ impl SyscallSupervisor {
         self.operate(notification, (tid, pid), op, handle, what, answer)
     }
 
-    /// Sets `O_DIRECT` on a descriptor that a guest splices from, if its file has no size, like a pipe at
-    /// home or a `/proc` file. The kernel would otherwise read through the page cache, where such a file
+    /// Sets `O_DIRECT` on the source of a guest's splice, if that file has no size. Examples are a pipe at
+    /// home and a `/proc` file. The kernel would otherwise read through the page cache, where such a file
     /// appears empty.
     pub(super) fn bypass_page_cache(&self, tid: i32, pid: u32, number: u32) {
         let is_unsized = match descriptor_kind(tid, number) {

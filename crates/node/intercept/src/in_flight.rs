@@ -38,8 +38,8 @@ struct HeldDescriptors {
     places: HashMap<u64, Holder>,
 }
 
-/// The process that keeps a descriptor open while it is in transit between guests: this one or the sandbox's
-/// init.
+/// The process that keeps an `SCM_RIGHTS` descriptor open until a guest receives it. This is either the
+/// current process or the sandbox's init.
 #[derive(Debug)]
 enum Holder {
     Here(OwnedFd),
@@ -139,8 +139,9 @@ impl DescriptorsInFlight {
         Some(InstalledDescriptor { number, in_socket })
     }
 
-    /// Calls `inspect` with the number and `/proc` link target of each descriptor that this process holds in
-    /// transit between guests, skipping the ids in `but`. Stops at the first error.
+    /// Calls `inspect` on each `SCM_RIGHTS` descriptor that this process holds for a receiving guest. The
+    /// arguments are the descriptor's number and its `/proc` link target. Skips the descriptors whose ids are
+    /// in `but`, and stops at the first error.
     pub fn check<E>(
         &self,
         but: &[u64],

@@ -138,8 +138,8 @@ pub struct NewDescriptor {
     pub answers: bool,
 }
 
-/// The path of a home file to open for a guest, with the inode and device numbers that verify that it still
-/// leads to the same file.
+/// A file at home to open by path for a guest. The inode and device numbers verify that the path still leads
+/// to the intended file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ExpectedFile<'a> {
     /// The file's expected inode number, used to verify that `path` still leads to the same file.
@@ -150,8 +150,8 @@ pub struct ExpectedFile<'a> {
     pub path: &'a [u8],
 }
 
-/// Parameters for giving a guest a descriptor that another guest sent with `SCM_RIGHTS`, and that the
-/// sandbox's init has kept open meanwhile.
+/// Parameters for delivering an `SCM_RIGHTS` descriptor from one guest to another. The sandbox's init keeps
+/// the descriptor open while it is in transit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HeldDescriptor {
     /// The id under which the sandbox's init holds the descriptor that one guest is sending to another.
@@ -167,8 +167,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Picks the start of a random range from which this session numbers the files and sockets that it opens at
-/// home. Sessions need different ranges, because a migrated guest keeps the handles from its previous node.
+/// Picks a random starting value for this session's handles. A handle identifies a file or socket that is
+/// open at home. Sessions need different ranges, because a migrated guest keeps the handles from its previous
+/// node.
 fn first_handle() -> u64 {
     const RANGE_BITS: u32 = 26;
     let random = RandomState::new().build_hasher().finish();
@@ -425,7 +426,8 @@ pub struct Helper {
     listeners: HashMap<u32, Listener>,
     /// A directory on each FUSE connection, opened on first use for `syncfs`.
     roots: Vec<OwnedFd>,
-    /// Descriptors in transit between guests, by the id sent through home in their place.
+    /// The `SCM_RIGHTS` descriptors in transit between guests, by id. Only the id travels through the socket
+    /// at home; the descriptor waits here.
     kept: HashMap<u64, OwnedFd>,
 }
 
@@ -436,8 +438,8 @@ impl AsFd for Helper {
 }
 
 impl Helper {
-    /// Creates the server, in the sandbox's init, for the session's requests on `channel` to install
-    /// descriptors in guests.
+    /// Creates the server that installs descriptors in guests. It runs in the sandbox's init, and reads the
+    /// session's requests from `channel`.
     pub fn new(channel: UnixStream) -> Self {
         Self {
             channel,

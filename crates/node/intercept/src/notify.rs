@@ -56,8 +56,8 @@ pub(super) enum Verdict {
     Later,
 }
 
-/// Converts the result of sending a guest's system call to home: success becomes `Verdict::Later`, so that
-/// the guest waits for home's reply, and failure becomes an errno.
+/// Converts the result of forwarding a system call into a `Verdict`. If the call was sent, the guest waits
+/// for home's reply. Otherwise, returns the errno with which the call fails.
 pub(super) fn later(asked: Result<(), Unsent>) -> Result<Verdict, i32> {
     asked.map(|()| Verdict::Later).map_err(|unsent| unsent.errno)
 }
@@ -106,8 +106,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Sets a receive call aside, and dispatches it again once the socket data that home is already sending
-    /// has arrived.
+    /// Postpones a guest's receive call until more socket data arrives. Used when home is already sending
+    /// that data. The call is then handled again from the start.
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
         let supervisor = Arc::clone(&self.supervisor);

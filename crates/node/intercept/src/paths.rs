@@ -101,11 +101,11 @@ fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
 }
 
 impl SyscallSupervisor {
-    /// Handles `readlink` in `/proc/PID/fd`, so that a file or socket open at home shows the same link target
-    /// as it does there.
+    /// Handles a guest's `readlink` in `/proc/PID/fd`. A file or socket that is open at home must show the
+    /// same link target as it does there.
     ///
-    /// `found` is true if the tracer has reissued the guest's call to correct a result from the node's
-    /// kernel. A reissued call has a fake system call number, so the kernel cannot execute it.
+    /// `found` is true if the node's kernel gave a wrong result and the tracer has reissued the call. A
+    /// reissued call has a fake system call number, so the kernel cannot execute it.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,
@@ -166,8 +166,8 @@ impl SyscallSupervisor {
         Ok(Verdict::Answer(Answer::Result(shown.len() as i64)))
     }
 
-    /// Handles `fchdir`. If the directory is in the sandbox's `/proc`, where links can name descriptors,
-    /// starts intercepting the guest's `readlink` calls.
+    /// Handles a guest's `fchdir`. If the new directory is in `/proc`, the node starts intercepting the
+    /// guest's `readlink` calls, because a relative path may now lead to `/proc/PID/fd`.
     pub(super) fn change_directory(&self, notification: &Notification, tid: i32) -> Verdict {
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{}", notification.arguments[0] as u32));
         let hidden = format!("/{HIDDEN_DIRECTORY}/{HIDDEN_PROC}");
@@ -388,7 +388,8 @@ impl SyscallSupervisor {
         Err(libc::EPERM)
     }
 
-    /// Forwards an `ioctl` that sets file flags, because no user in the sandbox may make a file immutable or
+    /// Handles an `ioctl` that sets file flags, as `chattr` does. If the user at home is root, the call is
+    /// forwarded to home. The node's kernel would not let any user in the sandbox make a file immutable or
     /// change an immutable file.
     pub(super) fn set_file_flags(
         &mut self,

@@ -141,8 +141,8 @@ pub enum WaitOutcome {
     Transient(WaitResult),
     /// The call blocks on the node until a child exits.
     Later,
-    /// The node cannot answer the new `wait4` or `waitid` call. Holds the calls to forward to home: those in
-    /// which the guest was already blocked, then the new one.
+    /// Home must answer this `wait4` or `waitid` call. The vector lists the calls to forward: first any that
+    /// were already blocked on the node, then this one.
     Home(Vec<PendingWait>),
 }
 
@@ -246,8 +246,8 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of guest `pid` as orphans. Call when `pid` has exited, or is certain to exit before
-    /// any other guest receives another message from home.
+    /// Marks the children of guest `pid` as orphans. Call when that guest has exited. An earlier call is
+    /// allowed if no other guest can receive a message from home before the exit.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -337,8 +337,8 @@ impl ProcessTree {
         family.waiting.len() < count
     }
 
-    /// Removes from the process tree a job's first process that exited during setup, before executing its
-    /// program.
+    /// Removes guest `pid` from the process tree. Used when a job's first process exits during setup, before
+    /// executing its program.
     pub fn forget(&mut self, pid: u32) {
         self.families.remove(&pid);
     }

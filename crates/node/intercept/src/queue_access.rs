@@ -38,8 +38,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Returns whether the caller may open or unlink a POSIX message queue, or `None` if permissions do not
-    /// decide the call: the queue does not exist, or the kernel has another error for it.
+    /// Returns whether a guest has permission to open or unlink a POSIX message queue. Returns `None` if
+    /// permissions are irrelevant, because the queue does not exist or the call will fail for another reason.
     fn may_access_queue(&self, call: &InterceptedCall) -> Option<bool> {
         const EXCLUSIVE: i32 = libc::O_CREAT | libc::O_EXCL;
         let name = memory::read_string(call.tid, call.arguments[0], NAME_BYTES_MAX).ok();

@@ -15,8 +15,9 @@ use super::notify::{SyscallSupervisor, Verdict};
 use crate::forwarded::ReplyAction;
 
 impl SyscallSupervisor {
-    /// Asks to migrate the guest home if its `mmap` of a file may share memory with processes of its job on
-    /// other machines. Returns `None` otherwise.
+    /// Asks home to take a guest back before the guest maps shared memory. This is needed if the guest's job
+    /// spans several machines, whose processes may map the same file. Returns `None` if the `mmap` can run on
+    /// the node.
     pub(super) fn map_at_home(&self, call: &InterceptedCall) -> Option<Result<Verdict, i32>> {
         let mut arguments = call.arguments;
         arguments[0] = self.shared_object(call)? as u64;

@@ -168,7 +168,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Tells the tracer which `siginfo_t` to expect for guest `target`, if the intercepted call is
+    /// Tells the tracer to expect a signal that a guest is queueing for guest `target`. The tracer could
+    /// otherwise discard the signal as coming from outside the sandbox. Does nothing unless the call is
     /// `rt_sigqueueinfo` or `rt_tgsigqueueinfo`.
     fn expect_queued(&self, notification: &Notification, target: u32) {
         let (signal, address) = match (notification.number as u32, notification.arguments) {

@@ -11,11 +11,11 @@ use crate::forwarded::ReplyAction;
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
 const WHICH_PROCESS: [u32; 2] = [0, 1];
 
-/// Returns true if a system call such as `setpriority` targets a guest thread other than the main thread.
-/// Only the node's kernel knows such threads.
+/// Returns true if a call such as `setpriority` targets a guest's non-main thread. Only the node's kernel
+/// knows such threads.
 ///
-/// For a process-wide call such as `kill`, replaces a thread id in `arguments` with the pid of the thread's
-/// process.
+/// A process-wide call such as `kill` may also name such a thread. In that case, replaces the thread id in
+/// `arguments` with the process's pid and returns false.
 pub(super) fn targets_single_thread(
     syscalls: &SyscallSupervisor,
     number: u32,
@@ -48,9 +48,11 @@ pub(super) fn targets_single_thread(
     }
 }
 
-/// If the call sends `SIGKILL` to a guest, returns a callback that kills that guest as soon as home reports
-/// success. Home's own request to kill it arrives later, and the guest must not react to other signals in
-/// between.
+/// Returns the action that completes a forwarded `kill` of a guest with `SIGKILL`. Returns `None` for other
+/// calls.
+///
+/// The action kills the target on the node as soon as home reports success. Home's own request to kill the
+/// target arrives later, and the target must not react to other signals in between.
 pub(super) fn after_killing(
     syscalls: &SyscallSupervisor,
     number: u32,

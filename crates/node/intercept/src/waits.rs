@@ -108,8 +108,8 @@ pub fn defer_to_home(supervisor: &SupervisorState, pid: u32) {
     ask_home(supervisor, &left);
 }
 
-/// Forwards the wait calls of a guest and its parent to home from now on, because the guest's uid, which is
-/// reported with its exit, may change.
+/// Leaves the wait calls of guest `pid` and its parent to home from now on. Called when the guest's uid may
+/// change. A wait result includes the child's uid, which only home will know.
 pub(super) fn change_user(supervisor: &SupervisorState, pid: u32) {
     let _order = supervisor.families.in_order();
     let left = supervisor.families.lock().change_user(pid);
@@ -240,8 +240,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) {
     }
 }
 
-/// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`: asks the tracer to watch for the exit of the
-/// guest's parent thread, and only then to answer the call.
+/// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`. The tracer first starts watching for the exit
+/// of the guest's parent thread, and then completes the call.
 pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply: Reply) {
     if let Some(process) = supervisor.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;

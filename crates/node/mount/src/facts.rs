@@ -91,8 +91,8 @@ pub enum CacheEffect {
     Changes,
 }
 
-/// The cached system call results that a forked child inherits, unless the cache is invalidated in the
-/// meantime.
+/// A copy of a parent's cached system call results, for a child being forked. The copy is discarded if the
+/// cache is invalidated during the fork.
 #[derive(Debug, Clone, Default)]
 pub struct Inheritance {
     generation: u64,
@@ -138,8 +138,9 @@ impl Facts {
         }
     }
 
-    /// Returns `question` tagged with the cache's current generation, so that home's answer is not cached if
-    /// an invalidation comes first. Call before asking home; for a forwarded system call, use `sent` instead.
+    /// Tags the query `question` with the cache's current generation. If the cache is invalidated before home
+    /// answers, the answer is not cached. Call before asking home; for a forwarded system call, use `sent`
+    /// instead.
     pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
         CacheEffect::Query(question, self.lock().generation)
     }

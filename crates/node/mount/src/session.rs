@@ -53,19 +53,21 @@ pub trait Session: Debug + Send + Sync {
     /// Allocates the ID by which the node will refer to a new socket or other open file at home.
     fn new_handle(&self) -> u64;
 
-    /// Makes the node's kernel write back the dirty pages of memory-mapped files on the given FUSE
-    /// connections, and waits until the writeback is complete.
+    /// Makes the node's kernel write back dirty mapped pages, and waits for completion. Covers the files on
+    /// the given FUSE connections.
     ///
     /// # Errors
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Tries to serve a guest's I/O request `id` without contacting home, which may be possible on a socket
-    /// for one of afield's mailboxes. Returns false if the request must be sent to home as usual.
+    /// Tries to serve a guest's I/O request `id` without contacting home. This is possible on a mailbox
+    /// socket whose messages travel directly between two clients. Returns false if the request must be sent
+    /// to home as usual.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts a guest's I/O request `id` if the node is serving it locally, as it can for afield's
-    /// mailboxes. Returns false if the request was sent to home and must be cancelled there.
+    /// Interrupts a guest's I/O request `id` if the node is serving it without home. Some requests on mailbox
+    /// sockets are served that way. Returns false if the request was sent to home and must be cancelled
+    /// there.
     fn interrupts(&self, id: u64) -> bool;
 }
 
@@ -98,8 +100,8 @@ pub enum TracerCommand {
     ReplyAndStop { tid: i32, reply: HomeReply },
 }
 
-/// A change that the tracer makes to a system call's result before the guest sees it, where the node's kernel
-/// cannot report a file as home would.
+/// A fix-up that the tracer applies to a system call's result before the guest resumes. Fix-ups are needed
+/// because the node's kernel cannot describe every file as home's kernel would.
 #[derive(Debug)]
 pub enum Correction {
     /// Overwrite the result of the guest's `stat`-family call with this `struct stat` from home.
@@ -107,8 +109,9 @@ pub enum Correction {
     /// Replace the uid and gid in a `stat` result with the file's real ones at home, which the sandbox's user
     /// namespace may not map.
     Owners,
-    /// Replace the result of a guest's `readlink` of `/proc/PID/fd/N` with the file's real name. That name
-    /// may be shorter, so the call's output buffer is first restored to its `former` contents.
+    /// Make a guest's `readlink` of `/proc/PID/fd/N` return the file's real name. The node's kernel has
+    /// already written a different name, which may be longer, so the output buffer is first restored from
+    /// `former`.
     Link { former: Vec<u8> },
     /// Repeat the guest's `open` without `O_NOFOLLOW`, because afield implements the requested `/proc` file
     /// or directory as a symlink.
@@ -138,8 +141,8 @@ impl Shared {
         self.session.with_memory(task);
     }
 
-    /// Removes and returns the shared-memory buffer in which home and the node exchanged data for the
-    /// finished system call or FUSE request `id`.
+    /// Removes and returns the shared-memory buffer of the finished system call or FUSE request `id`. Such
+    /// buffers carry data between home and a node on the same machine.
     pub fn take_lease(&self, id: u64) -> Option<SharedBuffer> {
         self.leases.as_ref()?.take(id)
     }

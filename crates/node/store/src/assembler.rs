@@ -40,8 +40,8 @@ fn split(bytes: Range<u64>) -> impl Iterator<Item = (u64, Range<usize>)> {
     })
 }
 
-/// Truncates or zero-pads the data of chunk number `index` to the length that this chunk has in a file of
-/// `size` bytes.
+/// Truncates or zero-pads one chunk of a file's data to its correct length. `index` is the chunk's position
+/// in the file, and `size` is the file's size in bytes.
 fn padded(size: u64, (index, mut chunk): (u64, Vec<u8>)) -> Vec<u8> {
     chunk.resize(size.saturating_sub(index * CHUNK).min(CHUNK) as usize, 0);
     chunk
@@ -55,7 +55,7 @@ impl Assembler {
         self.files.insert(inode, File::default());
     }
 
-    /// Copies a guest's write to a new file into the chunks buffered for the disk cache. Returns the chunks
+    /// Buffers the data that a guest writes to a new file, for the disk cache. Returns any chunks of data
     /// that were evicted to stay within the memory limit.
     pub fn write(&mut self, inode: u64, offset: u64, mut data: &[u8]) -> Vec<Vec<u8>> {
         let end = offset.saturating_add(data.len() as u64);
@@ -92,8 +92,9 @@ impl Assembler {
         Some(padded(file.size, chunk))
     }
 
-    /// Records that a new file has grown to at least `size` bytes. If that exceeds the largest file size that
-    /// home hashes, stops collecting the file's data for the disk cache.
+    /// Records that a new file has grown to at least `size` bytes. Beyond `FILE_BYTES_MAX`, the file's data
+    /// is no longer collected for the disk cache: cached data is found by hash, and home does not hash files
+    /// that large.
     pub fn extend(&mut self, inode: u64, size: u64) {
         if size > FILE_BYTES_MAX {
             self.forget(inode);
@@ -102,8 +103,8 @@ impl Assembler {
         }
     }
 
-    /// Records that a new file was truncated or extended to `size` bytes, and discards any data beyond that
-    /// size that was buffered for the disk cache.
+    /// Records that a new file was truncated or extended to `size` bytes. Discards any buffered data beyond
+    /// the new end.
     pub fn resize(&mut self, inode: u64, size: u64) {
         self.extend(inode, size);
         let Some(file) = self.files.get_mut(&inode) else {
@@ -116,8 +117,9 @@ impl Assembler {
         }
     }
 
-    /// Reads up to `size` bytes at `offset` from the in-memory copy of what guests have written to a new
-    /// file. Returns `None` if there is no such copy or part of the range was evicted.
+    /// Reads up to `size` bytes at `offset` from a new file's buffered data. Guests' writes to new files are
+    /// buffered in memory for the disk cache. Returns `None` if this file is not buffered or part of the
+    /// range was evicted.
     pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
         let file = self.files.get(&inode)?;
         let end = offset.saturating_add(size as u64).min(file.size);
@@ -134,8 +136,8 @@ impl Assembler {
         Some(data)
     }
 
-    /// Stops collecting a new file's written data and returns its buffered chunks for the disk cache. Returns
-    /// no chunks for a small file, whose data home sends with its open reply anyway.
+    /// Stops buffering writes to a new file, and returns its chunks for the disk cache. A small file yields
+    /// no chunks, because home sends the contents of small files when they are opened.
     pub fn finish(&mut self, inode: u64) -> Vec<Vec<u8>> {
         match self.remove(inode) {
             Some(File { size, chunks, .. }) if size > INLINE_BYTES_MAX as u64 => {

@@ -9,14 +9,15 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of FUSE requests that truncate this file or open it for writing, and have not yielded a file
-    /// handle. While this is nonzero, guests are assumed to be modifying the file.
+    /// Number of this file's truncations and opens for writing that have produced no file handle. An open
+    /// counts until home returns the handle. While the number is nonzero, guests are assumed to be modifying
+    /// the file.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
     closed_at: Option<Instant>,
-    /// Whether home has executed all of the guests' changes to this file. If so, any file data or hashes that
-    /// home now sends unasked reflect those changes.
+    /// Whether home has executed all of the guests' changes to this file. Until it has, unsolicited file data
+    /// or hashes from home may be stale.
     is_confirmed: bool,
     /// The largest size that the file is known to have had.
     size_max: u64,
@@ -27,8 +28,10 @@ struct File {
 pub struct Writers(HashMap<u64, File>);
 
 impl Writers {
-    /// Records that a guest is about to truncate a file or open it for writing. Unless
-    /// [`opened`](Self::opened) follows, the file counts as being written until the kernel forgets its inode.
+    /// Records that a guest is about to truncate a file or open it for writing.
+    ///
+    /// After a successful open, call [`opened`](Self::opened). Without that call, the file is assumed to have
+    /// a writer until the kernel forgets the inode.
     pub fn begin(&mut self, inode: u64) {
         let file = self.0.entry(inode).or_default();
         file.unbound = file.unbound.saturating_add(1);
@@ -42,7 +45,8 @@ impl Writers {
         file.handles.push(handle);
     }
 
-    /// Records that a file that is being changed has reached `size` bytes.
+    /// Raises a file's largest known size to at least `size` bytes. Ignores files that no guest has truncated
+    /// or opened for writing.
     pub fn note_size(&mut self, inode: u64, size: u64) {
         if let Some(file) = self.0.get_mut(&inode) {
             file.size_max = file.size_max.max(size);
@@ -83,9 +87,10 @@ impl Writers {
         }
     }
 
-    /// Returns whether file data or hashes received from home reflect all writes that this session's guests
-    /// have made to `inode`. `requested_at` is the time at which the node asked for them, or `None` if home
-    /// sent them unasked and their age is unknown.
+    /// Returns whether home's data or hashes for `inode` include all writes by this session's guests.
+    ///
+    /// `requested_at` is when the node requested the data or hashes. It is `None` if they were unsolicited,
+    /// so that their age is unknown.
     pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
         self.0.get(&inode).is_none_or(|file| {
             let is_later = requested_at.map_or(file.is_confirmed, |at| file.closed_at < Some(at));

@@ -28,8 +28,8 @@ pub(super) struct Attached {
     waiting: Option<Waiter>,
 }
 
-/// A `wait4` call that waits for an attached thread to stop. Dropping it answers the call, by default as if
-/// the thread were gone.
+/// A pending `wait4` of a guest that has attached to a thread with `ptrace`. Dropping this value completes
+/// the `wait4`, by default as if that thread no longer existed.
 #[derive(Debug)]
 pub struct Waiter {
     /// The thread blocked in `wait4`.
@@ -40,13 +40,13 @@ pub struct Waiter {
     pub notification: u64,
     /// Guest address for the wait status, or 0.
     pub status_address: u64,
-    /// The value that the guest's `wait4` returns when this waiter is dropped.
+    /// The return value for the guest's `wait4`. It is sent when this struct is dropped.
     pub result: i64,
 }
 
 impl Waiter {
-    /// Completes a guest's `wait4`, reporting that the thread it attached to with `ptrace` has stopped.
-    /// `inner` is the stopped thread's ID in the sandbox's pid namespace.
+    /// Completes a guest's `wait4` by reporting that its tracee has stopped. `inner` is the tracee's thread
+    /// ID in the sandbox's pid namespace.
     fn report_stop(mut self, mount: &Shared, inner: u32) {
         mount.with_memory(Box::new(move |_| {
             // Move all of `self` into the closure, because dropping it answers the call.
@@ -95,8 +95,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Handles a `wait4` by guest `by` for a thread that it has attached to with `ptrace`. If there is no new
-    /// stop to report, the call blocks if `waits` is true and otherwise returns 0.
+    /// Emulates `wait4` for guest `by`, which has attached to thread `tid` with `ptrace`. If the thread has
+    /// no new stop to report, the `wait4` blocks, or returns 0 if `waits` is false.
     pub fn wait_for_attached(&mut self, by: u32, (tid, inner): (i32, u32), waits: bool, mut waiter: Waiter) {
         let Ok(attached) = self.attached(by, tid) else {
             return;
@@ -117,7 +117,8 @@ impl Tracer {
         ptrace::register_set(tid, kind).map_err(|error| afield_guests::sys::errno(&error))
     }
 
-    /// Checks that a thread is stopped and attached to by guest `by`; fails with `ESRCH` otherwise.
+    /// Checks that thread `tid` is a stopped tracee of guest `by`. Fails with `ESRCH` otherwise, as `ptrace`
+    /// does.
     pub fn stopped_for(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         let stopped = self.attached(by, tid)?.stopped;
         stopped.then_some(()).ok_or(libc::ESRCH)
@@ -163,9 +164,10 @@ impl Tracer {
         threads.any(|thread| thread.attached.as_ref().is_some_and(runs))
     }
 
-    /// Checks whether the threads that guests have attached to with `ptrace` have stopped, and if so
-    /// completes the attaching guest's `wait4`. A thread still blocked in a system call at home is
-    /// transparently interrupted so that it can stop.
+    /// Checks whether threads have stopped after a guest attached to them with `ptrace`.
+    ///
+    /// For a stopped thread, completes the attaching guest's `wait4`. If a thread is still waiting for a
+    /// system call at home, transparently interrupts the call so that the thread can stop.
     pub(super) fn check_attached(&mut self) {
         for (&tid, thread) in &mut self.threads {
             let Some(attached) = thread.attached.as_mut().filter(|attached| !attached.stopped) else {

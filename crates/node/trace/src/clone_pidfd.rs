@@ -11,7 +11,8 @@ use tracing::debug;
 
 use super::{PendingOperation, Resume, Tracer};
 
-/// Progress in replacing the pidfd from `CLONE_PIDFD` with one for the child's deputy at home.
+/// State of a thread while the tracer replaces the pidfd from its `clone(CLONE_PIDFD)`. The original pidfd
+/// refers to the child on the node; the replacement refers to the child's deputy.
 #[derive(Debug)]
 pub(super) struct Handover {
     /// The registers with which the thread that called `clone` resumes once its pidfd has been replaced.
@@ -41,8 +42,10 @@ impl Step {
 }
 
 impl Tracer {
-    /// Starts replacing the node-local pidfd from `CLONE_PIDFD` with a pidfd for the child's deputy. The
-    /// stopped parent thread `tid` later resumes with `registers`. Returns false if the pidfd cannot be
+    /// Starts replacing the pidfd that thread `tid` got from `clone(CLONE_PIDFD)`. The original refers to the
+    /// child on the node; the replacement refers to the child's deputy.
+    ///
+    /// The thread must be stopped, and later resumes with `registers`. Returns false if the pidfd cannot be
     /// replaced.
     pub(super) fn hand_over(&mut self, tid: i32, registers: Registers, place: u64, child: u32) -> bool {
         let mut given = [0; 4];

@@ -26,7 +26,8 @@ const DUMPING: u64 = bit(libc::SIGQUIT)
     | bit(libc::SIGXFSZ)
     | bit(libc::SIGSYS);
 
-/// The machine, home or this node, on which a guest dies after receiving a core-dumping signal.
+/// Where a guest dies after a core-dumping signal. If possible, it first migrates home, so that the core is
+/// dumped there.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Death {
     /// The guest is not dying of a signal that dumps core.

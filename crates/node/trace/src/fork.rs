@@ -44,7 +44,7 @@ pub(super) struct Fork {
     made: bool,
     /// Whether the child has called `execve` and no longer shares the parent's memory.
     has_executed: bool,
-    /// Counts the child against the node's limit on guests from this home.
+    /// The child's slot in the guest quota. The node limits how many guests each home may run on it.
     seat: QuotaPermit,
     /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
@@ -475,8 +475,8 @@ impl Tracer {
         }
     }
 
-    /// Kills the new process `tid` if the thread that forked it died before ptrace reported the fork. The
-    /// deputy of such a child has already been discarded.
+    /// Kills the new process `tid` if it is left over from an abandoned fork. The tracer abandons a fork when
+    /// the parent thread dies before ptrace reports the child. The child's deputy has then been discarded.
     pub(super) fn end_if_doomed(&mut self, tid: i32) {
         if self.doomed.is_empty() {
             return;
@@ -580,8 +580,8 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
     }
 }
 
-/// Returns whether the kernel would accept these `clone3` arguments. The kernel's own check comes too late:
-/// by then, home has forked the deputy and the tracer has rewritten the exit signal.
+/// Returns whether the kernel would accept these `clone3` arguments. The tracer must check them itself:
+/// before the node's kernel sees the call, home forks the deputy and the tracer overwrites the exit signal.
 fn is_valid(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);

@@ -47,8 +47,8 @@ struct Sent {
 pub(super) struct RecentSignals(VecDeque<Sent>);
 
 impl RecentSignals {
-    /// Records that process `receiver` got a signal, if the signal may have been sent to its whole process
-    /// group by `kill` or a terminal.
+    /// Records a signal for process `receiver` as a possible process-group signal. Only signals from `kill`
+    /// or a terminal can target a group, so others are ignored.
     pub(super) fn note(&mut self, receiver: u32, siginfo: &[u8; INFO_BYTES], when: Instant) {
         let word = |at: usize| {
             siginfo[at..]
@@ -73,15 +73,18 @@ impl RecentSignals {
         });
     }
 
-    /// Returns a bit mask of the signals that process `receiver` got recently and that may have been sent to
-    /// its whole process group.
+    /// Returns a bit mask of recent signals to process `receiver`. It covers signals from `kill` or a
+    /// terminal, which may have been sent to its whole process group.
     fn received_by(&self, receiver: u32) -> u64 {
         let to = self.0.iter().filter(|sent| sent.receiver == receiver);
         to.fold(0, |set, sent| set | bit(sent.signal))
     }
 
-    /// Returns the signals that `receiver` got at or after `since` and that were probably sent to its whole
-    /// process group. `is_guest` tests whether a sender is a guest.
+    /// Returns the signals that were probably sent to the whole process group of `receiver`. Only signals
+    /// received at or after `since` count.
+    ///
+    /// A signal qualifies if it came from a terminal or a guest (tested by `is_guest`), or if another guest
+    /// got the same signal at about the same time.
     fn to_group_since(
         &self,
         receiver: u32,

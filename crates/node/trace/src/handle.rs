@@ -1,4 +1,5 @@
-//! The interface through which the session's other threads use the tracer.
+//! The handle through which other threads send commands to the tracer. The tracer is the thread that ptraces
+//! guests.
 
 use std::collections::HashMap;
 use std::sync::mpsc::channel;
@@ -30,10 +31,12 @@ pub struct Handle {
     /// The deputies that home has forked in advance for guests' future children, so that a guest's `fork`
     /// need not wait for home.
     pub(super) spares: Spares,
-    /// The current wait, if any, for guest threads to block in system calls injected by the tracer. While a
-    /// thread is blocked, seccomp can install descriptors in its process.
+    /// Tracks the guest threads that are expected to block in an injected system call. The tracer injects
+    /// these calls because seccomp can install a descriptor only through a blocked call. `None` if no threads
+    /// are expected.
     pub(super) forced: Mutex<Option<PendingInjections>>,
-    /// Where to report whether each starting guest has started successfully, by pid.
+    /// The pending requests to start guests, by pid. Each is answered once its guest has started or failed to
+    /// start.
     pub(super) starting: Mutex<HashMap<u32, StartWaiter>>,
 }
 

@@ -14,8 +14,8 @@ use afield_guests::sys::process;
 
 use super::{MigrationState, Resume, Tracer};
 
-/// How often the tracer checks for threads that have woken up and must be stopped, while guests are paused
-/// because home is unreachable.
+/// Polling interval for guest threads while home is unreachable. Guests must not run during that time, so the
+/// tracer stops any sleeping thread that has woken up.
 pub(super) const FROZEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Tracer {

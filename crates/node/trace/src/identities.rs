@@ -1,9 +1,12 @@
-//! Translates device numbers and mount ids in the results of the `stat` family.
+//! Translates device numbers and mount IDs in the results of the `stat` family.
 //!
-//! The node's kernel numbers its FUSE mounts as it likes. That is harmless until a process moves: programs
-//! such as `find` compare `st_dev` with what they saw earlier. A guest with [`DeviceNumbers`] therefore stops
-//! after each of these calls. Other guests do not pay for that stop, except when they ask `statx` for a mount
-//! id, which they can only look up in home's `mountinfo`.
+//! The node's kernel assigns its own device numbers to FUSE mounts, so `st_dev` would change when a process
+//! migrates. That breaks programs such as `find`, which compare it with earlier values. If a guest has a
+//! translation table ([`DeviceNumbers`]), the tracer therefore stops it after each of these calls and
+//! corrects the result.
+//!
+//! Other guests are stopped only when they ask `statx` for a mount ID. That ID must be home's, because guests
+//! see home's `mountinfo`.
 
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;
@@ -11,9 +14,9 @@ use afield_link::wire::DeviceNumbers;
 use super::Tracer;
 
 impl Tracer {
-    /// Returns the `st_dev` that thread `tid` must see for a file system, given the device number `home` that
-    /// the file system has at home. Returns `None` if the value from the node's kernel needs no translation
-    /// for this process.
+    /// Translates `home`, a device number at home, into the `st_dev` that thread `tid` must see. A migrated
+    /// process must keep seeing the same device numbers. Returns `None` if the process uses the node's
+    /// numbers untranslated.
     pub(super) fn device_for(&self, tid: i32, home: u64) -> Option<u64> {
         let register = self.mount.guests.lock();
         let numbers: &DeviceNumbers = register.process(self.threads.get(&tid)?.pid)?.devices.as_ref()?;
@@ -21,8 +24,8 @@ impl Tracer {
         Some(renumbered.map_or(home, |&(_, shown)| shown))
     }
 
-    /// Finds the path of mount `id` in the guest's sandbox, and returns the ID of the mount that contains
-    /// this path at home.
+    /// Translates the node's mount ID `id` into the corresponding mount ID at home. Mounts are matched by
+    /// path, using the `mountinfo` of thread `tid`.
     pub(super) fn home_mount(&self, tid: i32, id: u64) -> Option<u32> {
         let list = std::fs::read(format!("/proc/{tid}/mountinfo")).ok()?;
         let (list, id) = (String::from_utf8_lossy(&list), format!("{id} "));

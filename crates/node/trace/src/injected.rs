@@ -8,7 +8,8 @@ use afield_guests::sys::seccomp::Listener;
 
 use super::{Handle, Task};
 
-/// The state of a wait for several threads to block in system calls that the tracer has injected.
+/// Tracks which guest threads have blocked in a system call injected by the tracer. A callback runs once no
+/// thread is outstanding.
 #[derive(Debug)]
 pub(crate) struct PendingInjections {
     missing: HashSet<i32>,
@@ -28,8 +29,8 @@ pub struct BlockedThread {
     pub notification: u64,
 }
 
-/// Callback that runs on a worker thread once each thread's injected system call has blocked, finished or
-/// failed.
+/// A callback that receives the guest threads blocked in system calls injected by the tracer. It runs on a
+/// worker thread, once every injected call has blocked, finished or failed.
 pub type OnInjected = Box<dyn FnOnce(Vec<BlockedThread>) + Send>;
 
 impl Handle {
@@ -37,8 +38,8 @@ impl Handle {
         self.forced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Registers the callback `then` to run once the system calls injected into the threads `tids` have all
-    /// blocked, finished or failed.
+    /// Starts tracking the system calls that the tracer injects into the threads `tids`. The callback `then`
+    /// runs once every call has blocked, finished or failed.
     pub fn expect(&self, tids: &[i32], then: OnInjected) {
         let forced = PendingInjections {
             missing: tids.iter().copied().collect(),
@@ -68,8 +69,9 @@ impl Handle {
         true
     }
 
-    /// Records that the system calls injected into thread `tid` have finished or failed, so it will not block
-    /// in them. If it was the last thread awaited, schedules the callback passed to `expect`.
+    /// Stops waiting for thread `tid` to block in an injected system call. Called when the thread's injected
+    /// calls have finished or failed. If no other thread is outstanding, schedules the callback passed to
+    /// `expect`.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);
@@ -77,8 +79,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Stops waiting for guest threads to block in the system calls that the tracer has injected. The
-    /// callback that was to run once they had all blocked is dropped.
+    /// Stops waiting for any guest thread to block in an injected system call. The callback passed to
+    /// `expect` is dropped without being run.
     pub fn clear_expected(&self) {
         let former = self.forced().take();
         drop(former);

@@ -94,8 +94,8 @@ struct Thread {
     /// The system calls that the tracer is about to start intercepting. It installs a seccomp filter for them
     /// at this thread's next ptrace stop.
     pending_filter: Option<&'static [u32]>,
-    /// Received `O_PATH` descriptors to install at the next stop. Each is queued in a temporary socket, since
-    /// seccomp cannot install it directly.
+    /// The `O_PATH` descriptors that the thread was sent with `SCM_RIGHTS` and has yet to get. Seccomp cannot
+    /// install such descriptors, so each waits in a temporary socket until the thread's next ptrace stop.
     pending_descriptors: Option<Received>,
     /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
@@ -107,8 +107,8 @@ struct Thread {
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
-    /// Whether the tracer wants a ptrace stop when this thread exits. `needs_exit_option` stays true until
-    /// `PTRACE_O_TRACEEXIT` has been set for that purpose.
+    /// Whether this thread must stop in the tracer when it exits, for a child's `PR_SET_PDEATHSIG`. The stop
+    /// requires `PTRACE_O_TRACEEXIT`; `needs_exit_option` is true until that option has been set.
     wants_exit_stop: bool,
     needs_exit_option: bool,
     /// The thread has reached its `PTRACE_EVENT_EXIT` stop.
@@ -172,8 +172,8 @@ enum PendingOperation {
     Exempt,
     /// A `seccomp` call injected after the guest's own call to add a filter, for example to trace writes.
     InstallingFilter(Box<limits::FilterInstallation>),
-    /// Injected calls that receive `O_PATH` descriptors from the temporary sockets in which they were
-    /// delivered.
+    /// The thread is executing injected system calls to receive `O_PATH` descriptors. Seccomp cannot install
+    /// such descriptors, so afield passes each through a temporary socket.
     Extracting(Box<received_paths::Extraction>),
     /// `flock` on a directory, with the call's original registers.
     Locking(Box<Registers>),
@@ -210,21 +210,23 @@ struct Process {
     /// Whether the tracer intercepts this process's writes. It does so if the process has an `RLIMIT_FSIZE`,
     /// to exempt descriptors held at home, such as sockets.
     writes_stop: bool,
-    /// Whether `lseek` and `readlink` are traced because they may refer to a descriptor held at home.
+    /// Whether the tracer intercepts this process's `lseek` and `readlink` calls. It starts doing so when
+    /// these calls could refer to a descriptor held at home.
     watches: watches::Watches,
     /// The process's threads that are writing to a descriptor held at home, such as a socket. The node lifts
     /// `RLIMIT_FSIZE` during these writes.
     exempt: limits::Exempt,
-    /// Counts the process against the node's limit on guests from this home.
+    /// The process's slot in the guest quota. The node limits how many guests each home may run on it.
     seat: QuotaPermit,
     /// The guest thread, if any, whose exit triggers this process's `PR_SET_PDEATHSIG` signal.
     parent_thread: Option<i32>,
     /// The process's migration state.
     migration: MigrationState,
-    /// The machine, home or this node, on which the process dies after a core-dumping signal.
+    /// Where the process dies after a core-dumping signal. If possible, it first migrates home, so that the
+    /// core is dumped there.
     death: Death,
-    /// The scheduling priorities that the process's threads had when it migrated here, before the node
-    /// imposed its own.
+    /// The original scheduling priorities of the process's threads. The node overrides them when the process
+    /// migrates here, and restores them when it leaves.
     priorities: OwnPriorities,
     /// Whether the process has the seccomp filter that stops `getrusage` in the tracer.
     has_usage_filter: bool,
@@ -254,8 +256,8 @@ enum Resume {
     ToCallEnd,
 }
 
-/// A stop or exit of a new thread, seen by the tracer before the ptrace event that reports the thread's
-/// creation.
+/// A stop or exit of a thread that the tracer does not know yet. The kernel can report a new thread's first
+/// event before the parent's fork or clone event.
 #[derive(Debug, Clone, Copy)]
 enum Early {
     Stopped,
@@ -277,14 +279,14 @@ pub struct Tracer {
     /// The guests that have a deputy but no process on the node yet, by pid. Each entry holds state for the
     /// future process, such as signals already sent to it.
     unborn: HashMap<u32, Process>,
-    /// The pids assigned to children whose parent thread was killed in the middle of `fork`. These children
-    /// may exist even though no ptrace event reported them.
+    /// The pids of children that must be killed if they appear. Their parent thread died during `fork`, so
+    /// they may exist although ptrace never reported their creation.
     doomed: HashSet<u32>,
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// New children that were given a pre-forked deputy which home is still setting up. Maps each pid to the
-    /// time of the fork.
+    /// The fork time of each new guest whose deputy is not ready yet, by pid. These deputies were forked in
+    /// advance, and home has yet to confirm that they are in the right process group.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,
@@ -293,8 +295,8 @@ pub struct Tracer {
     /// Whether the node's kernel file caches are being invalidated. Meanwhile, the tracer does not resume
     /// guest threads from ptrace stops.
     is_invalidating: bool,
-    /// The pids of guests whose threads are stopped, or being stopped, to replace their descriptors or to
-    /// migrate them.
+    /// The pids of the guests that are being kept stopped for descriptor replacement or migration. Some of
+    /// their threads may not have stopped yet.
     quiesced: HashSet<u32>,
     /// The pids of guests that are marked as paused, but whose threads the tracer has yet to stop.
     pausing: HashSet<u32>,
@@ -724,8 +726,8 @@ impl Tracer {
         }
     }
 
-    /// Reports that guest `pid` was killed before it executed its program, unless its start has already been
-    /// reported as successful or failed.
+    /// Fails the pending request to start guest `pid`, which was killed before executing its program. Does
+    /// nothing if the request has already been answered.
     fn killed_at_its_start(&self, pid: u32) {
         self.handle.started(pid, Err(died()));
     }

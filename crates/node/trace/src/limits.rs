@@ -1,11 +1,15 @@
 //! Enforcement of `RLIMIT_FSIZE` by the node's kernel.
 //!
-//! The limit applies normally to files of home's tree and to node-local files (memfds, shared memory). But
-//! the node's kernel also sees home's sockets, pipes and terminals as regular files, and a job's inherited
-//! files have their offset at home, where the deputy enforces the limit. A process with this limit therefore
-//! gets an additional filter that traces its writes, and the limit is lifted while one of its threads writes
-//! to a home object. The hard limit is enforced at home; the node's is left unchanged so that the soft limit
-//! can be raised.
+//! The limit applies normally to files of home's tree and to node-local files (memfds, shared memory). The
+//! node must not apply it to descriptors held at home. Home's sockets, pipes and terminals only look like
+//! regular files to the node's kernel. A job's inherited files have their offset at home, where the deputy
+//! enforces the limit.
+//!
+//! A process with this limit therefore gets an additional seccomp filter that traces its writes. The tracer
+//! lifts the limit during each write to a descriptor held at home.
+//!
+//! The hard limit is enforced at home. The node's hard limit is left unchanged, so that the soft limit can be
+//! raised.
 
 use std::time::{Duration, Instant};
 
@@ -21,12 +25,12 @@ use super::quiesce::{leave_sequence, system_call_instruction};
 use super::{CallAnswer, PendingOperation, Resume, Tracer};
 use crate::signalfd::filter_call;
 
-/// Maximum time to wait for a write to pass the kernel's file size check while `RLIMIT_FSIZE` is lifted for
-/// it.
+/// Maximum time to wait for a guest's write to pass the kernel's `RLIMIT_FSIZE` check. The tracer lifts the
+/// limit for some writes, and must not restore it before that check.
 const BEGIN_MAX: Duration = Duration::from_millis(20);
 
-/// Tracks a process's writes to descriptors held at home, such as sockets, during which the node's
-/// `RLIMIT_FSIZE` is lifted.
+/// Tracks the writes for which a process's `RLIMIT_FSIZE` is temporarily lifted. They go to descriptors held
+/// at home, such as sockets, which the node's kernel mistakes for regular files.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
     /// The threads currently in a write that is exempt from `RLIMIT_FSIZE`. Each is paired with its voluntary
@@ -142,8 +146,9 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Handles the seccomp stop of a write, lifting `RLIMIT_FSIZE` if the descriptor is held at home, as a
-    /// socket or terminal is.
+    /// Handles the seccomp stop of a write in a process with an `RLIMIT_FSIZE`. Lifts the limit if the
+    /// descriptor is held at home, because the node's kernel mistakes home's sockets and terminals for
+    /// regular files.
     pub(super) fn write_call(&mut self, tid: i32, registers: &Registers) {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         let of_home = look_up(tid, registers.rdi as u32)
@@ -207,8 +212,8 @@ fn lift(exempt: &mut Exempt, tid: i32) -> bool {
     true
 }
 
-/// Returns whether a thread's write is past the kernel's `RLIMIT_FSIZE` check, which is certain once the
-/// thread has blocked during the write. Spins for up to `BEGIN_MAX`.
+/// Returns whether a thread's write has passed the kernel's `RLIMIT_FSIZE` check. The check comes first, so a
+/// write that has blocked must have passed it. Spins for up to `BEGIN_MAX`, waiting for the thread to block.
 fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
     let deadline = Instant::now() + BEGIN_MAX;
     loop {

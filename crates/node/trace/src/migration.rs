@@ -43,8 +43,8 @@ pub(crate) enum MigrationState {
 }
 
 impl Tracer {
-    /// Fails if a guest cannot migrate because its main thread has exited, a debugger is attached, or it has
-    /// installed a seccomp filter. This can be checked while the guest runs, to avoid stopping it needlessly.
+    /// Checks for obstacles to migration that can be detected without stopping guest `pid`. Fails if its main
+    /// thread has exited, a debugger is attached, or the guest has installed its own seccomp filter.
     pub fn check_movable(&self, pid: u32) -> Result<(), String> {
         let threads = || self.threads.iter().filter(|(_, thread)| thread.pid == pid);
         if threads().count() > 1 && self.mount.guests.leader_of(pid).is_some_and(has_ended) {
@@ -186,9 +186,11 @@ impl Tracer {
         true
     }
 
-    /// Starts restoring a migrating guest's checkpoint `image` into a new process that is stopped after
-    /// `execve`. `files` lists the descriptors of the files to map, and `closed` lists the descriptors to
-    /// mark close-on-exec.
+    /// Starts restoring a migrating guest from its checkpoint `image`. The target is the new process `pid`,
+    /// which is stopped after `execve`.
+    ///
+    /// `files` lists the descriptors of the files to map. `closed` lists the descriptors to mark
+    /// close-on-exec.
     pub fn begin_restore(
         &mut self,
         pid: u32,

@@ -34,8 +34,8 @@ fn flags(registers: &mut Registers) -> Option<&mut u64> {
 }
 
 impl Tracer {
-    /// Arranges to repeat a thread's `open` without `O_NOFOLLOW`, if it failed on a `/proc` symlink or opened
-    /// the link itself.
+    /// Schedules a retry of a thread's `open` without `O_NOFOLLOW`, if needed. afield implements some `/proc`
+    /// files as symlinks, so the first attempt may have failed or opened the symlink itself.
     pub(crate) fn note_opening(&mut self, tid: i32, registers: Registers) {
         let link = (registers.rax as i64 >= 0).then_some(registers.rax);
         if (link.is_some() || IS_LINK.contains(&(registers.rax as i64)))

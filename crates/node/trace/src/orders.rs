@@ -24,28 +24,28 @@ pub enum Order {
     /// A job's first process is about to be created as guest `pid`. Until it exists, save any signals and
     /// stop or kill commands for it.
     Expect { pid: u32 },
-    /// Discard the signals and commands saved for guest `pid` since `Expect`, because its process could not
-    /// be created.
+    /// Cancel `Expect`: the process for guest `pid` could not be created. Discard the signals and commands
+    /// that were saved for it.
     Unexpect { pid: u32 },
-    /// The new guest `pid` has reached its first `execve`, and may already have died in it. From now on, only
-    /// the tracer tells home whether the guest started.
+    /// The new guest `pid` has reached its first `execve`. The tracer is now responsible for telling home
+    /// whether the start succeeded, even if the guest has already died.
     Executing { pid: u32 },
     /// Start tracing (`PTRACE_SEIZE`) a process that the sandbox's init has just created to become guest
     /// `pid`.
     Seize {
         pid: u32,
         tid: i32,
-        /// Counts the process against the node's limit on guests from this home.
+        /// The process's slot in the guest quota. The node limits how many guests each home may run on it.
         seat: QuotaPermit,
         answer: SyncSender<io::Result<()>>,
     },
     /// Home has answered the node's request `id` to fork a deputy. `result` is the new deputy's pid or an
     /// errno.
     Forked { id: u64, result: Result<u32, i32> },
-    /// Home confirms that the pre-forked deputy assigned to the new guest `child` is now in the process group
-    /// of `parent`.
+    /// Home has finished setting up the deputy of the new guest `child`. The deputy was forked in advance,
+    /// and is now in the process group of `parent`.
     Settled { parent: u32, child: u32 },
-    /// Ask home to discard the unused deputies `pids`, which it forked in advance for future children of
+    /// Ask home to discard the unused deputies `pids`. Home forked them in advance to speed up the forks of
     /// guest `parent`.
     GiveBackSpares { parent: u32, pids: Vec<u32> },
     /// A signal from home for a guest that has not executed its program yet.
@@ -92,9 +92,11 @@ pub enum Order {
     /// Complete a guest's socket receive call that delivers descriptors. Before it returns, install any
     /// `O_PATH` descriptors and, if needed, start intercepting `lseek`.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`, because these calls may now
-    /// refer to descriptors held at home. The required seccomp filter is installed when the thread's current
-    /// system call ends; `then` runs as soon as that is scheduled.
+    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`. These calls may now refer to
+    /// descriptors held at home.
+    ///
+    /// The tracer installs a seccomp filter when the thread's current system call ends. The callback `then`
+    /// runs earlier, as soon as the installation is scheduled.
     Watch {
         tid: i32,
         watch: Watch,
@@ -105,8 +107,8 @@ pub enum Order {
     Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
-        /// Whether the tracer waits for `QUIESCE_POLL_INTERVAL` before checking that all of the guests'
-        /// threads have stopped.
+        /// Whether to delay the callback by at least `QUIESCE_POLL_INTERVAL`. This gives the guests' threads
+        /// time to reach their ptrace stops.
         later: bool,
         then: Task<OnQuiesced>,
     },
@@ -116,7 +118,8 @@ pub enum Order {
         calls: Vec<(u32, Vec<InjectedCall>)>,
         then: Task<OnInjected>,
     },
-    /// Resume all guests that were stopped to have their descriptors replaced or to prepare a migration.
+    /// Resume the guests stopped by `Quiesce`. afield stops guests this way to replace their descriptors or
+    /// to migrate them.
     EndQuiesce,
     /// Guest `pid` has called `prctl(PR_SET_PDEATHSIG)`. Arrange for its parent thread to stop in the tracer
     /// on exit, then complete the call with `answer`.
@@ -171,9 +174,8 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// A callback that runs once the tracer has scheduled a seccomp filter to intercept a guest's `lseek` or
-/// `readlink` calls. The guest's current system call can then no longer return before the filter is
-/// installed.
+/// A callback that runs once interception of `lseek` or `readlink` is scheduled for a guest. It is then safe
+/// to answer the guest's current system call: the seccomp filter will be installed before the call returns.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
 /// A closure to run on the tracer thread.

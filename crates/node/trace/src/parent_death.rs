@@ -16,9 +16,11 @@ use super::{CallAnswer, Process, Resume, Tracer, resume};
 const EXITING: u64 = 4;
 
 impl Tracer {
-    /// Completes the `prctl(PR_SET_PDEATHSIG)` of guest `pid`, after requesting a ptrace exit stop for its
-    /// parent thread. Without that stop, the tracer would not see a main thread exit until the rest of its
-    /// process had exited.
+    /// Starts watching for the exit of a guest's parent thread, then completes the guest's
+    /// `prctl(PR_SET_PDEATHSIG)`.
+    ///
+    /// The tracer needs a ptrace exit stop for this. Otherwise the kernel reports a main thread's exit only
+    /// after all other threads have exited.
     pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
@@ -37,8 +39,8 @@ impl Tracer {
         }
     }
 
-    /// Requests a `PTRACE_EVENT_EXIT` stop for the parent thread of guest `pid`. Interrupts that thread, so
-    /// that it cannot exit before the tracer has set `PTRACE_O_TRACEEXIT`.
+    /// Requests a `PTRACE_EVENT_EXIT` stop for the parent thread of guest `pid`. The tracer interrupts the
+    /// thread now, in order to set `PTRACE_O_TRACEEXIT` before the thread can exit.
     fn request_exit_stop(&mut self, pid: u32) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))
@@ -76,9 +78,10 @@ impl Tracer {
         resume(tid, Resume::Run(0));
     }
 
-    /// Reparents the children of the exiting thread `tid` to another thread of process `pid`, and returns
-    /// those that need their `PR_SET_PDEATHSIG` signal. Returns none if the whole process is exiting, because
-    /// home then sends these signals.
+    /// Reparents the children of the exiting thread `tid` to another thread of process `pid`.
+    ///
+    /// Returns the children that must be sent their `PR_SET_PDEATHSIG` signal. The list is empty if the whole
+    /// process is exiting, because home then sends the signals.
     pub(super) fn reparent_children(&mut self, pid: u32, tid: i32) -> Vec<u32> {
         let is_its = |child: &Process| child.parent_thread == Some(tid);
         if !self.processes.values().any(is_its) {
@@ -120,8 +123,10 @@ impl Tracer {
         }
     }
 
-    /// Makes `now` the parent thread, for `PR_SET_PDEATHSIG`, of all children of thread `before`. `now` is
-    /// the thread that survived an `execve`, or `None` if the parent process has exited.
+    /// Reparents all children of thread `before` to thread `now`. The tracer tracks parent threads to
+    /// implement `PR_SET_PDEATHSIG`.
+    ///
+    /// `now` is the thread that survived an `execve`, or `None` if the parent process has exited.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {
         let mut has = Vec::new();
         for (child, process) in &mut self.processes {

@@ -25,9 +25,10 @@ pub(super) struct PartialWrite {
     done: u64,
     /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// The system call (`sendto` or `recvfrom`) and `MSG_*` flags used to transfer the remaining bytes;
-    /// `None` selects `write`. The tracer tries `sendto` first even if the guest called `write`, because
-    /// `sendto` can suppress `SIGPIPE`.
+    /// The socket call (`sendto` or `recvfrom`) and `MSG_*` flags for finishing an interrupted transfer. If
+    /// `None`, the tracer injects `write` instead.
+    ///
+    /// Even for a guest's `write`, the tracer tries `sendto` first, because `sendto` can suppress `SIGPIPE`.
     message: Option<(i64, u64)>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -60,8 +61,9 @@ impl Tracer {
         }
     }
 
-    /// Resumes a guest thread from a ptrace stop. If needed, first injects system calls to retry an `open`
-    /// without `O_NOFOLLOW`, or to finish a write that the stop cut short.
+    /// Resumes a guest thread from a ptrace stop, after finishing any incomplete system call. If the stop cut
+    /// a write short, the thread first writes the remainder. If `O_NOFOLLOW` kept an `open` from following
+    /// one of afield's `/proc` symlinks, the thread first retries without that flag.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
             && thread.operation.is_none()
@@ -250,9 +252,9 @@ fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<PartialWr
     Some(rest)
 }
 
-/// Returns whether a receive on a node-local stream socket must wait for the full length (`MSG_WAITALL`).
-/// Returns false if passed descriptors are queued on the socket, since they can legitimately cut a read
-/// short.
+/// Returns whether a short receive must be continued to honour `MSG_WAITALL`. This applies only to stream
+/// sockets that are local to the node. Returns false if `SCM_RIGHTS` descriptors are queued on the socket,
+/// because they can cut a receive short natively too.
 fn wants_all((leader, descriptor): (i32, u32), flags: u64) -> bool {
     let how = flags & (libc::MSG_WAITALL | libc::MSG_PEEK) as u64;
     let is_stream = || {

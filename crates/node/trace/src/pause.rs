@@ -37,7 +37,8 @@ impl Tracer {
         self.check_pausing();
     }
 
-    /// Ends the pause with this reason for all guests.
+    /// Resumes the guests that were paused for reason `why`. A guest stays paused if another reason still
+    /// applies.
     pub fn unpause(&mut self, why: Pause) {
         for process in self.processes.values_mut() {
             process.pauses.retain(|other| *other != why);

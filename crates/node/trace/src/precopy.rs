@@ -1,5 +1,7 @@
-//! The tracer's part in pre-copy migration: starts dirty page tracking on the source, and turns the process
-//! prepared on the target into the guest.
+//! The tracer's part in pre-copy migration, which copies a guest's memory while the guest runs.
+//!
+//! On the source machine, the tracer starts tracking dirty pages. On the target, it applies the guest's final
+//! state to the process that received the memory.
 
 use afield_guests::sys::memory;
 use afield_guests::sys::sockets::PASSED_MAX;
@@ -8,15 +10,15 @@ use zerocopy::IntoBytes;
 
 use super::Tracer;
 
-/// The descriptors and umask of a migrating guest, to be applied to the process into which its memory has
-/// been pre-copied.
+/// The descriptors and umask to restore at the end of a pre-copy migration. The target process was created
+/// earlier to receive the guest's memory, and does not have them yet.
 #[derive(Debug)]
 pub struct PrecopyState {
-    /// The Unix socket from which the process being restored receives the migrating guest's descriptors, as a
+    /// The Unix socket that delivers a migrating guest's descriptors to the target process. The value is a
     /// descriptor number in that process.
     pub channel: u32,
-    /// Number of descriptors that the process being restored must receive over the socket `channel`. They
-    /// become its descriptors 0 to `count - 1`, in order of arrival.
+    /// Number of descriptors to pass to a migration's target process over the socket `channel`. They become
+    /// descriptors 0 to `count - 1`, in order of arrival.
     pub count: u32,
     /// The descriptor numbers that the migrating guest does not use. The restored process receives dummy
     /// descriptors to fill these gaps, and then closes them.
@@ -43,8 +45,8 @@ impl Tracer {
         tracking.map_err(|error| error.to_string())
     }
 
-    /// Applies a migrating guest's final state, except for page contents and threads, to the process into
-    /// which its memory was pre-copied.
+    /// Applies a guest's final state to the target process of a pre-copy migration. Page contents and threads
+    /// are restored separately.
     pub fn finish_precopy(
         &mut self,
         pid: u32,
@@ -81,8 +83,8 @@ impl Tracer {
 /// Installs a migrating guest's descriptors in the process being restored, by injecting `recvmsg` calls. They
 /// get their original numbers because the kernel assigns the lowest free ones in order.
 fn receive(restore: &mut Restore, leader: i32, renewal: &PrecopyState) -> Result<(), String> {
-    /// The layout of the injected `recvmsg` call's arguments in guest memory: offsets of the `struct iovec`,
-    /// the one-byte payload and the ancillary data. The `struct msghdr` is at offset 0.
+    /// Offsets within the scratch memory of an injected `recvmsg` call. In order, they locate the `struct
+    /// iovec`, the one-byte payload and the ancillary data. The `struct msghdr` is at offset 0.
     const PLACES: [u64; 3] = [56, 72, 80];
     let failed = |error: std::io::Error| format!("its descriptors: {error}");
     let place = restore.scratch();

@@ -27,17 +27,20 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// blocked in a call forwarded to home.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A callback that runs on a worker thread once all threads of a set of guests are stopped or blocked. Its
-/// argument is false if the guests were stopped on behalf of a thread that has since exited.
+/// The callback of a request to stop guests. It runs on a worker thread, with the argument `true`, once all
+/// their threads are stopped or blocked.
+///
+/// A guest thread's system call can trigger such a request. If that thread exits first, the callback runs
+/// early with `false`.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The guest thread, if any, whose system call triggered this request to stop guests. That thread is
-    /// already blocked in the call, so the tracer need not stop it.
+    /// The guest thread, if any, whose system call requires the guests to be stopped. The tracer need not
+    /// stop this thread, which is already blocked in that call.
     sender: Option<i32>,
-    /// The earliest time at which the tracer may report the guests as stopped. This gives threads that only
-    /// appear stopped time to reach their ptrace stop.
+    /// The earliest time at which the tracer may report that the guests have stopped. The delay gives their
+    /// threads time to reach a ptrace stop, since a thread can appear stopped before it gets there.
     from: Option<Instant>,
     then: OnQuiesced,
 }
@@ -96,8 +99,8 @@ pub(super) struct Injection {
     blocked: u64,
     /// Address of a `syscall` instruction in the guest.
     instruction: u64,
-    /// Address of scratch memory below the thread's stack, where the tracer puts a struct to pass to an
-    /// injected system call. `saved_scratch` holds the overwritten bytes.
+    /// Address of scratch memory for an injected system call's struct argument. The memory lies below the
+    /// thread's stack, and `saved_scratch` holds its original contents.
     scratch: u64,
     saved_scratch: Option<[u8; DATA_BYTES]>,
     calls: VecDeque<InjectedCall>,
@@ -123,9 +126,11 @@ const TIMED: [i64; 12] = [
 ];
 
 impl Tracer {
-    /// Stops all threads of the guests `pids`, except the already blocked thread `sender`, and then runs the
-    /// callback `then`. `later` delays the callback by at least `QUIESCE_POLL_INTERVAL`, giving threads time
-    /// to reach their ptrace stops.
+    /// Stops all threads of the guests `pids`, then runs the callback `then`.
+    ///
+    /// `sender` is the thread, if any, whose system call requires the stop. It is already blocked, so it is
+    /// skipped. If `later` is true, the callback is delayed by at least `QUIESCE_POLL_INTERVAL`, giving
+    /// threads time to reach their ptrace stops.
     pub(super) fn quiesce(&mut self, pids: &[u32], (sender, later): (Option<i32>, bool), then: OnQuiesced) {
         for &pid in pids {
             if self.processes.contains_key(&pid) && self.quiesced.insert(pid) {
@@ -202,9 +207,10 @@ impl Tracer {
         }
     }
 
-    /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended. Returns false if the
-    /// child is migrating in order to call `execve` on another machine, because it then gets its own copy of
-    /// the parent's memory.
+    /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended.
+    ///
+    /// A child does not count while it migrates to call `execve` on another machine. That migration gives the
+    /// child its own copy of the parent's memory.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register
@@ -238,8 +244,8 @@ impl Tracer {
         self.quiesce_request.is_some()
     }
 
-    /// Resumes all guests that were stopped to have their descriptors replaced or in preparation for
-    /// migration.
+    /// Resumes the guests stopped by `quiesce`. afield stops guests this way to replace their descriptors or
+    /// to migrate them.
     pub(super) fn end_quiesce(&mut self) {
         self.quiesce_request = None;
         self.quiesced.clear();
@@ -351,8 +357,8 @@ impl Tracer {
         resume(tid, Resume::ToCallEnd);
     }
 
-    /// Handles the syscall-entry or syscall-exit stop of a system call that the tracer injected into one
-    /// thread of a stopped guest.
+    /// Handles the ptrace stop at the entry or exit of an injected system call. After the exit, thread `tid`
+    /// continues with its next injected call, if any.
     pub(super) fn injected_call_stop(&mut self, tid: i32, mut forced: Box<Injection>) {
         if !forced.begun {
             forced.begun = true;

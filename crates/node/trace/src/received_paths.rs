@@ -14,8 +14,8 @@ use tracing::debug;
 use super::{CallAnswer, PendingOperation, Resume, Tracer, Watch};
 use crate::signalfd::RED_ZONE_BYTES;
 
-/// The tracer's remaining work on descriptors that a thread received in a socket message: installing `O_PATH`
-/// descriptors and intercepting `lseek`.
+/// Describes the descriptors in an `SCM_RIGHTS` message that need the tracer's help. The tracer must install
+/// `O_PATH` descriptors in the receiving guest, and intercept `lseek` on seekable files held at home.
 #[derive(Debug)]
 pub struct Received {
     /// Descriptor numbers of temporary sockets, each to be replaced by the `O_PATH` descriptor queued in it.
@@ -28,15 +28,17 @@ pub struct Received {
 }
 
 impl Received {
-    /// Returns true if the descriptors that a guest received in a socket message need no help from the
-    /// tracer: none is `O_PATH`, and none requires intercepting `lseek`.
+    /// Returns whether a guest can use its newly received descriptors without the tracer's help. Help is
+    /// needed to install `O_PATH` descriptors and to intercept `lseek`.
     pub fn is_complete(&self) -> bool {
         self.sockets.is_empty() && !self.seekable
     }
 }
 
-/// State of a thread that replaces temporary sockets with the `O_PATH` descriptors queued in them, before its
-/// receive call returns.
+/// State of a thread that is executing injected system calls to receive `O_PATH` descriptors.
+///
+/// Seccomp cannot install such descriptors, so afield passes each through a temporary socket. The descriptor
+/// replaces that socket before the guest's own receive call returns.
 #[derive(Debug)]
 pub(super) struct Extraction {
     /// The registers with which the thread resumes after the injected calls.
@@ -101,9 +103,10 @@ impl Scratch {
 }
 
 impl Tracer {
-    /// Completes a guest's receive call whose message carried descriptors. Before the call returns, the
-    /// thread is made to install any `O_PATH` descriptors and, if needed, a seccomp filter that traces
-    /// `lseek`.
+    /// Completes a guest's receive call whose message carried descriptors.
+    ///
+    /// The tracer stops the thread before the call returns, to install any `O_PATH` descriptors. If the
+    /// message carried a seekable file held at home, the tracer also starts intercepting `lseek`.
     pub(super) fn answer_received(&mut self, received: Received, answer: &CallAnswer) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);

@@ -85,8 +85,8 @@ fn result_place(registers: &Registers) -> Option<(u64, bool)> {
 }
 
 impl Tracer {
-    /// Applies pending corrections to the system call that a stopped thread has just finished: makes an
-    /// interrupted call restartable, or rewrites output such as a `stat` result.
+    /// Applies any pending fix-ups to the result of a stopped thread's system call. A fix-up may make an
+    /// interrupted call restartable, or rewrite output such as a `struct stat`.
     pub(super) fn correct_result(&mut self, tid: i32) {
         self.restart_if_interrupted(tid);
         let Some(correction) = self
@@ -185,8 +185,10 @@ fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> s
     memory::write(tid, registers.rsi + FLAGS, &u64::from(flags).to_ne_bytes())
 }
 
-/// Makes a guest thread repeat its `readlink` under a fake system call number, so that afield answers instead
-/// of the node's kernel. First restores the call's output buffer to its `former` contents.
+/// Makes a guest thread repeat its `readlink`, so that afield can answer it.
+///
+/// The node's kernel answered the first attempt, so the output buffer is restored from `former`. The second
+/// attempt uses a fake system call number, which afield intercepts.
 fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Result<()> {
     let Some(number) = link_at_home(registers.orig_rax) else {
         return Ok(());
@@ -213,9 +215,13 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Copies the attributes in `truth`, a `struct stat` from home, into a guest's `stat` result `shown`. That
-/// result is a `struct statx` if `extended` is true. `here`, if given, is the file system's device number on
-/// the node, and replaces the one in `shown`.
+/// Overwrites a guest's `stat` result with the file's attributes at home.
+///
+/// `shown` is the result: a `struct statx` if `extended` is true, otherwise a `struct stat`. `truth` is
+/// home's `struct stat`.
+///
+/// For regular files, directories and devices, `st_dev` must match what the guest sees by path. It is set to
+/// `here`, or left unchanged if `here` is `None`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];

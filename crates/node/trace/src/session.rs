@@ -6,8 +6,8 @@ use std::fmt::Debug;
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 
-/// The callbacks through which the tracer reports guests' forks, signals and exits to the rest of the node,
-/// and cancels their forwarded system calls. Call IDs come from the node's table of guests.
+/// The tracer's callbacks into the rest of the node. They report guests' forks, signals and exits, and cancel
+/// system calls that were forwarded to home. A call is identified by its ID in the node's table of guests.
 pub trait Session: Debug + Send + Sync {
     /// Records that home has relayed a signal to guest `pid`. Returns false if the signal is a duplicate,
     /// such as a `SIGCHLD` that the node has already delivered.
@@ -28,8 +28,9 @@ pub trait Session: Debug + Send + Sync {
     /// exit.
     fn forget(&self, pid: u32);
 
-    /// Returns whether a thread can be treated as stopped because it is blocked in an intercepted system
-    /// call, such as one forwarded to home. Only calls whose completion changes nothing on the node qualify.
+    /// Returns whether a thread blocked in an intercepted system call can be treated as stopped. This holds
+    /// only if completing the call changes nothing on the node. A typical case is a thread that waits for
+    /// home's reply.
     fn waits(&self, tid: i32) -> bool;
 
     /// Interrupts a forwarded call because its thread has a signal.
@@ -44,7 +45,8 @@ pub trait Session: Debug + Send + Sync {
     /// Discards all pending calls of a process that is being killed.
     fn abandon_calls_of(&self, pid: u32);
 
-    /// Returns the threads that wait for a call forwarded to home while their process has an armed timer.
+    /// Returns the threads whose system call at home may need interrupting for a timer signal. These threads
+    /// are waiting for home's reply, and their process has an armed timer.
     fn threads_under_timer(&self) -> Vec<i32>;
 
     /// Returns the number of calls that await a reply from home.

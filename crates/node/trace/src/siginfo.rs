@@ -18,9 +18,10 @@ const MARK: u64 = 0xaf1e_1d00 << 32;
 /// The kernel's first real-time signal number.
 const FIRST_REAL_TIME: i32 = 32;
 
-/// Maximum number of siginfos stored per process for one non-real-time signal. Several are stored because the
-/// tracer cannot tell which instance the kernel keeps pending: normally the first since the last delivery,
-/// but a later one if the process discarded the first.
+/// Maximum number of siginfos stored per process for one non-real-time signal.
+///
+/// If such a signal is sent repeatedly, the kernel keeps only one instance pending, and the tracer cannot
+/// tell which. It is normally the first since the last delivery, but the process may have discarded that one.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
@@ -109,8 +110,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// Removes and returns the oldest siginfo saved for guest `pid` with signal number `signal`. This is the
-    /// fallback for a signal that carries no lookup key in its `si_value`.
+    /// Removes and returns the oldest siginfo saved for `signal` and guest `pid`. Saved siginfos are normally
+    /// found by a key in the delivered signal's `si_value`; this method handles signals without a key.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;
@@ -118,7 +119,8 @@ impl SignalInfos {
         siginfos.remove(index).map(|info| info.siginfo)
     }
 
-    /// Returns the original siginfo whose key is in the `si_value` of `shown`, without removing it.
+    /// Returns the original siginfo of a signal relayed from home, leaving it in the table. `shown` is the
+    /// placeholder siginfo from the node's kernel, with the table key in its `si_value`.
     pub(super) fn peek(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown.first_chunk()?)?;
         let kept = self.lock();
@@ -142,9 +144,10 @@ impl SignalInfos {
     }
 }
 
-/// Returns whether the siginfo `shown` belongs to a signal that came from outside the guest's sandbox and was
-/// not relayed from home. Thread-directed signals never count: only afield sends those from outside, to
-/// emulate signals from the kernel.
+/// Returns whether the siginfo `shown` indicates a sender on the node but outside the sandbox.
+///
+/// Signals that afield relays from home do not count. Neither do thread-directed signals: only afield sends
+/// those from outside, to emulate signals from the kernel.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()
@@ -154,8 +157,8 @@ fn word_in(shown: &[u8; INFO_BYTES], at: usize) -> i32 {
     i32::from_ne_bytes([shown[at], shown[at + 1], shown[at + 2], shown[at + 3]])
 }
 
-/// If the siginfo `shown` belongs to a signal relayed from home, returns the key in its `si_value`. The
-/// signal's original siginfo is stored under that key.
+/// Extracts the lookup key from the placeholder siginfo of a signal relayed from home. The key is in
+/// `si_value` and identifies the saved original siginfo. Returns `None` if `shown` is not a placeholder.
 fn key_in(shown: &[u8; INFO_BYTES]) -> Option<u32> {
     let value = (info::VALUE..info::VALUE + 8)
         .rev()

@@ -90,8 +90,9 @@ impl Tracer {
         }
     }
 
-    /// If a guest migrating here has a signalfd, installs the seccomp filter that stops its reads in the
-    /// tracer. Runs while the guest has only its main thread.
+    /// Starts intercepting the reads of a guest that migrates here with a signalfd. The tracer must correct
+    /// the siginfos in those reads, so it installs a seccomp filter. Runs while the guest has only its main
+    /// thread.
     pub(crate) fn restore_read_filter(&mut self, pid: u32, restore: &mut Restore) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
         if !links(leader)?

@@ -45,9 +45,11 @@ const ERESTARTSYS: i64 = 512;
 const ERESTARTNOINTR: i64 = 513;
 
 impl Handle {
-    /// Delivers to guest `pid` a signal that its deputy received, unless `is_new` reports that the guest
-    /// already got the signal. Runs on the thread that reads home's messages, so that the signal is pending
-    /// before any later system call result reaches the guest.
+    /// Relays to guest `pid` a signal that its deputy received. The signal is dropped as a duplicate if
+    /// `is_new` returns false.
+    ///
+    /// Runs on the thread that reads home's messages. The signal is therefore pending before any later system
+    /// call result reaches the guest.
     pub fn deliver(&self, pid: u32, siginfo: &[u8; 128], is_new: impl FnOnce() -> bool) {
         if self.make_pending(pid, siginfo, is_new) {
             self.report_pending(pid, siginfo);
@@ -73,8 +75,11 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Registers a signal that a guest queued, or that was pending when guest `pid` migrated here. The tracer
-    /// discards unregistered signals without a sender pid, assuming that they come from outside the sandbox.
+    /// Keeps the tracer from discarding a legitimate signal for guest `pid`.
+    ///
+    /// The tracer assumes that a signal without a sender pid comes from outside the sandbox, and discards it.
+    /// But the pid can also be missing if a guest queued the signal, or if the signal was pending during
+    /// migration.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -129,8 +134,9 @@ fn is_dropped(leader: i32, signal: i32) -> bool {
 /// Timeout for reading a process's `/proc/PID/syscall`.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// Maximum number of helper threads that read `/proc/PID/syscall`. Only one is in use at a time. The others
-/// are stuck reading that file for a process in `execve`, and exit once their read returns.
+/// Maximum number of helper threads for reading `/proc/PID/syscall`. One normally suffices, but the read
+/// blocks while the process is in `execve`. A blocked helper is replaced by a new one, and exits once its
+/// read returns.
 const PROBE_THREADS_MAX: usize = 5;
 
 /// A request for a helper thread to check whether a process is blocked in `sigtimedwait`: the pid, and a
@@ -142,9 +148,9 @@ static PROBE_THREADS: AtomicUsize = AtomicUsize::new(0);
 
 /// Returns whether a process is blocked in `sigtimedwait`.
 ///
-/// Reading `/proc/PID/syscall` blocks during `execve`, and `execve` closes files, which may need a reply from
-/// home that the calling thread must deliver. A helper thread therefore does the read. A timeout means that
-/// the process is in `execve` and not waiting for signals.
+/// A helper thread reads `/proc/PID/syscall`, because the calling thread could deadlock. That read blocks
+/// during `execve`; `execve` may wait for home to close a file; and only the calling thread can deliver
+/// home's reply. A timeout means that the process is in `execve`, so the result is false.
 fn awaits_signals(leader: i32) -> bool {
     let mut prober = PROBE_THREAD.lock().unwrap_or_else(PoisonError::into_inner);
     if prober.is_none() {
@@ -188,9 +194,11 @@ fn start_probe_thread() -> Option<Sender<ProbeRequest>> {
     }
 }
 
-/// Makes a thread's interrupted system call restart after the signal handler, if signals cannot interrupt
-/// that call natively. This is needed because any intercepted call fails with `-ERESTARTSYS` if a signal
-/// arrives before afield has received the seccomp notification.
+/// Forces an interrupted system call to restart if signals cannot interrupt it natively.
+///
+/// Seccomp makes every intercepted call interruptible: it fails with `-ERESTARTSYS` if a signal arrives
+/// before afield has received the notification. This function changes the result to `-ERESTARTNOINTR`, so
+/// that the call restarts after the signal handler.
 fn force_restart(tid: i32) {
     let changed = ptrace::registers(tid).and_then(|mut registers| {
         if registers.rax as i64 == -ERESTARTSYS
@@ -240,11 +248,11 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a signal that home sent before guest `pid` had started. Also records the signal, because a
-    /// child being forked must get it too if it was sent to the process group.
+    /// Delivers a signal that home sent before guest `pid` had started.
     ///
-    /// The signal is recorded at once, not through the tracer's command queue. Otherwise a later fork could
-    /// complete first, and its child would miss the signal.
+    /// The signal may have targeted the whole process group, so it is also recorded for any child being
+    /// forked. Recording bypasses the tracer's command queue; otherwise a fork could complete first, and the
+    /// child would miss the signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -318,8 +326,8 @@ impl Tracer {
         }
     }
 
-    /// Returns how long the tracer may sleep before checking guest threads for changes that raise no event,
-    /// such as a pending timer signal. `None` means indefinitely.
+    /// Returns how long the tracer may sleep before it must poll guest threads. Some changes raise no event,
+    /// such as a timer signal becoming pending. `None` means that no polling is needed.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let frozen = (self.frozen && !self.threads.is_empty()).then_some(super::hold::FROZEN_POLL_INTERVAL);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);

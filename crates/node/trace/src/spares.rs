@@ -13,8 +13,8 @@ use super::{Handle, Order, Tracer};
 /// Maximum number of pre-forked deputies recorded for one guest's future children. Home creates only a few.
 const EACH_MAX: usize = 64;
 
-/// Maps a parent's pid to the deputies that home has forked in advance for its future children, oldest first.
-/// The parent is a guest or another such deputy.
+/// The spare deputies of each parent pid, oldest first. Home forks spares in advance, so that a guest's
+/// `fork` need not wait for home. A parent is either a guest or itself a spare.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, VecDeque<u32>>>);
 
@@ -36,8 +36,8 @@ impl Spares {
         self.lock().get_mut(&parent)?.pop_front()
     }
 
-    /// Removes and returns the pids of all deputies that home forked in advance for future children of
-    /// `parent`. Also forgets those forked in advance for later generations.
+    /// Removes the spare deputies of `parent` and returns their pids. Home forks spares in advance, for a
+    /// process's future children. A spare can have spares of its own; those are removed but not returned.
     fn take_all(&self, parent: u32) -> Vec<u32> {
         let mut known = self.lock();
         let all: Vec<u32> = known.remove(&parent).into_iter().flatten().collect();
@@ -50,8 +50,8 @@ impl Spares {
 }
 
 impl Handle {
-    /// Records a deputy that home has pre-forked for the next child of `parent`, which is a guest or another
-    /// pre-forked deputy.
+    /// Records that home has forked deputy `pid` in advance, for a future child of `parent`. `parent` is
+    /// either a guest or itself a pre-forked deputy.
     pub fn add_spare(&self, parent: u32, pid: u32) {
         self.spares.add(parent, pid);
     }
@@ -61,8 +61,8 @@ impl Handle {
         self.spares.take_all(parent);
     }
 
-    /// Gives up the unused deputies that home forked in advance for children of `parent`, and tells home to
-    /// discard them. Called when home asks for them back.
+    /// Gives the spare deputies of `parent` back to home, which discards them. Home forked them in advance
+    /// for future children of `parent`, and has now asked for them back.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
@@ -72,8 +72,9 @@ impl Handle {
 }
 
 impl Tracer {
-    /// Claims a pre-forked deputy for a single-threaded guest's new child and notifies home. Returns the
-    /// deputy's pid, or `None` if there is no such deputy.
+    /// Assigns a spare deputy to a new child of the single-threaded guest `parent`. Home forks spares in
+    /// advance, so the node only notifies home and need not wait. Returns the deputy's pid, or `None` if no
+    /// spare is available.
     pub(super) fn take_spare(&mut self, parent: u32) -> Option<u32> {
         let child = self.handle.spares.take(parent)?;
         self.settling.insert(child, Instant::now());
@@ -81,8 +82,9 @@ impl Tracer {
         Some(child)
     }
 
-    /// Handles home's confirmation that the deputy of a new child is in its parent's process group. Delivers
-    /// to the child the signals that were sent to that group since the fork.
+    /// Delivers the process-group signals that the new guest `child` has missed since its fork. Its deputy
+    /// was forked in advance, and home has only now confirmed that the deputy is in the process group of
+    /// `parent`.
     pub(super) fn settled(&mut self, parent: u32, child: u32) {
         let Some(since) = self.settling.remove(&child) else {
             return;

@@ -1,4 +1,5 @@
-//! Reports whether a guest has started: to home for a new job, or to the restoring thread for a migration.
+//! Reports whether a guest has started successfully. For a new job, the result goes to home. For a migration,
+//! it goes to the thread that restores the guest.
 
 use std::collections::HashMap;
 use std::sync::mpsc::Sender;
@@ -40,7 +41,8 @@ impl Handle {
         }
     }
 
-    /// Stores home's pending request, to be answered once guest `pid` has started or failed to start.
+    /// Records that home has asked to start guest `pid`. The result is sent through `answer` once the guest
+    /// has started or failed to start.
     pub fn note_start(&self, pid: u32, answer: Answer<Result<(), SpawnError>>) {
         let earlier = self.starting().insert(pid, StartWaiter::Job(answer));
         // Home has reused the pid for another job. Dropping the old answer writes to the link, which this
@@ -50,8 +52,8 @@ impl Handle {
         }
     }
 
-    /// Records that a process is being started for guest `pid`, which is migrating to this node. The channel
-    /// `waiting` will receive the result of that start.
+    /// Records that the node is creating a process to receive the migrating guest `pid`. Success or failure
+    /// is later reported on the channel `waiting`.
     pub fn note_arrival(&self, pid: u32, waiting: Sender<Result<(), SpawnError>>) {
         self.starting().insert(pid, StartWaiter::Moved(waiting));
     }

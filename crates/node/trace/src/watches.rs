@@ -23,16 +23,17 @@ use tracing::debug;
 use super::limits::has_no_guest_filters;
 use super::{Resume, Tracer};
 
-/// A group of system calls that the tracer intercepts only in processes where they may involve a file at
-/// home.
+/// A kind of system call that the tracer intercepts on demand: `lseek` or `readlink`. Interception starts in
+/// a process once these calls could refer to a descriptor held at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
-    /// Intercept `lseek`, because the process has received over a socket a file whose offset is kept at home.
-    /// The default seccomp filter covers only the descriptor numbers that the job inherited.
+    /// Intercept `lseek`, because the process has received a seekable file with `SCM_RIGHTS`. Home keeps that
+    /// file's offset, but the default seccomp filter intercepts `lseek` only on the job's inherited
+    /// descriptors.
     Seeks,
-    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. From other
-    /// directories no interception is needed, because resolving a path to `/proc/PID/fd/N` involves the FUSE
-    /// server.
+    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. The FUSE server
+    /// normally notices a `readlink` of `/proc/PID/fd/N` during path resolution, but a path relative to that
+    /// directory bypasses FUSE.
     Links,
 }
 
@@ -77,8 +78,9 @@ pub(super) fn link_at_home(number: u64) -> Option<u32> {
 }
 
 impl Tracer {
-    /// Schedules a seccomp filter that traces the calls in `watch`, to be installed at a thread's next stop.
-    /// Returns false if its process already has the filter or cannot install it.
+    /// Arranges to intercept `lseek` or `readlink`, as selected by `watch`, in a thread's process. The
+    /// seccomp filter is installed at the thread's next ptrace stop. Returns false if the process already has
+    /// the filter or cannot install it.
     pub(super) fn watch(&mut self, tid: i32, watch: Watch) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;

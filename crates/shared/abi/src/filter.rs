@@ -30,8 +30,9 @@ const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 /// Run-time inputs to the filter, in addition to the system-call table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterOptions {
-    /// The descriptor numbers, at most 64, of the regular files that guests inherit from home. Home keeps
-    /// their file offsets, so `lseek` on them raises a seccomp user notification.
+    /// The descriptor numbers of the regular files that guests inherit from home. Home keeps their offsets,
+    /// so `lseek` on them raises a seccomp user notification. With more than 64 descriptors, every `lseek`
+    /// does.
     pub seekable: Vec<u32>,
     /// Whether file owners' user and group IDs must be translated between home and the sandbox. If so, the
     /// `stat` and `chown` families are intercepted.
@@ -72,8 +73,8 @@ pub const FILE_WRITES: [u32; 7] = [
     nr::FALLOCATE,
 ];
 
-/// Maximum number of descriptors in [`FilterOptions::seekable`] that the seccomp filter compares with the
-/// first argument of `lseek`. If there are more, it intercepts every `lseek`.
+/// Maximum number of descriptors for which the seccomp filter can intercept `lseek` selectively. If
+/// [`FilterOptions::seekable`] lists more, the filter intercepts every `lseek`.
 pub const SEEKABLE_MAX: usize = 64;
 
 impl FilterOptions {

@@ -14,8 +14,8 @@ type Field = (usize, usize, usize);
 
 /// The location of the signal sender's pid and uid in `siginfo_t` and `signalfd_siginfo`.
 const SENDER: Field = (16, 12, 8);
-/// The location of the pointer form of `si_value` in `siginfo_t` and `signalfd_siginfo`. The latter has a
-/// separate field for the integer form.
+/// The location of `si_ptr` in `siginfo_t`, and of `ssi_ptr` in `signalfd_siginfo`. `si_ptr` shares a union
+/// with `si_int`, whereas `ssi_int` is a separate field.
 const VALUE: Field = (24, 48, 8);
 const VALUE_NUMBER: Field = (24, 44, 4);
 

@@ -27,13 +27,13 @@ pub struct LockRequest {
     pub until: Option<Time>,
     /// Whether to be notified when another client asks for the lock.
     pub notify: bool,
-    /// Number of consecutive fencing tokens to reserve for the lock holder in addition to the usual one. The
-    /// lock grant reports only the highest of them.
+    /// Number of additional fencing tokens to reserve for the lock holder. The holder gets `extra_tokens + 1`
+    /// consecutive tokens, and the grant reports the highest.
     pub extra_tokens: u64,
 }
 
-/// An output of the state machine that acquires a lock from a majority of lock servers: a message to send to
-/// a server, or an event to report to the client.
+/// An output of the client-side state machine for a quorum lock. It is either a message for one of the lock
+/// servers or an event for the client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Send this protocol line to the server with this index.
@@ -66,8 +66,8 @@ enum Vote {
     Gone,
 }
 
-/// A client's state for one lock that a majority of lock servers must grant, from the request until the lock
-/// is released or lost.
+/// The client-side state machine for a lock that a majority of lock servers must grant. It exists from the
+/// initial request until the lock is released or lost.
 #[derive(Debug)]
 pub struct Agreement {
     terms: LockRequest,

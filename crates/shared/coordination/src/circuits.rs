@@ -18,17 +18,19 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of packets buffered at one end of a direct channel between two mailbox clients. A client
-/// that would exceed this number, or `BYTES_MAX` bytes, must send through the mailbox server instead.
+/// Maximum number of packets buffered at each end of a direct channel between mailbox clients. `BYTES_MAX`
+/// limits their total size. When the buffer is full, the client must send through the mailbox server instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Number of unacknowledged packets at which a mailbox client acknowledges them to its peer, even with no
-/// data to send. `UNACKED_BYTES_MAX` is the corresponding threshold in bytes.
+/// Number of consumed packets after which a mailbox client sends its peer a pure acknowledgement. Until then,
+/// acknowledgements are piggybacked on data packets. `UNACKED_BYTES_MAX` is the corresponding threshold in
+/// bytes.
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
-/// The role of a mailbox client that exchanges messages directly with its peer, bypassing the server.
+/// The role of a mailbox client on a direct channel. Such a channel connects two clients and bypasses the
+/// mailbox server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
     /// The mailbox client only sends messages, and expects no replies.
@@ -62,8 +64,8 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// The counters and buffered packets left at one end of a closed direct channel between two mailbox clients.
-/// The mailbox server needs them to resume relaying the clients' messages.
+/// The final state of one end of a direct channel between two mailbox clients. After the channel closes, the
+/// mailbox server uses this state to resume relaying their messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that this mailbox client has sent directly to its peer.
@@ -87,7 +89,7 @@ pub struct Endpoint {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of packets from the remote mailbox client that this endpoint has acknowledged. `unacked_bytes`
+    /// Number of received packets that this mailbox client has acknowledged to its peer. `unacked_bytes`
     /// counts the bytes read since the last acknowledgement.
     acknowledged: u64,
     unacked_bytes: usize,
@@ -159,8 +161,8 @@ impl Endpoint {
         Some(body)
     }
 
-    /// Returns an acknowledgement-only packet for the remote mailbox client, if enough of its packets or
-    /// bytes have been consumed since the last acknowledgement.
+    /// Returns a pure acknowledgement for the remote mailbox client, if one is due. It is due once the local
+    /// client has consumed `UNACKED_MAX` packets or `UNACKED_BYTES_MAX` bytes without acknowledging them.
     pub fn acknowledge(&mut self) -> Option<Packet> {
         let is_due = self.done() - self.acknowledged >= UNACKED_MAX
             || self.done() > self.acknowledged && self.unacked_bytes >= UNACKED_BYTES_MAX;
@@ -239,23 +241,23 @@ impl Endpoint {
 /// closes.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// The messages that were still unread, or RPC requests still unanswered, when a direct channel between
-    /// two mailbox clients closed.
+    /// The unread messages or unanswered RPC requests that the mailbox server must take over. They were in
+    /// flight when a direct channel between two clients closed.
     pub written: Vec<Vec<u8>>,
     /// Whether the first message in `written` is an RPC request that its receiver may already be processing.
     /// If so, the request must not be delivered to another receiver.
     pub call_in_progress: bool,
-    /// The RPC replies that a mailbox client had not yet read when its direct channel to the replying client
-    /// closed.
+    /// The unread RPC replies that the mailbox server must still deliver. They were in flight when the direct
+    /// channel between the two clients closed.
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Computes the messages that the mailbox server must still deliver after a direct channel between two of its
-/// clients has closed.
+/// Computes which messages were in flight when a direct channel between two mailbox clients closed. The
+/// mailbox server must still deliver them.
 ///
-/// `front` and `back` are the final states of the sender and the receiver, or `None` if that client's node is
-/// gone. `back` is also `None` if the receiver is unreachable and other clients should not wait for it.
-/// Without `back`, only acknowledged messages count as processed.
+/// `front` is the sender's final state, and `back` is the receiver's. Pass `None` for a client whose node is
+/// gone, or to avoid delaying other clients for an unreachable receiver. If `back` is `None`, only
+/// acknowledged messages count as processed.
 pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
@@ -281,9 +283,11 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the packets that one mailbox client (`writer`) sent directly to another (`reader`), skipping the
-/// first `done`, which were processed. Takes them from the writer's send buffer or, if that is lost, from the
-/// reader's receive buffer.
+/// Returns the unprocessed packets that mailbox client `writer` sent directly to client `reader`. `done` is
+/// the number of packets already processed.
+///
+/// The packets come from the writer's send buffer or, if the writer's state is lost, from the reader's
+/// receive buffer.
 fn outstanding(writer: Option<&EndpointState>, reader: Option<&EndpointState>, done: u64) -> Vec<Vec<u8>> {
     let (first, packets) = match (writer, reader) {
         (Some(writer), _) => (

@@ -85,8 +85,8 @@ pub struct Entry {
 struct Claim {
     request: Request,
     since: Time,
-    /// The time at which this lock request times out or, if its client holds the lock but is unreachable, at
-    /// which the lock is revoked.
+    /// The time at which this lock request expires. On expiry, a waiter times out and a holder loses the
+    /// lock. A holder has a deadline only while it is unreachable.
     deadline: Option<Time>,
     token: Option<u64>,
     is_unreachable: bool,
@@ -146,9 +146,11 @@ impl LockTable {
         self.tokens.end
     }
 
-    /// Changes the fencing token of the granted lock request `ticket` to `token`, so that several lock
-    /// servers can agree on one value. `token` must be below [the end of this server's
-    /// range](Self::tokens_end), and all later grants get higher tokens.
+    /// Sets the fencing token of the granted lock request `ticket` to `token`. A client that holds the lock
+    /// on several servers uses this to get the same token from all of them.
+    ///
+    /// `token` must be below [the end of this server's range](Self::tokens_end). All later grants get higher
+    /// tokens.
     pub fn raise(&mut self, ticket: Ticket, token: u64) {
         if let Some(own) = self
             .claims

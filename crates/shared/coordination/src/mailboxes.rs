@@ -140,8 +140,8 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Returns `outcome` together with the request ID and connection needed to report it to this message's
-    /// sender. Returns `None` if the sender is not waiting for a result.
+    /// Addresses `outcome` to this message's sender, by adding the sender's request ID and connection.
+    /// Returns `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -394,8 +394,8 @@ impl Mailboxes {
         self.by_connection.range(all).map(|(_, ticket)| *ticket).collect()
     }
 
-    /// Stores as many blocked senders' messages as now fit in `mailbox`, and delivers its messages to waiting
-    /// receivers.
+    /// Delivers the messages in `mailbox` to waiting receivers. As space becomes free, also accepts messages
+    /// from senders that were blocked by a full mailbox.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
             self.store_blocked(mailbox);

@@ -104,7 +104,8 @@ pub fn call_once(tid: i32, call: Call) -> Result<(i64, i32), Error> {
     made.map(|(result, was_stopped)| (result, if was_stopped { libc::SIGSTOP } else { 0 }))
 }
 
-/// Makes a stopped thread restart its system call if only the stop made that call fail with `EINTR`.
+/// Hides a ptrace stop from the stopped thread's program. The stop makes some system calls, such as
+/// `epoll_wait`, fail with `EINTR`. Such a call is restarted, unless a signal handler is about to run.
 pub(crate) fn hide_stop(tid: i32) -> Result<(), Error> {
     let registers = ptrace::registers(tid).step("registers")?;
     let interrupted = !registers.is_native() || has_handler_waiting(tid, &procfs::status(tid)?)?;
@@ -126,8 +127,8 @@ pub(crate) fn has_pending_trap(tid: i32) -> bool {
     signals.flatten().any(|signal| signal.number() == libc::SIGTRAP)
 }
 
-/// Prepares stopped threads for capture by moving them out of the vDSO and of rseq critical sections, where
-/// they could not resume on another machine. With `Injection::Fast`, also blocks their signals.
+/// Prepares stopped threads for a checkpoint. Moves them out of the vDSO and out of rseq critical sections,
+/// because they could not resume there on another machine. With `Injection::Fast`, also blocks their signals.
 fn freeze(
     threads: &[ThreadId],
     status: &Status,
@@ -169,8 +170,8 @@ fn freeze(
     Ok(())
 }
 
-/// Fails if a thread is running 32-bit code, or is still in the recovery code that a tracer left in its vDSO
-/// before dying.
+/// Fails if a thread is running 32-bit code or afield's recovery code. A thread runs the recovery code, at
+/// the end of its vDSO, if an earlier tracer died while injecting a system call.
 fn check_position(registers: &Registers, vdso: Option<memory::Span>) -> Result<(), Refusal> {
     let rescue = vdso.map_or(0..0, |vdso| vdso.end - arch::RESCUE_BYTES as u64..vdso.end);
     if rescue.contains(&registers.instruction_pointer()) {
@@ -529,8 +530,8 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
-/// Detects the process's `mlockall` flags `MCL_FUTURE` and `MCL_ONFAULT` by checking how the kernel has
-/// locked the newly created mapping `scratch`.
+/// Detects whether the process has enabled `MCL_FUTURE` and `MCL_ONFAULT` with `mlockall`. These flags apply
+/// to every new mapping, so they can be inferred from the newly mapped `scratch`.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
     let invalidate = Call::new(
         libc::SYS_msync,

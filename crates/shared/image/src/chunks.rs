@@ -30,8 +30,8 @@ pub fn clip(chunk: &mut Vec<u8>, within: &[Span]) -> bool {
     !kept.is_empty()
 }
 
-/// Reads 32-bit words from a chunk of captured process memory. Each item of `words` is an address and the
-/// variable to read into, which is left unchanged if the chunk lacks that address.
+/// Reads 32-bit words from a chunk of captured process memory. `words` pairs each address with a destination
+/// variable. If an address is not in the chunk, its variable is left unchanged.
 pub fn read_words<'a>(chunk: &[u8], words: impl Iterator<Item = (u64, &'a mut u32)>) {
     let parts: Vec<_> = parts(chunk).collect();
     for (address, word) in words {

@@ -18,8 +18,8 @@ const NAMES: [&str; 2] = ["monotonic", "boottime"];
 pub struct Clocks(pub [i64; 2]);
 
 impl Clocks {
-    /// Maximum difference between two machines' clock readings that is treated as message latency rather than
-    /// a real offset.
+    /// Largest clock difference between two machines that is attributed to message latency. A larger
+    /// difference is treated as a real offset between the clocks.
     pub const TOLERANCE: Duration = Duration::from_secs(3);
 
     /// Reads `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` as the calling process sees them.
@@ -84,8 +84,8 @@ impl Clocks {
         self.combine(other, i64::max)
     }
 
-    /// Returns the time until both `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` have advanced from these readings
-    /// to those in `other`.
+    /// Returns how far these clock readings are behind `other`, or zero if they are not. The result is the
+    /// larger of the `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` lags.
     pub fn lag_behind(self, other: Self) -> Duration {
         Duration::from_nanos(other.minus(self).0.into_iter().fold(0, i64::max) as u64)
     }

@@ -7,8 +7,8 @@ use crate::image::Image;
 /// Why a process cannot continue on the target's CPU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CpuMismatch {
-    /// The target's CPU differs from the one on which the program started in a way that may break it. The
-    /// user may force the move.
+    /// The program may break on the target's CPU, which differs from its original CPU. The user can force the
+    /// move.
     #[error(
         "compared with the CPU on which its program was started, the target's {0}; `afield move --force` moves it anyway, and a job started with `afield run --portable` can always come home"
     )]

@@ -15,7 +15,8 @@ pub enum Refusal {
     /// The caller is not permitted to trace the process.
     #[error("it cannot be stopped: {why}")]
     NotAllowed { why: &'static str },
-    /// Thread IDs cannot be preserved, and the program stores them where they cannot be patched.
+    /// The threads need their original IDs, but the user lacks the privilege to choose IDs. New IDs would not
+    /// work, because the program stores the old ones where afield cannot patch them.
     #[error(
         "its threads must keep their ids (as in Go programs), which requires a capability that you lack \
          (cap_checkpoint_restore)"
@@ -44,8 +45,8 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Builds the error for a process that cannot be moved because it has the kind of kernel state that `row`
-    /// describes.
+    /// Builds the error that refuses a move because of unsupported kernel state. `row` describes the kind of
+    /// state, and `detail` adds specifics to the message.
     pub(crate) fn state(row: Row, detail: impl std::fmt::Display) -> Error {
         Self::State(row.refusal(detail)).into()
     }

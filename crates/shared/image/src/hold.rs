@@ -12,8 +12,8 @@ use crate::sys::ptrace::{self, Resume};
 use crate::waits::SleepSamples;
 use crate::{maps, monitor, procfs};
 
-/// Maximum number of times that a thread stopped inside the vDSO is resumed for `VDSO_RUN_TIME` to let it
-/// leave. After that, it is single-stepped out.
+/// Maximum number of attempts to stop a thread outside the vDSO. A thread stopped inside is resumed for
+/// `VDSO_RUN_TIME` and stopped again. If all attempts fail, the thread is single-stepped out.
 const VDSO_ATTEMPTS_MAX: u32 = 200;
 const VDSO_RUN_TIME: Duration = Duration::from_micros(20);
 
@@ -108,7 +108,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Waits until an interrupted thread has stopped, if possible outside the code at the addresses `avoided`.
+    /// Waits for a thread to stop after `PTRACE_INTERRUPT`. If its instruction pointer is in `avoided`, lets
+    /// the thread run briefly and stops it again, a limited number of times.
     fn await_stop(&mut self, tid: i32, avoided: &std::ops::Range<u64>) -> Result<(), Error> {
         let mut attempts = 0..VDSO_ATTEMPTS_MAX;
         loop {
@@ -140,8 +141,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Keeps system calls such as `epoll_wait` from failing with `EINTR` because of the ptrace stop.
-    /// Capturing the process does this too.
+    /// Keeps the ptrace stop from making system calls such as `epoll_wait` fail with `EINTR`. Not needed if
+    /// the process's image is captured, because the capture has the same effect.
     pub fn hide_stop(&self) {
         for thread in &self.threads {
             // This fails only if the thread has been killed.
@@ -149,8 +150,9 @@ impl StoppedProcess {
         }
     }
 
-    /// Saves the deadline of each thread's timed wait, such as `nanosleep`, below the thread's stack. This
-    /// ptrace stop restarts the waits, so a later capture could not otherwise tell when they expire.
+    /// Saves the deadlines of the threads' timed waits, such as `nanosleep`, below their stacks. After the
+    /// current ptrace stop, the kernel resumes the waits through `restart_syscall`. A later checkpoint could
+    /// not otherwise tell when they expire.
     pub fn record_waits(&self) {
         let Some(leader) = self.threads.first() else {
             return;
@@ -171,7 +173,8 @@ impl StoppedProcess {
     }
 }
 
-/// Returns whether a thread no longer exists, or has exited and has no tracer that must reap it.
+/// Returns whether a thread is gone or about to disappear. An exited thread that is still traced does not
+/// count, because its tracer must reap it first.
 fn is_vanishing(tid: i32) -> bool {
     match procfs::status(tid) {
         Ok(status) => status.has_ended && status.tracer == 0,

@@ -6,11 +6,12 @@ use crate::image::Image;
 use crate::pages;
 use crate::sys::memory;
 
-/// Returns whether a process's non-leader threads can be restored with new IDs, which avoids needing the
-/// privilege to choose IDs. Each must store its ID at its `clear_child_tid` address, as the C library does,
-/// so that the ID can be patched.
+/// Returns whether a process's non-leader threads can be restored with new IDs. Keeping the old IDs requires
+/// privilege.
 ///
-/// `pieces` is the process's captured memory: the complete output of [`crate::Pages`].
+/// The program's copy of each ID must then be patched. That works only if the copy is at the thread's
+/// `clear_child_tid` address, where the C library stores it. `pieces` is the process's captured memory: the
+/// complete output of [`crate::Pages`].
 pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
     let mut wanted: Vec<(u64, u32)> = image
         .threads
@@ -39,8 +40,8 @@ pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'
 }
 
 impl Image {
-    /// Searches the captured memory in `pieces` for words that equal the id of a non-leader thread, and so
-    /// may be a lock's owner field. Returns their addresses and values.
+    /// Searches the captured memory in `pieces` for possible lock owner fields. A word is a candidate if it
+    /// equals the id of a non-leader thread. Returns the candidates' addresses and values.
     pub fn find_lock_owners<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
         find_ids(
             self.threads.iter().skip(1).map(|thread| thread.id).collect(),
@@ -76,8 +77,8 @@ pub fn find_ids<'a>(mut ids: Vec<u32>, pieces: impl IntoIterator<Item = &'a Vec<
 /// The bits of a futex word that hold a thread id.
 const FUTEX_TID_MASK: u32 = 0x3fff_ffff;
 
-/// Changes the owner of a glibc lock from thread ID `old` to `new`, so that the renumbered thread can still
-/// unlock it. Does nothing unless `address` is the owner field of a lock that `old` holds.
+/// Changes the owner of a glibc lock from thread ID `old` to `new`. A thread restored with a new ID could not
+/// otherwise unlock it. Does nothing unless `address` is the owner field of a lock that `old` holds.
 pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::io::Result<()> {
     for before in owner_fields(pid, address, old) {
         let mut word = [0; 4];
@@ -88,11 +89,11 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
     Ok(())
 }
 
-/// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`. `address` is the
-/// lock's owner field, and each result is a byte offset to subtract from it.
+/// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`.
 ///
-/// Returns nothing unless the whole structure looks like a lock held by `id`, because the caller will
-/// overwrite these fields.
+/// `address` points to the presumed owner field. Each result is a field's distance in bytes before `address`.
+/// The caller will overwrite these fields, so the result is empty unless the whole structure looks like a
+/// lock held by `id`.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;
     const ERROR_CHECKING: u32 = 2;

@@ -100,8 +100,9 @@ pub struct Image {
     /// node.
     #[serde(skip)]
     pub credentials: Option<Credentials>,
-    /// Addresses and values of the memory words that may hold a lock owner's thread ID
-    /// ([`Image::find_lock_owners`]). They are candidates for patching if the restored threads get new IDs.
+    /// Addresses and values of possible lock owner fields in the process's memory
+    /// ([`Image::find_lock_owners`]). These words hold thread IDs, so they may need patching if the restored
+    /// threads get new IDs.
     pub lock_owners: std::collections::BTreeMap<u64, u32>,
     /// Bitmask of the process's `membarrier` registrations.
     pub barriers: u32,
@@ -131,8 +132,8 @@ pub struct Memory {
     pub auxiliary: Vec<u8>,
 }
 
-/// Start and end address of a region in the kernel's record of the memory layout. The region need not be
-/// mapped.
+/// Start and end address of a process's code, data, arguments or environment. These are the addresses that
+/// the kernel has on record, and they need not be mapped.
 pub type Area = (u64, u64);
 
 /// A signal's disposition (the kernel's `struct sigaction`).
@@ -162,9 +163,9 @@ impl Signal {
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// Returns a copy of the siginfo, with `si_code` changed to `SI_USER` for a kernel-generated `SIGTRAP` or
-    /// `SIGSYS`. Otherwise the signal would be delivered between injected calls, because the kernel dequeues
-    /// synchronous signals first, even if blocked.
+    /// Returns a copy of the siginfo that can stay pending during system call injection. A kernel-generated
+    /// `SIGTRAP` or `SIGSYS` gets the code `SI_USER`. With its original code, the signal would be delivered
+    /// between injected calls: the kernel dequeues synchronous signals first, even if blocked.
     pub(crate) fn as_sent(&self) -> Self {
         let mut info = self.0.clone();
         if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())
@@ -259,7 +260,8 @@ pub struct Thread {
     /// The CPUs to which the thread's affinity is [restricted](crate::affinity::restriction); empty if it is
     /// unrestricted.
     pub cpus: Vec<u16>,
-    /// An interrupted timed wait whose `restart_syscall` state must be recreated in the target's kernel.
+    /// The timed wait, such as `nanosleep`, in which the thread was stopped. To resume the wait, its
+    /// `restart_syscall` state must be recreated in the target machine's kernel.
     pub wait: Option<Wait>,
     /// The value of the thread's `CLOCK_THREAD_CPUTIME_ID`.
     #[serde(default)]

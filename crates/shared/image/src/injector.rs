@@ -56,8 +56,8 @@ pub struct Injector {
     /// Whether injection must use syscall stops, because single steps and breakpoints would raise `SIGTRAP`.
     avoids_traps: bool,
     stub: Option<Stub>,
-    /// Space in the tracee for code that resumes its program if the tracer dies during an injected system
-    /// call. `None` with `Injection::Fast`.
+    /// The tracee memory that holds recovery code; `None` with `Injection::Fast`. If the tracer dies during
+    /// an injected system call, that code resumes the tracee's program.
     rescue: Option<RescueArea>,
     /// Whether a `SIGSTOP` arrived during injection. It is deferred until the threads resume.
     stopped: bool,
@@ -115,8 +115,8 @@ impl Injector {
         }
     }
 
-    /// Returns a system call injector for a helper thread that an injected `clone` has created. That thread
-    /// must never run the traced program's code.
+    /// Returns a system call injector for a temporary thread in the tracee. Such a thread is created by an
+    /// injected `clone`, and must never run the traced program's code.
     pub(crate) fn for_temporary_thread(&self) -> Result<Self, Error> {
         let mut injector = Self::new(self.tid)?;
         if let Some(rescue) = &self.rescue {
@@ -319,8 +319,8 @@ impl Injector {
         self.leave_call(tid)
     }
 
-    /// Returns the system call result of a thread in a syscall-exit stop, and stops the thread again just
-    /// before it returns to user mode.
+    /// Finishes an injected system call and returns its result. The thread must be in a syscall-exit stop. It
+    /// is left stopped just before its return to user mode.
     fn leave_call(&mut self, tid: i32) -> Result<i64, Error> {
         let result = ptrace::registers(tid).step("registers")?.result();
         ptrace::interrupt(tid).step("interrupting a thread")?;

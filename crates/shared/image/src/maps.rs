@@ -95,7 +95,7 @@ pub mod flags {
     pub const ACCOUNTED: u32 = 1 << 14;
     /// `MLOCK_ONFAULT`
     pub const LOCKED_ON_FAULT: u32 = 1 << 15;
-    /// The mapping stands in for a mapping of a deleted file. The target machine cannot open that file, so
+    /// The mapping holds a copy of a deleted file's contents. The target machine cannot open that file, so
     /// all of the pages are transferred.
     pub const COPIED: u32 = 1 << 16;
 }
@@ -131,8 +131,8 @@ const DERIVED: [&str; 12] = [
     "rd", "wr", "ex", "sh", "mr", "mw", "me", "ms", "de", "mm", "gu", "sd",
 ];
 
-/// Whether this kernel is known to show in `VmFlags` which mappings contain `MADV_GUARD_INSTALL` regions. If
-/// so, only those mappings need to be scanned for such regions.
+/// Whether this kernel is known to report guard regions (`MADV_GUARD_INSTALL`) in a mapping's `VmFlags`. If
+/// not, every private mapping must be scanned for them.
 static FLAGS_GUARDS: std::sync::LazyLock<bool> = std::sync::LazyLock::new(|| {
     let release = rustix::system::uname().release().to_string_lossy().into_owned();
     release
@@ -307,8 +307,9 @@ fn protection_of(permissions: &str) -> u32 {
 /// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
-    /// Mappings in ascending order of address. If a mapping may contain guard regions (`MADV_GUARD_INSTALL`),
-    /// its `guards` field covers the whole mapping.
+    /// Mappings in ascending order of address. `smaps` does not show where guard regions
+    /// (`MADV_GUARD_INSTALL`) are. So if a mapping may contain any, its `guards` field covers the whole
+    /// mapping until a later scan locates them.
     pub mappings: Vec<Mapping>,
     /// The files that back the mappings.
     pub files: Vec<MappedFile>,

@@ -109,8 +109,9 @@ pub(crate) struct Parked {
 }
 
 impl Parked {
-    /// Points a stopped thread at a spin loop and detaches, so that another tracer can attach. Returns `None`
-    /// if the thread needs no `SIGILL` monitoring on this CPU.
+    /// Prepares a stopped thread for a handover to another tracer, and detaches from it. The thread spins in
+    /// a loop until the new tracer attaches. Returns `None` if the thread needs no `SIGILL` monitoring,
+    /// because this CPU has every feature of its original CPU.
     fn new(tid: i32) -> Option<Self> {
         let origin = Origin::recorded(tid)
             .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
@@ -148,7 +149,7 @@ enum State {
     /// The thread has raised `SIGILL` and stays stopped until afield has decided whether to move its process
     /// or deliver the signal.
     Faulted,
-    /// The thread is stopped because another tracer has called [`take`] to take over its process.
+    /// The thread is stopped for a handover to another tracer, which has called [`take`].
     Stopped,
 }
 
@@ -283,8 +284,8 @@ impl Monitor {
         self.threads.insert(tid, (pid, state));
     }
 
-    /// Serves pending requests to take over tracing a process. Each process is handed over once all its
-    /// threads have stopped, or resumed if that takes too long.
+    /// Hands monitored processes over to the other tracers that have asked for them. A handover waits until
+    /// all of the process's threads have stopped. If that takes too long, the process is resumed instead.
     fn serve_takers(&mut self) {
         for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
             let tids = procfs::threads(pid).unwrap_or_default();

@@ -1,5 +1,6 @@
-//! Detects state that prevents an ordinary process from leaving home: confinement that a node would not
-//! enforce, and state that it would lose in the `execve` that turns it into a deputy.
+//! Detects state that prevents an ordinary process from leaving home. One kind is confinement that a node
+//! would not enforce. The other is state that does not survive `execve`, which the process calls to become a
+//! deputy.
 
 use std::fs;
 
@@ -18,8 +19,8 @@ use crate::settings::prctl;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 
-/// The kinds of namespace that a process must share with the calling process to be moved to a node. Its other
-/// namespaces may differ, because they still apply to the system calls that its deputy makes.
+/// Namespaces that a process must share with the calling process in order to leave home. Other namespaces may
+/// differ: the deputy stays in them, so they still apply to the guest's system calls.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
 
 /// The maximum number of stacked Landlock rulesets.

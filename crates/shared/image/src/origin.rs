@@ -13,28 +13,31 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the serialized `Origin` (information about the machine where the program started) in the page
-/// that migration adds below the original vDSO. The offset is not 0, because the vDSO reads the start of that
-/// page as kernel data and must find zeros.
+/// Offset of the serialized `Origin` in the origin page. Migration adds that page just below a process's
+/// original vDSO, to record where the program started.
+///
+/// The offset is not 0, because the vDSO reads the start of that page as kernel data and must find zeros.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
-/// Offset of an endless loop in the page added below a moved process's original vDSO. A thread spins there
-/// while it passes from one tracer to another.
+/// Offset of a spin loop in the origin page. Migration adds that page just below a process's original vDSO. A
+/// thread spins there during a handover between two tracers, so that its program does not run untraced.
 pub(crate) const SPIN: u64 = 0xd00;
-/// Offset of the trampolines within the page that migration adds below a process's original vDSO. They
-/// redirect calls from that vDSO to the current kernel's.
+/// Offset of the vDSO trampolines in the origin page. Migration adds that page just below a process's
+/// original vDSO. The trampolines redirect calls from that vDSO to the current kernel's.
 pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
 
-/// The CPU and vDSO information that a process retains from the machines that it has run on.
+/// The CPU and vDSO history of a migrated process. It records the CPU on which the program started and the
+/// vDSO copies left by earlier moves.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The CPU on which the process last called `execve`.
     pub cpu: Cpu,
     /// The features of the original CPU that were hidden from the program's libraries, to keep it portable.
     pub hidden: Features,
-    /// The address of the page in the process's memory where an earlier move stored this `Origin`, if any.
+    /// Address of the page that stores this `Origin` inside the process. `None` until a move has created that
+    /// page.
     pub(crate) page: Option<u64>,
     /// Address ranges of vDSO copies from intermediate machines, kept because a thread may still return into
     /// them.

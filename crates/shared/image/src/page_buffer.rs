@@ -1,4 +1,5 @@
-//! Buffers pre-copied memory for a process that cannot receive it yet, because an `execve` is still to come.
+//! Buffers pre-copied pages until the process being restored can receive them. That process must first call
+//! `execve`, which would discard any pages written earlier.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -12,16 +13,16 @@ use crate::sys::memory::{self, Span};
 /// Maximum number of threads that write into one process. More would contend for its page tables.
 const THREADS_MAX: usize = 8;
 
-/// Number of consecutive memory chunks that each thread writes into the restored process at a time. Batching
-/// them keeps the threads from contending for the same page table.
+/// Number of consecutive memory chunks that a worker thread takes at a time. Several threads write pages into
+/// the restored process, and batching keeps them from contending for the same page table.
 const BATCH_CHUNKS: usize = 16;
 
 /// The latest contents of each page from any number of pre-copy rounds.
 #[derive(Debug, Default)]
 pub struct PageBuffer {
     chunks: VecDeque<Vec<u8>>,
-    /// Locates the buffered pages. Maps the start address of each range of pages to its end address, an index
-    /// into `chunks`, and a byte offset in that chunk.
+    /// Index of the buffered page ranges, keyed by start address. Each value holds the range's end address,
+    /// an index into `chunks`, and a byte offset in that chunk.
     ranges: BTreeMap<u64, (u64, usize, usize)>,
 }
 
@@ -57,11 +58,12 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Merges pages that were read after the source process's final stop into the buffer of pre-copied pages,
-    /// so that each page is restored only once.
+    /// Adds a chunk of final page contents to the buffer of pre-copied pages. The chunk was read after the
+    /// source process's last stop. Replacing the older versions here means that each page is restored only
+    /// once.
     ///
-    /// If any page of `chunk` lies outside the sorted address ranges `present`, as shared memory does,
-    /// returns `chunk` instead of buffering it.
+    /// `present` lists the process's populated private memory, in ascending order. A chunk with any other
+    /// page, such as shared memory, is returned instead of buffered.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {

@@ -33,16 +33,17 @@ pub(crate) struct ScanRange {
 /// Selects the pages that a scan reports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PageSelection {
-    /// Every page. Used for shared memory without a file, which another process may have written.
+    /// Selects every page. This is needed for shared memory with no backing file, because another process may
+    /// have written any of its pages.
     All,
     /// Pages that have ever been written.
     Present,
-    /// Pages that have ever been written, but only in mappings that are still registered for dirty-page
-    /// tracking.
+    /// Pages that have ever been written, in mappings still registered for dirty-page tracking.
     ///
-    /// Newer mappings are skipped, because the target machine does not have them yet, and its old mapping at
-    /// the same address may be unable to hold their pages. For example, the dynamic loader maps a library's
-    /// data over a mapping that extends past the end of the file.
+    /// Mappings created since tracking began are skipped, because the target machine does not have them yet.
+    /// The target may have an older mapping at the same address that cannot hold the pages. For example, the
+    /// dynamic loader first maps a library past the end of its file, then maps the library's data over that
+    /// part.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,
@@ -58,8 +59,8 @@ pub struct Pages {
     pagemap: File,
     /// Ranges still to be scanned, in reverse order.
     wanted: Vec<ScanRange>,
-    /// Address ranges that the pagemap scan has selected but whose pages have not been read yet. In reverse
-    /// order, each with its `skip_zero_pages` flag.
+    /// Address ranges found by the pagemap scan and still to be read, in reverse order. The flag says whether
+    /// the range's all-zero pages may be skipped.
     found: Vec<(Span, bool)>,
     /// Memfds whose contents are still to be read.
     files: Vec<Reader>,
@@ -92,7 +93,7 @@ pub(crate) fn scan_all(pagemap: &File, span: Span, filter: Filter) -> io::Result
     Ok(found)
 }
 
-/// Appends the private pages in `span` that have ever been written to `found`.
+/// Finds the private pages in `span` that have ever been written. Appends their ranges to `found`.
 pub(crate) fn find_present(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result<()> {
     let mut at = span.start;
     while at < span.end {
@@ -362,8 +363,8 @@ const HEAD_BYTES: usize = 16;
 /// Size of the last field of a chunk of memory pages, which gives its number of address ranges.
 const COUNT_BYTES: usize = 4;
 
-/// Builds a chunk of memory pages in place, by moving the pages that must be transferred to the start of the
-/// buffer.
+/// Builds a chunk of memory pages inside the buffer into which they were read. The pages to transfer are
+/// moved to the front, overwriting the skipped ones.
 #[derive(Default)]
 pub(crate) struct ChunkBuilder {
     pub(crate) spans: Vec<Span>,

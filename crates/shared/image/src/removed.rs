@@ -1,8 +1,8 @@
-//! Libraries and other mapped files that were removed or replaced while a process ran at home.
+//! Migrates mappings of deleted files, such as libraries replaced while the process ran at home.
 //!
-//! Opening such a file needs privilege. So each mapping of it travels as anonymous memory with
-//! [`flags::COPIED`], and the target backs it with a memory file. The executable needs no copy:
-//! `/proc/PID/exe` opens it.
+//! Reopening a deleted file needs privilege. So each such mapping is transferred as anonymous memory marked
+//! [`flags::COPIED`], and the target machine backs it with a memfd. The executable needs no copy, because it
+//! can be opened through `/proc/PID/exe`.
 
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -70,8 +70,8 @@ fn has_writer(file: &MappedFile) -> bool {
     })
 }
 
-/// Returns the address of the first page in the mapping `span` that lies beyond the end of its file, or the
-/// mapping's end if there is none.
+/// Finds the address at which a mapped file ends, rounded up to a page boundary. Returns `span.end` if the
+/// file covers the whole mapping `span`.
 fn end_of_file(memory: &File, span: Span) -> u64 {
     let (mut low, mut high) = (span.start / PAGE_BYTES, span.end / PAGE_BYTES);
     while low < high {
@@ -105,8 +105,8 @@ impl Image {
         })
     }
 
-    /// Finds the memfds into which earlier moves copied deleted files, and marks their mappings to be copied
-    /// again.
+    /// Marks the mappings of previously copied deleted files to be copied again. An earlier move replaced
+    /// each such file with a memfd that has the same contents.
     pub(crate) fn keep_copies(&mut self, tid: i32) -> Result<(), Error> {
         self.copy_files(tid, |_, file| copied_from(file).is_some())
     }

@@ -199,8 +199,9 @@ fn execute(
     }
 }
 
-/// Clears the old program's interval timers and pending signals after the `execve`, so that the new program
-/// does not see them. Returns the signals that arrived after `image` was captured.
+/// Clears the interval timers and pending signals that survived an injected `execve`. They belong to the old
+/// program, and the new one must not see them. Also restores `credentials`. Returns the signals that arrived
+/// after `image` was captured.
 fn clear_signals_and_timers(
     tid: i32,
     image: &Image,

@@ -27,8 +27,8 @@ pub enum Injection {
     Recoverable,
 }
 
-/// The last bytes of a tracee's vDSO, borrowed for code that returns a thread to its program if the tracer
-/// dies during an injected system call. Dropping this value restores the original bytes.
+/// The end of a tracee's vDSO, temporarily used for recovery code. If the tracer dies during an injected
+/// system call, that code resumes the tracee's program. Dropping this value restores the original bytes.
 #[derive(Debug)]
 pub(crate) struct RescueArea {
     memory: File,

@@ -10,8 +10,8 @@ use std::collections::HashMap;
 use crate::maps::{Content, Mapping, flags};
 use crate::sys::memory::Span;
 
-/// Mapping flags that cannot change after `mmap`. Adjacent anonymous mappings count as one range only if they
-/// agree in these.
+/// Mapping flags that cannot change after `mmap`. Adjacent anonymous mappings are treated as one range only
+/// if these flags are the same in both.
 const KIND: u32 = flags::DROPPABLE | flags::GROWS_DOWN;
 
 /// Returns the address ranges of anonymous memory, each with its flags masked by `KIND`. Adjacent mappings
@@ -28,9 +28,10 @@ fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     runs
 }
 
-/// Returns, in ascending order, the ranges of anonymous memory whose pre-copied pages can be kept after a
-/// process's mappings have changed from `former` to `later`. Every range boundary is a mapping boundary in
-/// `former` or `later`.
+/// Returns the ranges of anonymous memory whose pre-copied pages can be kept.
+///
+/// `former` and `later` are the process's mappings before and after pre-copying. The ranges are in ascending
+/// order, and each starts and ends at a mapping boundary in one of the two lists.
 pub(crate) fn kept(former: &[Mapping], later: &[Mapping]) -> Vec<Span> {
     let mut former_by_kind: HashMap<u32, Vec<Span>> = HashMap::new();
     for (span, kind) in runs(former) {

@@ -33,8 +33,8 @@ pub enum Setting {
     Policy,
 }
 
-/// A thread's kernel settings, such as `prctl` options and scheduling policy. The main thread's map also
-/// holds the process-wide ones. A setting that is absent is left unchanged on restore.
+/// A thread's kernel settings, such as `prctl` options and scheduling policy. Process-wide settings are
+/// stored with those of the main thread. A setting that is absent is left unchanged on restore.
 pub type Settings = BTreeMap<Setting, i64>;
 
 const PR_SET_MDWE: i32 = 65;
@@ -211,9 +211,9 @@ impl NodePriorities {
         }
     }
 
-    /// Lowers the priorities in an arriving process's image so that they do not exceed the node's, and
-    /// returns the original values. The nice value, scheduling policy number and `oom_score_adj` each become
-    /// the larger of the process's value and the node's.
+    /// Caps an arriving process's priorities at the node's, by editing the process image. The nice value,
+    /// scheduling policy number and `oom_score_adj` are each raised to at least the node's value. Returns the
+    /// original values.
     pub fn impose(&self, image: &mut Image) -> OwnPriorities {
         let mut own = OwnPriorities::default();
         for thread in &mut image.threads {
@@ -230,8 +230,9 @@ impl NodePriorities {
         own
     }
 
-    /// Undoes the node's scheduling and OOM priorities in the image of a departing process, restoring the
-    /// values that the process arrived with. Values that the process has since changed itself are kept.
+    /// Restores a departing process's original scheduling and OOM priorities in its image. The node imposed
+    /// its own when the process arrived; `own` holds the originals. Values that the process has since changed
+    /// itself are kept.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
             thread

@@ -165,9 +165,11 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also covers the private mappings in
-    /// `image` that were not tracked yet. Use it only if the destination can store pages at any address, as a
-    /// checkpoint file can.
+    /// Extends dirty-page tracking to all private mappings in `image`, and starts a pre-copy round. Otherwise
+    /// behaves like [`next_round`](Self::next_round).
+    ///
+    /// The round may include pages of new mappings. So the destination must be able to store pages at any
+    /// address, as a checkpoint file can.
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();

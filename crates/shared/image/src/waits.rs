@@ -87,8 +87,11 @@ impl SleepSamples {
     }
 }
 
-/// Returns the registers with which a thread resumes as if it had not been stopped. `interrupted` means that
-/// a signal with a handler is pending, so the program expects `EINTR`.
+/// Returns the registers with which to resume a thread after a ptrace stop. If the stop made a system call
+/// fail with `EINTR`, they are rewound to repeat the call.
+///
+/// Set `interrupted` if a signal with a handler is pending. The program then expects `EINTR`, so the
+/// registers are left unchanged.
 pub(crate) fn resume_registers(registers: &Registers, interrupted: bool) -> Registers {
     match registers.system_call() {
         Some(call)
@@ -105,8 +108,8 @@ pub(crate) fn resume_registers(registers: &Registers, interrupted: bool) -> Regi
 /// Magic number that identifies the record of an interrupted timed wait, saved below a thread's stack.
 const MARK: [u64; 2] = [0x6166_6965_6c64_2077, 0xd3c1_9a55_7e0b_42f8];
 
-/// The words saved below a thread's stack to describe an interrupted system call with a timeout: a two-word
-/// magic number, the call's number, its deadline and the instruction pointer.
+/// A description of an interrupted timed wait, saved below the waiting thread's stack. It holds a two-word
+/// magic number, the system call number, the deadline and the instruction pointer.
 type Record = [u64; 5];
 
 fn record_place(registers: &Registers) -> u64 {
@@ -167,7 +170,8 @@ fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Opt
     Some(duration?.saturating_sub(slept_ns))
 }
 
-/// Describes the timed wait that the kernel would resume for a stopped thread, if any.
+/// Returns the call number and deadline of a stopped thread's interrupted timed wait, if any. Also saves them
+/// below the thread's stack for later checkpoints.
 pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
     if registers.result() != RESTART_BLOCK {
         return None;
@@ -193,9 +197,9 @@ pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u6
     Some(wait)
 }
 
-/// Returns the system call arguments that restart an interrupted timed wait, and the remaining time as a
-/// `timespec`. The caller must store the `timespec` at address `place` in the process, because the arguments
-/// may point there.
+/// Computes the system call arguments for restarting an interrupted timed wait. Also returns the remaining
+/// time as a `timespec`. The caller must write the `timespec` to address `place` in the process, because the
+/// arguments may point there.
 pub(crate) fn arguments_for(
     wait: &Wait,
     registers: &Registers,

@@ -44,7 +44,7 @@ pub trait ByteStream: fmt::Debug + Send + Sync {
     fn shutdown(&self);
 }
 
-/// Callback that sets up a link's transport, TLS or plain TCP, on a connected, blocking socket before the
+/// Callback that turns a connected, blocking socket into a TLS or plain TCP stream. It must finish by the
 /// given deadline.
 ///
 /// The process that owns the session calls it after the [preamble](crate::preamble) exchange, for the first

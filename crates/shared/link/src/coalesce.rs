@@ -29,13 +29,13 @@ pub struct Coalescer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The outgoing frame that is being delayed so that more data can be merged into it, and the time at
-    /// which the delay began.
+    /// The delayed outgoing frame and the time at which its delay began. More data can be merged into the
+    /// frame until it is sent.
     held: Option<(Frame, Instant)>,
     /// Whether the thread that sends delayed frames has been started.
     has_flusher: bool,
-    /// Whether the thread that sends delayed frames is sleeping without a timeout, and so must be woken when
-    /// a frame is delayed.
+    /// Whether the thread that sends delayed frames is sleeping without a timeout. If so, it must be woken
+    /// when the next frame is delayed.
     sleeps: bool,
     /// Coalescing has been shut down; no more frames are accepted.
     stopped: bool,
@@ -96,8 +96,9 @@ impl Coalescer {
         Ok(())
     }
 
-    /// Starts the thread that passes a delayed frame to `send` when its coalescing delay expires; call only
-    /// once. The result of `send` is dropped outside the lock.
+    /// Starts the thread that sends delayed frames; call only once. When a frame's coalescing delay expires,
+    /// the thread passes the frame to `send`. The result of `send` is dropped only after the coalescer's lock
+    /// is released.
     pub fn start_flusher<T>(self: &Arc<Self>, send: impl Fn(Frame) -> T + Send + 'static) -> io::Result<()> {
         let hold = Arc::clone(self);
         std::thread::Builder::new()

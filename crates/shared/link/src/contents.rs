@@ -61,8 +61,7 @@ pub enum ContentInfo<'a> {
 pub struct Contents<'a> {
     /// File size in bytes.
     pub size: u64,
-    /// The path at which the node may find a copy of this file in its local file system; empty if there is no
-    /// such path.
+    /// A path at which the node may have its own copy of this file. Empty if there is none.
     pub path: &'a [u8],
     /// The chunk hashes or inline data, if any.
     pub info: ContentInfo<'a>,

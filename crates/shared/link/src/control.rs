@@ -28,37 +28,40 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
-    /// Sends the node a new list of home's mounts, replacing the list from [`Hello`](crate::wire::Hello) for
-    /// jobs that start from now on. A file system that has stayed mounted has the same `file_system` index in
-    /// both lists.
+    /// Sends the node an updated list of home's mounts. Jobs that start from now on use it instead of the
+    /// list from [`Hello`](crate::wire::Hello). A file system that is in both lists keeps its `file_system`
+    /// index.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// Tells the node that the guests with home's user id now differ in their Linux capabilities. A FUSE
-    /// reply cached for one guest may therefore be wrong for another.
+    /// Tells the node that guests may now have different Linux capabilities despite sharing home's uid. A
+    /// FUSE reply cached for one guest may therefore be wrong for another.
     #[maybe]
     fn rights_differ(&self);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
     #[maybe]
     fn signal(&self, pid: u32, info: Vec<u8>);
-    /// Kills a guest immediately because its deputy is gone. Its exit status is not needed.
+    /// Kills a guest immediately because its deputy is gone. Home does not need the guest's exit status.
     #[maybe]
     fn kill(&self, pid: u32);
-    /// Tells the node that home has forked a spare deputy, `pid`, for the next child of `parent` (a guest or
-    /// another spare). When `parent` forks, the node may give the child this pid without waiting for home,
-    /// and then calls [`Home::forked`].
+    /// Offers the node a pre-forked deputy, `pid`, for the next child of `parent`. When `parent` forks, the
+    /// node may give the child this pid without waiting for home, and then calls [`Home::forked`].
+    ///
+    /// `parent` is a guest or another pre-forked deputy.
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
-    /// Tells the node that guest `parent` has lost its spare deputies, which home had forked in advance for
-    /// the guest's future children. To avoid a race with `fork`, home sends this only while the guest is
-    /// stopped or waiting for home.
+    /// Tells the node that the spare deputies of guest `parent` are gone. Home had forked them in advance for
+    /// the guest's future children.
+    ///
+    /// To avoid a race with `fork`, home sends this only while the guest is stopped or waiting for home.
     #[maybe]
     fn spares_end(&self, parent: u32);
-    /// Asks the node to return the spare deputies that home forked in advance for future children of guest
-    /// `parent`. The node returns each unused one by calling [`Home::unfork`].
+    /// Asks the node to give up the spare deputies of guest `parent`. Home forked them in advance for the
+    /// guest's future children. The node calls [`Home::unfork`] for each one that it has not used.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges a fork that the node reported with [`Home::forked`]. Before this call, home forwards to
-    /// the node all signals that the parent's deputy had already received.
+    /// Acknowledges a fork that the node reported with [`Home::forked`]. Home first forwards all signals that
+    /// the parent's deputy has received so far. The node can then give the child any process group signals
+    /// that it has missed since the fork.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -71,17 +74,20 @@ pub trait Node {
     /// the guest.
     #[maybe]
     fn priority(&self, pid: u32, nice: i8);
-    /// Tells the node that a descriptor at home, identified by `handle`, is ready for `events` (`POLL*`)
-    /// while guest `pid` is polling it. `look` is the sequence number of the deputy's poll that found the
-    /// events (see [`crate::wire::HandleReply::poll_sequence`]).
+    /// Tells the node that a descriptor polled by guest `pid` is ready at home. `handle` identifies the
+    /// descriptor, and `events` holds the `POLL*` bits.
+    ///
+    /// Poll results can arrive out of order, so `look` gives this result's sequence number (see
+    /// [`crate::wire::HandleReply::poll_sequence`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
-    /// Lets a guest that [crashes](Home::crashes) die on the node instead of moving home to dump core.
+    /// Lets a crashing guest die on the node. After [reporting the crash](Home::crashes), the node keeps the
+    /// guest stopped in case home wants to move it back to dump core.
     #[maybe]
     fn dies(&self, pid: u32);
 
-    /// Tells the node to resume a guest that is waiting to be moved to a different CPU model
-    /// ([`Home::needs_cpu`]). Does nothing if the guest has already been moved.
+    /// Resumes a guest on its current node instead of moving it to another CPU model. The guest has been
+    /// stopped since the node called [`Home::needs_cpu`]. Does nothing if the guest has already been moved.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
     /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
@@ -106,11 +112,11 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
-    /// Returns guest `pid`'s descriptors for the memory and files that it shares with the other guests in
-    /// `group`.
+    /// Returns a migrating guest's descriptors for shared memory and shared files.
     ///
-    /// `group` lists the guests that move together, in their order of creation on the target machine. Home
-    /// calls this after [stopping](Self::depart) all of them and before requesting the guest's pages.
+    /// Guests that share memory move together. `group` lists them in the order in which the target machine
+    /// will create them. Home calls this after [stopping](Self::depart) all of them and before requesting the
+    /// pages of guest `pid`.
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
@@ -177,8 +183,9 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn prepare(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Applies an arriving guest's final state to the process that was [prepared](Self::prepare) to receive
-    /// its pre-copied memory. After an error the process is unusable.
+    /// Updates an arriving guest's process with the guest's final state. The process was
+    /// [prepared](Self::prepare) from an earlier snapshot, to receive pre-copied memory. After an error the
+    /// process is unusable.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
@@ -194,20 +201,20 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Asks the node to deliver the messages of a guest's `afield mail` connection directly, bypassing home.
-    /// The switch takes effect when the node confirms it with [`Home::lent`].
+    /// Asks the node to deliver a mailbox connection's messages directly, bypassing home. The switch takes
+    /// effect when the node confirms it with [`Home::lent`].
     ///
-    /// `end` is the id of this connection, and `end ^ 1` is the id of its peer. `way` identifies the channel
-    /// to the peer's node, or is 0 if the peer is on this node too.
+    /// `end` is the id of the guest's connection, and `end ^ 1` is the id of the peer guest's connection.
+    /// `way` identifies the channel to the peer's node, or is 0 if both guests are on this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Asks the node to stop delivering the messages of the `afield mail` connection `end` directly, so that
-    /// home can relay them again. The node responds with [`Home::returned`].
+    /// Asks the node to hand the mailbox connection `end` back to home. The node stops delivering the
+    /// connection's messages directly and calls [`Home::returned`], so that home can relay them again.
     #[maybe]
     fn recall(&self, end: u64);
-    /// Tells the node that home has resumed relaying the messages of the `afield mail` connection `end`,
-    /// including those already queued. The node blocks the guest's system calls on the connection during the
-    /// handover, and can now let them continue.
+    /// Tells the node that home is relaying the mailbox connection `end` again. This includes the messages
+    /// that were already queued. During the switch from direct delivery, the node blocks the guest's system
+    /// calls on the connection; they can now continue.
     #[maybe]
     fn restore(&self, end: u64);
     /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
@@ -225,9 +232,10 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers the sequence number `mark`, which the peer of the node-to-node channel `way` [sent through
-    /// home](Home::mark). This node delays messages from the channel until `mark` arrives, so that they
-    /// cannot overtake earlier traffic through home.
+    /// Delivers an ordering barrier that another node [sent through home](Home::mark).
+    ///
+    /// Messages on the direct node-to-node channel `way` must not overtake earlier traffic through home. So
+    /// this node delays them until the barrier with sequence number `mark` arrives.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
@@ -249,8 +257,8 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn fork(&self, pid: u32, exit_signal: u32, sibling: bool, alone: bool) -> Result<u32, i32>;
-    /// Tells home that guest `parent` has forked, and that the node gave the child the `pid` of a [deputy
-    /// forked in advance](Node::spare).
+    /// Tells home that guest `parent` has forked child `pid`. The node did not wait for home, because it took
+    /// the pid from a [deputy forked in advance](Node::spare).
     #[maybe]
     fn forked(&self, parent: u32, pid: u32);
     /// Silently discards a forked or pre-forked child deputy that is not needed after all.
@@ -269,9 +277,11 @@ pub trait Home {
     /// Reports that the guest exited, with its `waitpid` status.
     #[maybe]
     fn exit(&self, pid: u32, status: i32, usage: Usage);
-    /// Asks home to make a guest's deputy take the default action for the stop signal `signal`. Home calls
-    /// [`Node::release`] to resume the guest when the deputy continues, or immediately if home's kernel does
-    /// not stop the deputy.
+    /// Asks home to stop a guest's deputy with the stop signal `signal`. The deputy takes the signal's
+    /// default action.
+    ///
+    /// When the deputy continues, home resumes the guest with [`Node::release`]. If home's kernel does not
+    /// stop the deputy, home resumes the guest immediately.
     #[maybe]
     fn stop(&self, pid: u32, signal: u32);
     /// Tells home that a guest is about to die with a core dump of up to `core` bytes (`RLIMIT_CORE`). The
@@ -288,12 +298,12 @@ pub trait Home {
     /// that call.
     #[maybe]
     fn unsupported(&self, pid: u32, call: u32, errno: i32);
-    /// Reports that the node rejected a guest's system call as unsupported for the particular kernel object
-    /// that it acts on. `why` names that object and says what would work instead.
+    /// Reports that the node has rejected a guest's system call. afield does not support the call on this
+    /// particular kernel object. `why` names the object and says what would work instead.
     #[maybe]
     fn refused(&self, pid: u32, call: u32, errno: i32, why: String);
-    /// Tells home that the thread that forked guest `pid` has exited, although other threads of the parent
-    /// process are still running.
+    /// Tells home that guest `pid`'s parent thread has exited. This is the thread that forked the guest;
+    /// other threads of the parent process are still running.
     #[maybe]
     fn deserted(&self, pid: u32);
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
@@ -329,26 +339,27 @@ pub trait Home {
     /// the node see that process as reaped.
     #[maybe]
     fn reap(&self, parent: u32, pid: u32);
-    /// Tells home the inode ids of files that guests have opened using prefetched FUSE replies, without
-    /// contacting home. One call carries at most [`OPENED_REPORTED_MAX`] ids.
+    /// Reports the inode ids of files that guests have opened without contacting home. The node answered
+    /// those opens from prefetched FUSE replies. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// Confirms that the node now delivers the messages of the `afield mail` connection `end` directly. All
-    /// messages that the guest wrote earlier have been sent to home; later ones bypass home.
+    /// Confirms that the node has switched the mailbox connection `end` to direct delivery. The guest's
+    /// earlier messages have all been sent to home; later ones bypass home.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to resume relaying the messages of the `afield mail` connection with id `end`. The node
-    /// calls this if it cannot deliver them directly, or if the guest uses the connection in a way that only
-    /// home supports.
+    /// Asks home to relay the messages of the mailbox connection `end` again. Either the node can no longer
+    /// deliver them directly, or the guest uses the connection in a way that only home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// Sends home the encoded state of the `afield mail` connection with id `end`. Home needs it to resume
-    /// relaying the connection's messages, which the node has been delivering directly.
+    /// Hands the mailbox connection `end` back to home. The node has been delivering the connection's
+    /// messages directly. Home needs the encoded `state` to resume relaying them.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// Asks home to forward the sequence number `mark` to the peer of the node-to-node channel `way`, behind
-    /// all of home's pending traffic to that peer. The peer delays messages from the channel until `mark`
-    /// arrives, so that they cannot overtake traffic through home.
+    /// Sends an ordering barrier through home to another node.
+    ///
+    /// Messages on the direct node-to-node channel `way` must not overtake earlier traffic through home. So
+    /// the other node delays them until the barrier with sequence number `mark` arrives. Home queues the
+    /// barrier behind all its pending traffic to that node.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Reports that the node-to-node channel `way` is disconnected.
@@ -382,15 +393,15 @@ pub struct MailSocket {
     pub messages: u64,
 }
 
-/// Maximum number of files per `opened` call, which tells home of files that guests opened using prefetched
-/// replies.
+/// Maximum number of inode ids in one `opened` RPC. That RPC tells home which files guests have opened from
+/// prefetched FUSE replies.
 pub const OPENED_REPORTED_MAX: usize = 4096;
 
 /// Exclusive upper bound on the guest descriptor numbers reported to home.
 pub const DESCRIPTORS_REPORTED_MAX: u32 = 4096;
 
-/// Pseudo descriptor number under which a node reports a guest's executable to home, along with its real
-/// descriptors.
+/// Pseudo descriptor number that stands for a guest's executable. It lets a node report the executable to
+/// home in the same list as the guest's real descriptors.
 pub const PROGRAM: u32 = DESCRIPTORS_REPORTED_MAX;
 
 /// A change to a guest's descriptor table. The node reports these changes so that home can show the guest's
@@ -465,8 +476,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// Returns how many of the node's CPUs are unavailable to new guests because other programs keep them
-    /// busy. The result is 0 unless guests get only idle CPU time.
+    /// Returns how many of the node's CPUs are unavailable to guests because of other programs. If guests get
+    /// only idle CPU time, this is the other programs' load. If guests compete for CPU time, it is 0.
     pub fn taken_by_others(&self) -> f64 {
         if self.competes { 0.0 } else { self.busy }
     }

@@ -11,16 +11,16 @@ use afield_abi::fuse::RequestHeader;
 /// field of the request's header.
 pub const DEFERRED: u16 = 1;
 
-/// Bit set in the inode IDs and FUSE file handles of exactly those files that a node created without waiting
-/// for home's reply.
+/// Bit that marks an inode ID or FUSE file handle as assigned by the node. The node assigns both when it
+/// creates a file without waiting for home's reply. No other ID or handle has this bit.
 pub const ASSIGNED: u64 = 1 << 59;
 
-/// Maximum length of a `copy_file_range` that a node reports as successful before home executes it. The
-/// length is limited because home handles no later frame until the copy is done.
+/// Maximum length of a deferred `copy_file_range`. The node reports such a copy as successful before home
+/// executes it. Home handles no later frame until the copy is done, so the copy must be short.
 pub const COPY_BYTES_MAX: u64 = 256 << 10;
 
-/// Returns the inode ID and FUSE file handle (one number) of a file that the node creates without waiting for
-/// home's reply.
+/// Derives a new file's ID from the FUSE request that creates it. The ID serves as both inode ID and file
+/// handle. Home and the node compute the same value, so the node need not wait for home's reply.
 pub fn assigned_id(header: &RequestHeader) -> u64 {
     ASSIGNED | (header.unique % ASSIGNED)
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of devices that one job may request by name.
 pub const NAMES_MAX: usize = 256;
 
-/// Text in a node's error message that tells home that a requested device is only busy, so waiting would
-/// help.
+/// Part of a node's error message when a requested device is busy. Home looks for this text to decide whether
+/// the job should wait and try again.
 pub const IN_USE: &str = "is in use by another job";
 
 /// The devices that a job asks for. The default is none.
@@ -65,8 +65,8 @@ pub struct Device {
     /// Identifiers of the hardware behind this device. Devices with a common identifier share hardware, so a
     /// job that occupies one of them occupies all.
     pub units: Vec<String>,
-    /// The vendor, if this device is a GPU. `None` for further names of the same GPU, so that `--gpus` counts
-    /// it once.
+    /// The vendor, if this device is a GPU. A GPU may be listed under several names. Only one of those
+    /// entries has a vendor, so that `--gpus` counts the GPU once.
     pub gpu: Option<Vendor>,
     pub occupancy: Occupancy,
     /// Whether the node's owner has granted this home access to the device.
@@ -81,8 +81,8 @@ pub struct Inventory {
     pub devices: Vec<Device>,
     /// Messages about CDI specs that the node ignores, in whole or in part.
     pub warnings: Vec<String>,
-    /// The command that the node's owner can run, with a device name appended, to grant this home access to
-    /// that device.
+    /// The command that grants this home access to a device. The node's owner runs it with the device's name
+    /// appended.
     pub grant_command: String,
 }
 
@@ -171,8 +171,8 @@ impl Inventory {
             .fold(text, |text, warning| format!("{text}; {warning}"))
     }
 
-    /// Marks each device that has one of the hardware identifiers in `units` as being in one job's exclusive
-    /// use.
+    /// Marks devices as being in one job's exclusive use. `units` identifies the job's hardware; every device
+    /// that shares any of that hardware is marked.
     pub fn reserve(&mut self, units: &[String]) {
         for device in &mut self.devices {
             if device.units.iter().any(|unit| units.contains(unit)) {

@@ -14,7 +14,8 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, SocketFlags, SocketType,
 };
 
-/// Identifies the object that a passed descriptor refers to.
+/// The id that accompanies a descriptor passed from home to a node. It tells the node which socket or file
+/// the descriptor refers to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DescriptorId {
     /// A guest's connected socket, identified by the number that home gave it.

@@ -47,8 +47,8 @@ pub enum Kind {
     /// Home to node: the result of a forwarded system call, as a [`wire::CallReply`](crate::wire::CallReply)
     /// and the output buffers.
     CallReply = 5,
-    /// Node to home: interrupt the pending request whose frame had the same id as this one. Home still
-    /// answers that request, with its result or `EINTR`.
+    /// Node to home: interrupt a pending request. This frame carries the id of that request. Home still
+    /// answers the request, with its result or `EINTR`.
     Cancel = 6,
     /// Node to home: a raw FUSE request. The `pid` in its FUSE header is the pid that the calling process has
     /// at home, or 0 if unknown.
@@ -71,9 +71,9 @@ pub enum Kind {
     Streams = 13,
     /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,
-    /// Node to home: a [`wire::DirectMessage`](crate::wire::DirectMessage) for each `afield mail` message
-    /// that a guest has read without home relaying it. The node sends this frame before it forwards any later
-    /// request from that guest.
+    /// Node to home: a report of mailbox messages that bypassed home. It holds one
+    /// [`wire::DirectMessage`](crate::wire::DirectMessage) per message that a guest has read. The node sends
+    /// the report before it forwards that guest's next request.
     DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,

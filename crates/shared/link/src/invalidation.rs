@@ -19,8 +19,8 @@ pub const BYTES_MAX: usize = 32 << 10;
 /// Maximum file name length on Linux.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The effectively infinite cache timeout in FUSE replies for files that home watches: such a reply is valid
-/// until invalidated. Replies with a zero timeout must not be cached.
+/// The FUSE cache timeout that means "valid until invalidated". Home uses it for files that it watches for
+/// changes. Replies with a zero timeout must not be cached.
 pub const FOREVER_SECONDS: u64 = 1 << 32;
 
 /// A change at home that invalidates part or all of a node's file cache.
@@ -49,8 +49,8 @@ pub enum Change<'a> {
     },
 }
 
-/// A changed file's new attributes, which home sends to the node in the same frame as the cache invalidation
-/// for that file.
+/// The new attributes of a file that changed at home. Home sends them to the node in the same frame as the
+/// file's cache invalidation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreshAttributes {
     /// The file's inode id.
@@ -131,11 +131,10 @@ pub fn append_fresh_attributes(payload: &mut Vec<u8>, now: &FreshAttributes) -> 
     Ok(())
 }
 
-/// Appends an entry to a cache invalidation frame's payload, telling the node to discard the parent pids,
-/// resource limits and host name cached from home.
+/// Appends an entry that invalidates cached process information to an invalidation frame's payload. The node
+/// then discards the parent pids, resource limits and host name that it has cached from home.
 ///
 /// # Errors
-///
 /// The payload would be too long; it is left unchanged.
 pub fn append_process_info_stale(payload: &mut Vec<u8>) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() > BYTES_MAX {

@@ -96,8 +96,9 @@ impl Cpus {
         self.allowed.min(1.0)
     }
 
-    /// Returns how many CPUs this process loses to other programs that keep `others` CPUs busy. The result is
-    /// `others`, or 0 if this process has its own cgroup CPU quota, as in a container.
+    /// Returns how many CPUs are unavailable to this process because of other programs. `others` is the
+    /// number of CPUs that those programs keep busy. The result is `others`, or 0 if this process has its own
+    /// cgroup CPU quota, as in a container.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,

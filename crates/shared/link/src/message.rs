@@ -40,20 +40,21 @@ pub enum PassedDescriptor {
         /// File offset.
         offset: i64,
     },
-    /// A descriptor that one guest passes to another on the same node, through a socket at home. The node
-    /// holds it under this id, and a dummy memfd travels through the socket instead; see
+    /// A descriptor passed between two guests on the same node. Their socket is at home, but the descriptor
+    /// stays on the node under this id. A dummy memfd travels through the socket instead; see
     /// [`placeholder_name`].
     InFlight(u64),
 }
 
-/// Returns the name of the dummy memfd that passes through a socket at home in place of a descriptor that
-/// stays on the node. The name encodes the id `promise`.
+/// Returns the name for a placeholder memfd. When a guest passes a descriptor to another guest on the same
+/// node, only the placeholder travels through the socket at home. The node holds the real descriptor under
+/// the id `promise`, which the name encodes.
 pub fn placeholder_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
-/// Extracts the id of a node-local object from the `/proc/PID/fd` link of the dummy memfd that represents it
-/// at home.
+/// Parses the id from a placeholder memfd's `/proc/PID/fd` link. The placeholder travels through a socket at
+/// home while the node holds the real descriptor under that id. Returns `None` for any other file.
 pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
@@ -86,8 +87,8 @@ pub struct BufferSizes {
 pub struct ReceiveRequest {
     /// The sizes of the guest's receive buffers, with one entry per socket message to receive.
     pub buffers: Vec<BufferSizes>,
-    /// The ids by which the node will refer to descriptors that the deputy receives with the messages
-    /// (`SCM_RIGHTS`).
+    /// Ids reserved by the node for descriptors that may arrive with the messages (`SCM_RIGHTS`). Home
+    /// assigns one to each new descriptor that the deputy receives.
     pub handles: Vec<u64>,
     /// Timeout of `recvmmsg`, in seconds and nanoseconds.
     pub timeout: Option<(i64, i64)>,
@@ -109,10 +110,12 @@ pub struct FileLocation {
 /// A descriptor that a deputy has received for its guest over a UNIX socket (`SCM_RIGHTS`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// The handle assigned to the descriptor, one of [`ReceiveRequest::handles`]. If `is_placeholder` is set,
-    /// the id of an object on the node instead.
+    /// The id by which the node refers to the received descriptor. Normally this is one of
+    /// [`ReceiveRequest::handles`]. If `is_placeholder` is set, the real descriptor never left the node, and
+    /// this is its id there.
     pub handle: u64,
-    /// Whether home received only a dummy memfd, which represents a kernel object that stayed on the node.
+    /// Whether the received descriptor is only a placeholder memfd. The real descriptor was sent by another
+    /// guest on the same node, and never left that node.
     pub is_placeholder: bool,
     /// The access mode and status flags (`O_*`) of the received descriptor.
     pub flags: u32,
@@ -194,7 +197,8 @@ struct PassedHead {
     /// How the `SCM_RIGHTS` descriptor is identified. 0: by its handle at home; 1: by a path that home
     /// reopens; 2: by the id under which the node holds it.
     kind: U32,
-    /// Identifies the passed object: its handle if it is open at home, or its id if it is on the node.
+    /// Identifies the descriptor being sent with `SCM_RIGHTS`. This is home's handle for a descriptor at
+    /// home, or the node's id for a descriptor on the node.
     number: U64,
     offset: I64,
     flags: U32,
@@ -401,9 +405,10 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
     bytes
 }
 
-/// Decodes the socket messages and descriptors that a deputy received for its guest in response to the node's
-/// request `wanted`. Fails if the messages exceed the requested count or sizes, or unless each new descriptor
-/// has a distinct handle from `wanted.handles`.
+/// Decodes home's reply to a guest's `recvmsg` or `recvmmsg` into messages and passed descriptors.
+///
+/// `wanted` is the node's request. Decoding fails if the messages exceed the requested count or sizes. It
+/// also fails if a new descriptor's handle is a duplicate or is not in `wanted.handles`.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
     wanted: &ReceiveRequest,

@@ -65,13 +65,13 @@ impl From<std::io::Error> for Refusal {
 /// A step in swapping a [stopped](crate::control::Node::depart) guest's memory out to home's disk and back.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, PartialEq, Eq)]
 pub enum SwapStep {
-    /// Start swapping the guest out to home's disk. Later calls to [`pages`](crate::control::Node::pages)
-    /// send home the pages that the node will free.
+    /// Start swapping the guest's memory out to home's disk. Home then fetches that memory by calling
+    /// [`pages`](crate::control::Node::pages).
     Save,
     /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate, as if
     /// that memory had been pre-copied.
     Release,
-    /// Resume the guest, now that home has sent back the memory that it had swapped to disk.
+    /// Resume the guest. Home has sent all of the swapped-out memory back to the node.
     Resume,
 }
 
@@ -88,7 +88,7 @@ pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailConnection {
     pub handle: u64,
-    /// The name of the `afield mail` mailbox and this connection's role in it, as `NAME/ROLE`.
+    /// The mailbox's name and this connection's role, such as sender or receiver, as `NAME/ROLE`.
     pub endpoint: String,
     /// Number of messages that the guest has written to this `afield mail` connection.
     pub written: u64,
@@ -101,9 +101,9 @@ pub struct MailConnection {
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
-    /// The moving guest's pid, descriptors, umask and resource limits, to which home adds the working
-    /// directory and the user and group ids. The program, arguments and environment are omitted, because they
-    /// are transferred with the guest's memory.
+    /// The parameters for creating the guest's process on the target node. The source supplies the pid,
+    /// descriptors, umask and resource limits. Home adds the working directory and the user and group ids.
+    /// The program, arguments and environment are omitted, because they travel with the guest's memory.
     pub spawn: Spawn,
     /// Descriptors that are closed on `execve`.
     pub closed_on_execve: Vec<u32>,
@@ -119,8 +119,8 @@ pub struct MovedGuest {
     /// The guest's descriptors for files on which it may hold POSIX record locks. They are tracked because
     /// closing one of them releases the locks on its file.
     pub locked: Vec<u32>,
-    /// The parts of the guest's `SIGCHLD` disposition that matter to home's kernel: whether it is ignored,
-    /// and its flags.
+    /// Whether the guest ignores `SIGCHLD`, and its `sigaction` flags for that signal. Home's kernel needs
+    /// only these parts of the disposition.
     pub sigchld_disposition: (bool, u32),
     /// The guest may have requested a parent-death signal.
     pub death_signal: bool,

@@ -13,8 +13,8 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
-/// Age below which a process is expected to call `execve` or close its inherited descriptors soon. If a move
-/// is refused because such a process shares an open file with another process, the refusal is marked
+/// Age below which a process counts as just forked. Such a process will probably call `execve` or close its
+/// inherited descriptors soon. So if it prevents a move by sharing an open file, the error is marked
 /// temporary.
 const YOUNG_SECONDS: u64 = 2;
 
@@ -76,8 +76,8 @@ impl Info {
             .filter_map(|lock| lock.split_ascii_whitespace().nth(1))
     }
 
-    /// Returns the registrations of an epoll instance. Several can share a descriptor number, so each comes
-    /// with its index among the registrations for that number.
+    /// Returns the entries of an epoll instance's interest list, each with an index. Several entries can have
+    /// the same descriptor number; the index tells those apart, counting from 0.
     pub fn registrations(&self) -> Vec<(Registration, u32)> {
         let mut counts = std::collections::HashMap::new();
         // `5 events:       19 data:                5  pos:0 ino:61af sdev:7`
@@ -93,19 +93,19 @@ impl Info {
     }
 }
 
-/// Builds the error for a process that cannot be moved because of descriptor `number`. `row` gives the
-/// reason, and `link` is the descriptor's link target in `/proc`.
+/// Builds the error that refuses a move because of descriptor `number`. `row` describes the unsupported kind
+/// of state, and `link` is the descriptor's link target in `/proc`.
 pub fn refuse(row: Row, number: u32, link: &[u8]) -> Refusal {
     let link = String::from_utf8_lossy(link);
     Refusal::new(row.refusal(format_args!("descriptor {number} ({link})")))
 }
 
-/// A process that may share descriptors with the one being moved: its user-visible pid, and the id of one of
-/// its threads on this machine.
+/// Another process that may share descriptors with a migrating process. The first value is the pid to show in
+/// error messages. The second is the local id of any of its threads.
 pub type Other = (u32, i32);
 
-/// Builds the error for a process that cannot be moved because it shares an open file with another process.
-/// The error is marked temporary if either process has just been forked.
+/// Builds the error that refuses a move because two processes share an open file. The error is marked
+/// temporary if either process has just been forked.
 pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -> Refusal {
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
@@ -139,12 +139,12 @@ pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// Returns the interest list with which to recreate a moving process's epoll instance. The callback `sharer`
-/// finds another process that has the instance open.
+/// Returns the interest list of a migrating process's epoll instance. The callback `sharer` finds another
+/// process that has the instance open.
 ///
-/// Sharing the instance does not prevent a move if its descriptor has `FD_CLOEXEC`, because forked children,
-/// such as pool workers, often inherit one that they never use. The list then covers only the files that the
-/// moving process has open.
+/// A shared instance prevents the move, unless its descriptor has `FD_CLOEXEC`. The exception is for forked
+/// children, such as pool workers, which often inherit an instance and never use it. In that case, the result
+/// covers only the files that the migrating process has open.
 pub fn epoll_registrations(
     (tid, epoll): (i32, u32),
     sharer: impl FnOnce() -> Option<Other>,

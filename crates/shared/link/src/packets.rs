@@ -30,12 +30,12 @@ pub const HOLDER_SILENCE_MAX: Duration = Duration::from_secs(4);
 /// the work it was doing under a lock.
 pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 
-/// Forwards packets between the local `socket` and the network connection `stream` until either closes, then
-/// closes the other.
+/// Forwards packets in both directions between the local `socket` and the network connection `stream`. When
+/// one closes, so does the other.
 ///
-/// The remote end may be a lock server, which releases a client's lock when the connection closes. So after a
-/// failure, `stream` stays open until that server would have timed out or this process exits, giving the lock
-/// holder time to stop working.
+/// After a failure, closing `stream` is delayed. The peer may be a lock server, which releases a client's
+/// lock when the connection closes, and the lock holder needs time to stop working. The delay lasts until
+/// that server would have timed out, or until this process exits.
 pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duration) -> io::Result<()> {
     let (socket, is_lost) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
     let (sending, from, lost) = (Arc::clone(stream), Arc::clone(&socket), Arc::clone(&is_lost));

@@ -14,8 +14,8 @@ pub struct PiggybackFrames {
     pub changes: Vec<u8>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// Payload of a [`DirectMessages`](Kind::DirectMessages) frame, which tells home about `afield mail`
-    /// messages that guests have read directly from each other.
+    /// A report of mailbox messages that bypassed home, to send as a [`DirectMessages`](Kind::DirectMessages)
+    /// frame.
     pub passed: Vec<u8>,
 }
 
@@ -42,15 +42,15 @@ pub trait Piggyback: Send + Sync + fmt::Debug {
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 
-/// Callback that supplies cache invalidations to send immediately after a frame. It runs as soon as that
-/// frame's position in the sending order is fixed, and appends the payload of an
-/// [`Invalidate`](crate::frame::Kind::Invalidate) frame to its argument.
+/// Callback that supplies cache invalidations to send immediately after a frame. It runs once that frame has
+/// been queued or written, before any other frame can follow. It appends an
+/// [`Invalidate`](crate::frame::Kind::Invalidate) payload to the given buffer.
 pub type Trailer<'a> = dyn FnMut(&mut Vec<u8>) + 'a;
 
-/// Context for sending one of home's replies to a node. It is used to generate the cache invalidations that
-/// go just before and after the reply's frame.
+/// Inputs for generating the cache invalidations that accompany a reply from home. The invalidations are sent
+/// to the node just before and just after the reply.
 pub struct ReplyContext<'a> {
-    /// If the frame being sent carries a file's contents, that file's inode id. The id is passed to
+    /// The inode id of the file whose contents this reply carries, if any. The id is passed to
     /// [`Piggyback::piggyback`].
     pub file: Option<u64>,
     /// Callback that produces the cache invalidations to send to the node immediately after the frame being

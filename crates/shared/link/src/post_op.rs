@@ -19,7 +19,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::wire::WireError;
 
-/// Maximum number of inodes whose new attributes home appends to its reply to one modifying FUSE request.
+/// Maximum number of attribute records in one FUSE reply. After a request that modifies files, home appends
+/// the new attributes of the affected inodes to its reply.
 pub const RECORDS_MAX: usize = 3;
 
 /// Inode flag: home watches this directory's entries for changes, so the node may cache a removed name as a
@@ -39,8 +40,8 @@ pub const HAS_BIRTH_TIME: u32 = 8;
 /// Inode flag: the process that made the FUSE request has write permission on this directory. The node may
 /// cache this fact, because home sends an invalidation if the permission changes.
 pub const WRITABLE: u32 = 16;
-/// Inode flag: this directory's file system has ample free space. If [`EMPTY`] is also set, home knows no
-/// reason why creating a file there would fail, so the node may [report success without waiting for
+/// Inode flag: this directory's file system has ample free space. Together with [`EMPTY`], it means that home
+/// expects creating files in the directory to succeed. The node may then [report success without waiting for
 /// home](crate::deferred).
 pub const DEFERRABLE: u32 = 1 << 8;
 

@@ -92,8 +92,8 @@ pub enum Item<'a> {
     Listing {
         /// The directory's inode id.
         inode: u64,
-        /// Whether the directory listing carries the inode id and attributes of each cacheable entry, rather
-        /// than only names. If so, it increments the FUSE lookup count of each of those inodes.
+        /// Whether the listing includes inode ids and attributes as well as names. They are included only for
+        /// cacheable entries, and each such entry counts as one FUSE lookup of its inode.
         full: bool,
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],

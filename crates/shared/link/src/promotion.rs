@@ -1,5 +1,5 @@
-//! Descriptions of node-local kernel objects that are transferred to home because a guest passes them to an
-//! ordinary process there.
+//! Wire formats for moving kernel objects, such as pipes, from a node to home. An object must move when a
+//! guest passes its descriptor to an ordinary process at home.
 
 use serde::{Deserialize, Serialize};
 use zerocopy::little_endian::{U32, U64};
@@ -15,22 +15,23 @@ pub enum Kind {
     /// A pipe. In `ObjectSpec`, `ends` identifies the read and write ends and `value` is the capacity. The
     /// pipe's unread data follows the `ObjectSpec` in [chunks](pieces).
     Pipe = 1,
-    /// An `eventfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor, `value` is the count, and the
-    /// flags may include `EFD_SEMAPHORE`.
+    /// An `eventfd`. In `ObjectSpec`, `ends[0]` is the handle for the new descriptor, `value` is the counter,
+    /// and the flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty memfd that allows sealing. `ObjectSpec::ends[0]` is the handle for its descriptor, and its
-    /// name follows the `ObjectSpec` on the wire.
+    /// An empty memfd that allows sealing. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the
+    /// wire, the memfd's name follows the `ObjectSpec`.
     Memory = 3,
     /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and a [`Pair`] with their state
     /// is sent after the `ObjectSpec`.
     Pair = 4,
-    /// A timerfd. `ObjectSpec::ends[0]` identifies its descriptor, and a [`Timer`] with its state is sent
-    /// after the `ObjectSpec`.
+    /// A timerfd. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the wire, a [`Timer`]
+    /// follows the `ObjectSpec`.
     Timer = 5,
-    /// A `signalfd`. In `ObjectSpec`, `ends[0]` identifies its descriptor and `value` is its signal mask.
+    /// A `signalfd`. In `ObjectSpec`, `ends[0]` is the handle for the new descriptor and `value` is the
+    /// signal mask.
     Signals = 6,
-    /// An epoll instance. `ObjectSpec::ends[0]` identifies its descriptor, and one [`EpollEntry`] per watched
-    /// descriptor is sent after the `ObjectSpec`.
+    /// An epoll instance. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the wire, one
+    /// [`EpollEntry`] per watched descriptor follows the `ObjectSpec`.
     Epoll = 7,
 }
 
@@ -61,8 +62,8 @@ pub struct ObjectSpec {
     pub flags: [U32; 2],
     /// Padding; always zero.
     pub padding: U32,
-    /// The handle to assign to each end of the new pipe or socket pair; 0 for a closed end. Other objects use
-    /// only the first.
+    /// The handles (numeric ids) for the descriptors of the recreated object. A pipe or socket pair has one
+    /// per end, with 0 for a closed end. Other objects use only the first.
     pub ends: [U64; 2],
     /// A parameter that depends on the object's [`Kind`], such as a pipe's capacity or an eventfd's count.
     pub value: U64,
@@ -79,8 +80,8 @@ pub struct PairEnd {
     pub unread: Vec<Vec<u8>>,
     /// Directions that are shut down: [`SHUT_READING`], [`SHUT_WRITING`].
     pub shut: u8,
-    /// Whether the other socket of the pair was closed with unread data, so that the next system call on this
-    /// socket must fail.
+    /// Whether this socket has a pending error for its next system call. The kernel sets the error when the
+    /// peer socket is closed with unread data.
     pub broken: bool,
     /// The socket [`OPTIONS`](crate::sys::options::OPTIONS) that differ from their defaults, with their
     /// values.

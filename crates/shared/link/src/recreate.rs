@@ -48,14 +48,15 @@ pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<Create
     }))
 }
 
-/// Holds recreated kernel objects, such as pipes and socket pairs, until the descriptor for each end has been
-/// taken.
+/// Recreated kernel objects, such as pipes and socket pairs, by object id. Both ends are created at once but
+/// requested separately, so each descriptor is stored here until it is requested.
 #[derive(Debug, Default)]
 pub struct RecreatedObjects(HashMap<u64, CreatedEnds>);
 
 impl RecreatedObjects {
-    /// Takes the descriptor for one end of a recreated pipe, socket pair or similar kernel object. If
-    /// `making` is not empty, the object is first created from that encoded description.
+    /// Takes the descriptor for one end of a recreated pipe or similar kernel object. A non-empty `making` is
+    /// an encoded description, from which the object is created first. If `making` is empty, an earlier call
+    /// must have created the object.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {

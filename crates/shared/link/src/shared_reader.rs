@@ -22,7 +22,8 @@ use crate::stream::{LinkError, Reader};
 pub enum Next<T> {
     /// Read the next frame.
     More,
-    /// Return this value to the caller of `next`, and let another thread read the link meanwhile.
+    /// Stop reading in this thread and return the value from `next`. Another thread can read the link while
+    /// the caller handles the value.
     Leave(T),
     /// Stop reading, in all threads.
     Stop,
@@ -33,10 +34,11 @@ pub enum Next<T> {
 pub struct SharedReader {
     reader: Mutex<Reader>,
     epoll: OwnedFd,
-    /// Eventfd that wakes a thread to handle data that has already arrived.
+    /// Eventfd that wakes one of the threads waiting to read the link. It is needed because data that is
+    /// already buffered raises no epoll event.
     wake: OwnedFd,
-    /// Set when a thread is woken by input while another thread is reading the link. The reading thread then
-    /// checks for input once more.
+    /// Tells the thread that is reading the link to check for input once more. Another thread sets this when
+    /// it receives the wakeup for new input but cannot take the read lock.
     missed: AtomicBool,
     /// The peer has hung up. Readers must keep reading, because a single wakeup may cover both the last bytes
     /// and the end of stream.
@@ -89,8 +91,8 @@ impl SharedReader {
         }
     }
 
-    /// Passes the available frames from the locked `reader` to `each`. `signalled` means that a wakeup has
-    /// announced new data, so the socket must be read even if the previous read emptied it.
+    /// Reads the available frames and passes them to `each`. Normally the socket is not read again after a
+    /// read has emptied it. Set `signalled` after a wakeup for new data, to force a read.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,

@@ -9,8 +9,8 @@ use crate::wire::Descriptor;
 /// it.
 pub const ALIAS_PREFIX: &str = ".afield-removed-";
 
-/// Identifies memory or a file that moving processes share, by its device (major and minor) and inode number
-/// on the source machine.
+/// Identifies a memory object or file that migrating processes share. The values are its device (major,
+/// minor) and inode number on the source machine.
 pub type ObjectId = ((u32, u32), u64);
 
 /// Guests that share memory.
@@ -35,8 +35,8 @@ pub struct MemoryFile {
     /// The memfd's size, mode and seals. If several descriptors refer to the same memfd, this is `Some` for
     /// only one of them.
     pub attributes: Option<Attributes>,
-    /// If a process restored earlier already has this memfd open, its pid and descriptor number. The target
-    /// machine sets this field and reopens the memfd through that descriptor.
+    /// The pid and descriptor number through which to reopen this memfd. The target machine sets this if it
+    /// has already recreated the memfd for another restored process.
     pub origin: Option<(u32, u32)>,
 }
 
@@ -73,8 +73,7 @@ pub struct SharedDescriptors {
 }
 
 impl SharedDescriptors {
-    /// Adds these descriptors of shared memory and mapped files, with their close-on-exec flags, to the saved
-    /// state of a migrating guest.
+    /// Adds these descriptors and their close-on-exec flags to a migrating guest's saved state.
     pub fn add_to(self, guest: &mut MovedGuest) {
         guest.closed_on_execve.extend(self.closed_on_execve);
         guest.spawn.descriptors.extend(self.descriptors);

@@ -35,8 +35,8 @@ pub enum LinkError {
     /// impossible.
     #[error("{0}")]
     Dead(String),
-    /// The link can no longer send. Frames from the peer may still be unread, including its reason for
-    /// closing; the reading half delivers them before reporting the end.
+    /// The link can no longer send. Its reading half still delivers any unread frames before reporting that
+    /// the link has closed. Those frames may include the peer's reason for closing.
     #[error("the link is closed")]
     Unsendable,
     /// The transport failed.
@@ -304,8 +304,8 @@ struct WriterShared {
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Coalescer>,
-    /// The id of the last frame written, or [`NO_ID`] if it had none. Reset to 0 when the peer replies to
-    /// that frame, because on a socketpair the peer has then read all frames.
+    /// The id of the last frame written, or [`NO_ID`] if it had none. The peer's reply to that frame resets
+    /// this to 0. A socketpair preserves order, so 0 means that the peer has read every frame.
     last: AtomicU64,
 }
 
@@ -331,11 +331,10 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a frame of data for one process, immediately followed by any cache invalidations that the
-    /// callback in `answer` produces.
+    /// Writes a data frame, followed immediately by any cache invalidations from `answer`.
     ///
-    /// Later frames may overtake a large data frame. `stream` identifies the process, so that the bandwidth
-    /// for large frames can be shared evenly between processes.
+    /// If the frame is large, later frames may overtake it. `stream` identifies the receiving process, so
+    /// that processes get equal shares of the bandwidth for large frames.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -359,9 +358,10 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
 
-    /// Delays sending a frame for one millisecond or until the next write, so that it can [be
-    /// extended](Self::extend_held) with more data. Later frames do not overtake it. As with any frame in
-    /// flight, a later failure to send it is not reported.
+    /// Sends a frame after a short delay, so that it can still [be extended](Self::extend_held).
+    ///
+    /// The delay ends after one millisecond or at the next write, so later frames do not overtake this one.
+    /// If the delayed send fails, the caller gets no error, as with any frame in flight.
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
         match self.shared.held.hold(frame, |frame| self.write_held(&frame)) {
             Ok(()) => Ok(()),
@@ -404,8 +404,8 @@ impl Writer {
         let _ = self.shared.piggyback.set(piggyback);
     }
 
-    /// Sends the updates that would otherwise be piggybacked on the next frame. If that would block, returns
-    /// false and leaves them pending.
+    /// Sends pending updates, such as cache invalidations, without waiting for the next frame. If sending
+    /// would block, returns false and leaves the updates pending.
     pub fn try_flush_piggyback(&self) -> Result<bool, LinkError> {
         let Some(piggyback) = self.shared.piggyback.get() else {
             return Ok(true);
@@ -430,7 +430,8 @@ impl Writer {
         }
     }
 
-    /// Writes the piggybacked updates that must precede the next frame. The caller holds the write lock.
+    /// Writes pending updates, such as cache invalidations, ahead of the next frame. The caller must hold the
+    /// write lock.
     fn write_before(pair: &UnixStream, around: &FrameHooks<'_>) -> Result<(), LinkError> {
         for (kind, payload) in around.before().frames() {
             write_pair(pair, kind, 0, &[payload])?;
@@ -546,8 +547,8 @@ impl Writer {
     }
 }
 
-/// Returns whether later frames may overtake a data frame whose payload consists of `parts`. They may only if
-/// the payload is larger than `BULK_BYTES`.
+/// Decides whether later frames may overtake a data frame. They may only if its payload, `parts`, is larger
+/// than `BULK_BYTES`.
 fn data_class(stream: u32, parts: &[&[u8]]) -> Class {
     let length: usize = parts.iter().map(|part| part.len()).sum();
     match length > BULK_BYTES {
@@ -682,8 +683,8 @@ pub(crate) mod tests {
         assert!(matches!(reader.read_frame(), Err(LinkError::Closed)));
     }
 
-    /// A test source of cache invalidations. The link takes the stored bytes and sends them once, as an
-    /// invalidation message before its next frame.
+    /// A mock source of cache invalidations. The link sends the stored bytes once, as an invalidation message
+    /// ahead of the next frame.
     #[derive(Debug, Default)]
     struct TestPiggyback(Mutex<Vec<u8>>);
 

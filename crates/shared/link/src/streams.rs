@@ -37,11 +37,11 @@ pub const UNKNOWN: u32 = 4;
 pub struct Head {
     /// The handle that identifies the socket or pipe at home.
     pub handle: U64,
-    /// Frame id of the node's latest request for this socket or pipe, as seen by home when it built this
-    /// update. If the node has sent a later request, it ignores the update as stale.
+    /// Frame id of the last request that home had seen for this socket or pipe. If the node has since sent
+    /// another request, it ignores this update as stale.
     pub after: U64,
-    /// Limit on the cumulative [`cost`] of the writes to this socket or pipe that the node may send without
-    /// waiting for home's reply. With the [`OUTPUT`] flag, the limit applies to the bytes written instead.
+    /// How much the node may write to this socket or pipe without waiting for home. The limit applies to the
+    /// total [`cost`] of the writes or, with the [`OUTPUT`] flag, to their total bytes.
     pub limit: U64,
     /// The events (`POLL*`) that the socket or pipe at home is ready for.
     pub ready: U32,
@@ -56,30 +56,31 @@ pub struct Head {
 /// Flag: home's kernel reported an event on the socket or pipe, so guests that poll it must check it again.
 pub const EVENT: u32 = 8;
 
-/// Flag: home is holding back the socket's or pipe's incoming data instead of sending it ahead. None of it is
-/// in flight to the node.
+/// Flag: home has paused read-ahead for this socket or pipe. Incoming data stays at home, and none is in
+/// flight to the node.
 pub const WITHHELD: u32 = 16;
 
-/// Flag: this update from home carries a byte count instead of socket data, because the node is on home's
-/// machine and reads the socket directly.
+/// Flag: the node reads home's socket directly, because both are on the same machine.
 ///
-/// The count limits how much the node may read. It is the number of bytes unread at the last [`FULL_STATE`]
-/// update, plus those received since.
+/// Instead of data, home's update then carries a byte count that limits how much the node may read. The count
+/// is the bytes unread at the last [`FULL_STATE`] update, plus those received since.
 pub const DIRECT: u32 = 32;
 
 /// Flag: some of the guest's earlier writes have not reached home's kernel. A node on home's machine must not
-/// write to the socket directly, which would overtake them.
+/// write to the socket directly for now, because the new data would overtake those writes.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: this update from home is for a pipe, terminal or file that the job inherited for output. It only
-/// sets how much the node may write without waiting; for any other access, the node must ask home.
+/// Flag: this update from home only sets how much the node may write without waiting.
 ///
-/// If the node has no state for the pipe or terminal yet, the update's data is the `fstat` result of that
-/// pipe or terminal.
+/// It is used for output that a job inherited: a pipe, terminal or file. For any other access, the node must
+/// ask home. If the pipe or terminal is new to the node, the update also carries an `fstat` result as its
+/// data.
 pub const OUTPUT: u32 = 512;
 
-/// Sentinel by which a node on home's machine reports that it can no longer read a socket directly, so home
-/// must send it the data. It replaces the byte count in a `Consume` message.
+/// A special byte count in a `Consume` message, which ends direct reading of a socket.
+///
+/// A node on home's machine can read home's socket itself. The node sends this value when it no longer can,
+/// and home must then send it the incoming data.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
@@ -102,8 +103,8 @@ impl StreamUpdate<'_> {
     }
 }
 
-/// How an operation on a socket or pipe is ordered against buffered writes that have not reached home's
-/// kernel.
+/// Whether a socket or pipe operation must wait for the guest's earlier writes. Those writes may still be
+/// buffered on their way to home's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
     /// The operation on the socket or pipe may overtake the guest's buffered writes. Waiting for those writes
@@ -144,8 +145,8 @@ pub fn order_of(op: HandleOp) -> Order {
     }
 }
 
-/// Returns the flow-control credit that a write-behind of `bytes` consumes: an upper bound on its buffer
-/// space at home, including kernel overhead.
+/// Returns the flow-control credit needed to write `bytes` bytes without waiting for home. This is an upper
+/// bound on the buffer space that the write takes at home, including kernel overhead.
 pub fn cost(bytes: usize) -> u64 {
     const PACKET: u64 = 4096;
     let bytes = bytes as u64;

@@ -58,9 +58,10 @@ impl fmt::Display for Side {
     }
 }
 
-/// Builds the text with which a node refuses a home that speaks another protocol version: the node's afield
-/// version, then upgrade advice. The advice is for homes with the oldest afield releases, which print this
-/// text but no advice of their own.
+/// Builds a node's error message for a home with a different protocol version.
+///
+/// The message gives the node's afield version, then advice on upgrading. The advice is included because the
+/// oldest afield releases print the message without adding any.
 pub fn refusal(home_protocol: u32) -> String {
     let older = Side::Node.older(home_protocol);
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))

@@ -123,11 +123,11 @@ pub struct Welcome {
     pub name: String,
     /// Number of CPUs that guests may use.
     pub cpus: u32,
-    /// The node caches file contents, and wants home to append chunk hashes or inline data to open replies;
-    /// see [`contents`](crate::contents).
+    /// Whether the node caches file contents. If so, home adds a file's chunk hashes or data when it replies
+    /// to an open; see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// Number of home's file systems that the node presents to guests as separate devices, counted from the
-    /// start of home's mount list. It is at least 1, because the root file system is always included.
+    /// Number of home's file systems that guests on this node see as separate devices. They are the first
+    /// ones in home's mount list. The number is at least 1, because the root file system is always included.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -148,12 +148,11 @@ pub fn presentable(text: &str) -> String {
 /// The object behind an inherited descriptor, which determines what the guest gets on the node.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub enum Inherited {
-    /// A file that the deputy holds open with the status flags `flags`, and that the node refers to by
-    /// `handle`.
+    /// A file that the deputy holds open for the guest.
     ///
-    /// If `stream` is set, the file is a pipe, socket or terminal and has no offset. Otherwise it is a
-    /// regular file with the given current `size` and `offset`, and the guest shares the offset with
-    /// processes at home.
+    /// The node refers to the file by `handle`, and `flags` are its status flags. If `stream` is set, the
+    /// file is a pipe, socket or terminal and has no offset. Otherwise it is a regular file, and `size` and
+    /// `offset` are its current values. The guest shares that offset with processes at home.
     Handle {
         handle: u64,
         flags: u32,
@@ -169,9 +168,10 @@ pub enum Inherited {
     Device { name: String, flags: u32 },
     /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
-    /// One of home's files, held open by a [migrating](crate::migration) guest. The source machine sets the
-    /// field `node` to the file's ID in home's file server, and home fills in `path` and the inode number
-    /// `inode`. The target machine reopens the file by `path` if that path still names the same inode.
+    /// A file in home's file system that a [migrating](crate::migration) guest has open.
+    ///
+    /// The source machine sets `node`, the file's ID in home's file server. Home then fills in `path` and the
+    /// inode number `inode`. The target machine reopens `path`, provided that it still names the same inode.
     File {
         node: u64,
         path: Vec<u8>,
@@ -179,15 +179,14 @@ pub enum Inherited {
         flags: u32,
         offset: i64,
     },
-    /// A duplicate of the same process's descriptor `number`, which is lower than this descriptor's own
-    /// number.
+    /// A `dup` of an earlier descriptor of the same process. `number` is the original, and is lower than the
+    /// duplicate's number.
     Duplicate { number: u32 },
-    /// A pipe or similar object in the node's kernel, held only by the migrating guest. `spec` holds an
-    /// [`ObjectSpec`](crate::promotion::ObjectSpec) for recreating the object, followed by the object's
-    /// contents.
+    /// A pipe or similar object in the node's kernel, held only by the migrating guest.
     ///
-    /// Both ends of a pipe or socket pair have the same id in `object`, and `spec` is empty for the second
-    /// end.
+    /// The target recreates it from `spec`: an [`ObjectSpec`](crate::promotion::ObjectSpec), followed by the
+    /// object's contents. The two ends of a pipe or socket pair share the id `object`, and only the first end
+    /// has a non-empty `spec`.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Epoll {
@@ -198,13 +197,15 @@ pub enum Inherited {
     /// directory as a placeholder. The restored process then replaces that descriptor with the file named in
     /// its checkpoint image.
     Proc,
-    /// The socket on which a migrating guest's new process, created early for pre-copy, later receives the
-    /// guest's descriptors. The target node adds this entry itself; home never sends it.
+    /// A socket for delivering a migrating guest's descriptors to its new process.
+    ///
+    /// With pre-copy, the target node creates that process early and sends the descriptors later. The node
+    /// adds this socket itself; home never requests it.
     Channel,
     /// A migrating process's descriptor of shared memory, which the target recreates as a memfd.
     Memory(Box<crate::sharing::MemoryFile>),
-    /// A duplicate of descriptor `number` of process `pid`, which migrates together with this process and is
-    /// restored before it.
+    /// A duplicate of descriptor `number` in another process, `pid`. The two processes migrate together, and
+    /// `pid` is restored first.
     Borrowed { pid: u32, number: u32 },
 }
 
@@ -217,8 +218,8 @@ pub struct Descriptor {
     pub object: Inherited,
 }
 
-/// Overrides that keep the device numbers a guest sees stable across migrations: pairs of home's `st_dev` and
-/// the number to report instead.
+/// Maps home's `st_dev` values to the device numbers that a guest sees instead. This keeps the guest's device
+/// numbers from changing when it migrates.
 pub type DeviceNumbers = Vec<(u64, u64)>;
 
 /// Parameters for starting a guest.
@@ -256,8 +257,8 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// Selects the device numbers that `stat` reports in the guest. With `Some`, they are home's numbers,
-    /// apart from the listed overrides. With `None`, they may be the node's.
+    /// Selects the device numbers that `stat` reports in the guest. With `None`, the guest may see the node's
+    /// own numbers. With `Some`, it sees home's numbers, except those that this list maps to other values.
     pub devices: Option<DeviceNumbers>,
     /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,
@@ -321,8 +322,8 @@ pub struct CallHeader {
     pub result: U64,
 }
 
-/// Bit set in the handles that the node allocates for descriptors opened by guests. The node keeps them
-/// unique within a session.
+/// The bit that marks a file handle as allocated by the node. The node allocates handles for descriptors that
+/// guests open, and keeps them unique within a session.
 pub const NODE_HANDLE: u64 = 1 << 59;
 
 /// One memory argument of a forwarded call.
@@ -513,19 +514,21 @@ pub struct HandleHeader {
     /// The status flags of the guest's open file (`O_NONBLOCK`, `O_APPEND`), plus the [`tty_signals`] bits,
     /// which say whether the guest blocks or ignores `SIGTTIN` and `SIGTTOU`.
     pub flags: U32,
-    /// Offset of this file operation's data in the [memory](crate::sys) that home shares with a node on the
-    /// same machine. Valid only if `area_length` is not 0.
+    /// Offset of this file operation's data in shared [memory](crate::sys). Valid only if `area_length` is
+    /// not 0.
     ///
-    /// Reads, writes, and sends or receives of a single message can use that memory instead of carrying their
-    /// data in the frame.
+    /// If home and the node are on one machine, they can pass the data in that memory instead of in the
+    /// frame. This works for reads, for writes, and for sending or receiving a single message.
     pub area_offset: U32,
     /// Length of the operation's data buffer in the memory that home shares with a node on the same machine;
     /// 0 if that memory is not used.
     pub area_length: U32,
 }
 
-/// Bits of [`HandleHeader::flags`], above all open-file flags, for terminal operations. They carry the signal
-/// state that home's kernel needs to decide whether a background process may use its terminal.
+/// Flags that say whether a guest blocks or ignores `SIGTTIN` and `SIGTTOU`.
+///
+/// Home's kernel needs this to decide whether a background process may use its terminal. The flags occupy the
+/// top bits of [`HandleHeader::flags`], above all open-file flags.
 pub mod tty_signals {
     /// The guest that is accessing the terminal blocks or ignores `SIGTTIN`.
     pub const SIGTTIN_MASKED: u32 = 1 << 30;
@@ -550,9 +553,8 @@ pub struct HandleReply {
     /// Flags from [`reply_flags`] that accompany the result, such as whether the node must raise `SIGPIPE` in
     /// the guest.
     pub notes: U32,
-    /// Sequence number of the poll result in `ready`; it wraps around. The node uses it to identify the
-    /// deputy's newest poll result, because home's replies and readiness notifications can arrive out of
-    /// order.
+    /// A wrapping sequence number for the poll events in `ready`. Home reports poll events in both replies
+    /// and notifications, which can arrive out of order. This number tells the node which report is newest.
     pub poll_sequence: U32,
 }
 
@@ -568,9 +570,9 @@ pub struct DirectMessage {
 
 /// Flags that accompany the result in a [`HandleReply`].
 pub mod reply_flags {
-    /// Flag: the `ready` field of home's reply is valid and holds the current poll events of the deputy's
-    /// open file. If another [`WATCHED`] event occurs later, home notifies the node with the
-    /// [`ready`](crate::control::Node::ready) RPC.
+    /// Flag: the reply's `ready` field holds the current poll events of the deputy's file. If another
+    /// [`WATCHED`] event occurs later, home notifies the node with the [`ready`](crate::control::Node::ready)
+    /// RPC.
     pub const READY: u32 = 1;
     /// The deputy's write raised `SIGPIPE` at home, so the node must raise it in the guest.
     pub const PIPE_SIGNAL: u32 = 2;
@@ -579,8 +581,8 @@ pub mod reply_flags {
     pub const NO_RESTART: u32 = 4;
     /// The deputy's system call raised `SIGXFSZ` at home, so the node must raise it in the guest.
     pub const SIZE_SIGNAL: u32 = 8;
-    /// Set together with [`PIPE_SIGNAL`] if the failed write was to a socket. The guest then gets no
-    /// `SIGPIPE` if its system call has already written some data.
+    /// Flag: the write that raised [`PIPE_SIGNAL`] was to a socket. With a socket, the guest gets `SIGPIPE`
+    /// only if its system call has not yet written any data.
     pub const SOCKET: u32 = 16;
 
     /// The poll events that home watches for on a deputy's open file and reports to the node: `POLLIN`,

@@ -301,8 +301,8 @@ impl Client {
         self.interface.operation(operation).ok_or(CallError::Rejected)
     }
 
-    /// Returns the error with which all RPCs must fail if the client has no servers or every server has
-    /// refused it a session.
+    /// Returns an error if none of this client's RPCs can succeed. That is the case if the client has no
+    /// servers, or if all of them have refused it a session.
     fn permanent_error(&self) -> Option<CallError> {
         let mut why = None;
         for server in &self.servers {
@@ -361,8 +361,8 @@ impl Client {
         self.find_server(now, &order);
     }
 
-    /// Asks one of the servers in `order` for a session, unless the client is already waiting for a session
-    /// or has one with a responsive server.
+    /// Requests an RPC session from one of the servers in `order`. Does nothing if such a request is already
+    /// pending, or if the client has a session with a responsive server.
     fn find_server(&mut self, now: Time, order: &[usize]) {
         let asking = |server: &Server| match server.state {
             State::BindPending { .. } => true,

@@ -85,8 +85,8 @@ pub struct Endpoint<C> {
 
 struct Inner {
     server: Server,
-    /// A client state machine for each RPC interface that this side calls, with the interface's id on the
-    /// wire. The order is that of the `imports` passed to `new`.
+    /// The RPC clients for the peer's interfaces, each paired with that interface's wire id. They are in the
+    /// same order as the `imports` passed to `new`.
     imports: Vec<(u64, Client)>,
     continuations: HashMap<(usize, CallId), Continuation>,
     /// Cancellation flags of the requests being executed.
@@ -303,8 +303,8 @@ impl Inner {
         ended
     }
 
-    /// Dequeues the RPC messages that are waiting to be sent to the peer's interface with index `import`.
-    /// They are all the calling thread's own, because that thread holds the endpoint's lock.
+    /// Dequeues the outgoing RPC messages for the peer's interface with index `import`. The caller holds the
+    /// endpoint's lock, so no other thread can have queued any of them.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()

@@ -64,7 +64,7 @@ pub enum Envelope<'a> {
     Reply {
         /// The client's session id, copied from the RPC request that this reply answers.
         binding: Binding,
-        /// The sequence number of the RPC request that this reply answers.
+        /// The sequence number of the RPC request to cancel.
         number: u64,
         /// The RPC's marshalled result, or the reason why the server refused to execute the RPC.
         #[serde(borrow, serialize_with = "serialize_outcome")]
@@ -74,7 +74,7 @@ pub enum Envelope<'a> {
     Cancel {
         /// The session id under which the cancelled request was sent.
         binding: Binding,
-        /// The sequence number of the RPC request that this reply answers.
+        /// The sequence number of the RPC request to cancel.
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.

@@ -110,8 +110,8 @@ pub enum CallError {
     /// The server is at capacity. The call was not executed.
     #[error("the server has too many calls")]
     Busy,
-    /// Either the server did not understand the RPC and did not execute it, or the RPC's handler dropped its
-    /// `Answer` without sending a result.
+    /// The server rejected the RPC. Either it did not understand the request and executed nothing, or the
+    /// handler dropped its `Answer` without sending a result.
     #[error("the server did not understand the call")]
     Rejected,
     /// The RPC's result cannot be decoded.

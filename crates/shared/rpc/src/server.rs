@@ -67,8 +67,8 @@ struct BindingState {
     /// Number of requests in this client session that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Sequence numbers of the client's recent RPCs that have no reply, for detecting duplicates. On an
-    /// ordered transport, the `requests` field detects duplicates of the other RPCs.
+    /// Detects duplicates of the client's one-way RPCs by their sequence numbers. On an ordered transport,
+    /// the `requests` field does the same for RPCs that expect a reply.
     notices: Window,
     requests: Window,
     expires: Option<Time>,

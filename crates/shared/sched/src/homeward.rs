@@ -9,19 +9,21 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Minimum fraction of time spent waiting for home for a job to count as latency-bound. The rest is not all
-/// CPU time: on a busy machine, processes also wait for a CPU.
+/// Minimum fraction of its time that a latency-bound job spends waiting for home. The job need not be
+/// computing for the rest of the time: on a busy machine, processes also wait for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// Rate at which a job's accumulated round-trip wait decays while the job is not latency-bound, in seconds
-/// per second. A job migrates home once its accumulated wait reaches the cost of migrating.
+/// Rate at which a job's past waiting time is forgotten, in seconds per second.
+///
+/// A job migrates home once its waits for round trips add up to the cost of migrating. That total shrinks at
+/// this rate while the job is not latency-bound.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
 const WAIT_TO_CPU_RATIO_MIN: f64 = 2.0;
 
-/// Weight of a round trip caused by a cache miss when deciding whether to migrate a job home; other round
-/// trips have weight 1. Misses count less because a program has many at startup and none later.
+/// Weight of a cache miss in the decision to migrate a job home. Other round trips have weight 1. Misses
+/// count less because a program has many at startup and none later.
 const MISS_WEIGHT: f64 = 0.5;
 
 /// Base number of round trips assumed when estimating the cost of migrating a job home. Each process adds
@@ -29,7 +31,8 @@ const MISS_WEIGHT: f64 = 0.5;
 const MOVE_TRIPS: u32 = 12;
 const PROCESS_TRIPS: u32 = 3;
 
-/// Minimum time between two samples used to decide whether a job mostly waits for home.
+/// Minimum interval between two samples of a job's round trips and CPU time. The samples show whether the job
+/// mostly waits for home.
 const TIME_MIN: Duration = Duration::from_millis(50);
 
 /// Cumulative counters of all of a job's processes on their node.
@@ -58,12 +61,11 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Returns how long a job waited for home during a run of length `time` on a node, or `None` if the job
-    /// would not have run better at home.
+    /// Returns the job's time spent waiting for home, if the job would run better there.
     ///
-    /// Home counts as better if the wait is a large part of `time`, at least twice the job's CPU time, and at
-    /// least the cost of a migration. Waits for cache misses do not count, since the node's cache will be
-    /// warm next time.
+    /// `time` is how long the job ran on the node. The wait must be a large part of `time`, at least twice
+    /// the job's CPU time, and at least the cost of a migration. Cache misses do not count, since the node's
+    /// cache will be warm next time. Always `None` on a low-latency link.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
@@ -98,20 +100,20 @@ pub struct Loss {
 /// Tracks one job on a node to decide when it should migrate home.
 #[derive(Debug, Clone)]
 pub struct ReturnPolicy {
-    /// The time at which the job was last sampled, and the round-trip counts and CPU time in that sample.
+    /// The latest sample of the job: a timestamp, with its round-trip counts and CPU time.
     last: (Duration, JobCounters),
-    /// The time from which the job's waits for home are being added up, and the job's round-trip counts and
-    /// CPU time at that moment.
+    /// The starting point for measuring the job's waits for home. It holds a timestamp, and the job's
+    /// round-trip counts and CPU time at that moment.
     since: (Duration, JobCounters),
-    /// Seconds that the job has lost to round trips to home since the time in `since`. The job migrates home
-    /// once this loss reaches the estimated cost of migrating.
+    /// The job's accumulated waiting time for round trips, in seconds, counted from the sample `since`. The
+    /// job migrates home once this total reaches the estimated cost of migrating.
     lost: f64,
     returns: u32,
 }
 
 impl ReturnPolicy {
-    /// Round-trip time below which jobs are not migrated home. They lose little time waiting, and on a busy
-    /// machine such latency is hard to distinguish from none.
+    /// Minimum round-trip time at which a job is migrated home because of latency. On a faster link, jobs
+    /// lose little time waiting, and on a busy machine the latency is hard to distinguish from none.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(8);
 
     /// Starts tracking a job that begins on a node at `now`, after `returns` earlier attempts to migrate
@@ -138,8 +140,9 @@ impl ReturnPolicy {
         self.reset(now, done);
     }
 
-    /// Returns whether the job's round trips since the last sample took enough time that it may be
-    /// latency-bound. Only then does the caller need to measure the job's CPU time.
+    /// Returns whether the job may be latency-bound, judging only by its recent round trips. These are
+    /// counted since the last sample. If the result is false, the caller can skip measuring the job's CPU
+    /// time.
     pub fn may_be_latency_bound(&self, now: Duration, done: &JobCounters, round_trip: Duration) -> bool {
         let time = now.saturating_sub(self.last.0);
         let trips = done.since(&self.last.1).trips();

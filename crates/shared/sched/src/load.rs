@@ -24,7 +24,8 @@ pub struct Load {
     pub round_trip: Duration,
     /// Link bandwidth in bytes per second, if known.
     pub rate: Option<f64>,
-    /// Whether the machine refuses new programs, because its owner needs it or it is being drained.
+    /// Whether the machine refuses new programs. A machine does so while it is being drained or its owner
+    /// needs it.
     pub closed: bool,
 }
 
@@ -46,8 +47,10 @@ impl Load {
         }
     }
 
-    /// Estimates the CPUs busy with external work when this report is `age` old. The estimate decays towards
-    /// `usual`, the load of a typical machine.
+    /// Estimates how many CPUs are now busy with work that this planner did not place.
+    ///
+    /// As this load report's `age` grows, the estimate shifts from the reported value towards `usual`, the
+    /// load of a typical machine.
     pub(crate) fn busy_after(&self, age: Duration, usual: f64) -> f64 {
         // This runs for every node on every placement, so it must be cheap.
         let trust = HALF_LIFE.as_secs_f64() / (HALF_LIFE + age).as_secs_f64();

@@ -10,8 +10,8 @@ use crate::program::Key;
 /// Magic prefix of the file that records which nodes cache which input files.
 const FORMAT: &[u8] = b"afield inputs 1\n";
 
-/// Maximum number of files in each of the two maps, `recent` and `older`, that record which nodes cache a
-/// file.
+/// Maximum number of files per generation in the table of nodes' cached files. The table has two generations,
+/// `recent` and `older`.
 const GENERATION_FILES: usize = 8192;
 
 /// Maximum number of nodes that are recorded as caching any one file.
@@ -47,8 +47,8 @@ pub(crate) fn hash(name: &[u8]) -> u64 {
 /// A bounded table of the nodes that probably cache each file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileHolders {
-    /// Maps a file's path hash to the name hashes of the nodes that used the file, most recent last. When
-    /// this map is full, it replaces `older` and starts empty again.
+    /// The nodes that have used each file, most recent last. Files are identified by a hash of the path, and
+    /// nodes by a hash of the name. When this map is full, it replaces `older` and starts empty again.
     recent: HashMap<u64, Vec<u64>>,
     older: HashMap<u64, Vec<u64>>,
 }
@@ -88,9 +88,10 @@ impl FileHolders {
         held
     }
 
-    /// Records that the node running a program now caches the program's `files`, and forgets other nodes'
-    /// copies of its output files. `node` is the hash of the node's name, or `None` if the program runs at
-    /// home.
+    /// Records that a node now caches a program's input and output files.
+    ///
+    /// Other nodes' copies of the output files become stale, so they are forgotten. `node` is the hash of the
+    /// node's name, or `None` if the program runs at home.
     pub(crate) fn record(&mut self, files: &FileUse, node: Option<u64>) {
         for file in &files.outputs {
             self.take(*file);

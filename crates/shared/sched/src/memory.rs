@@ -5,8 +5,10 @@ pub fn reserve_bytes(total_bytes: u64) -> u64 {
     (total_bytes / 10).min(1 << 30)
 }
 
-/// Returns the free memory that a machine needs, above its memory pressure threshold, to accept a process of
-/// size `bytes`. This includes a 25% margin, so that a growing process is not evicted again at once.
+/// Returns how much spare memory a machine needs to accept a process of size `bytes`.
+///
+/// Only free memory above the machine's memory pressure threshold counts as spare. The result includes a 25%
+/// margin, so that a growing process is not evicted again at once.
 pub fn needed_bytes(bytes: u64) -> u64 {
     bytes.saturating_add(bytes / 4)
 }

@@ -124,34 +124,37 @@ pub struct Pins {
 /// Initial estimate of the overhead of starting a program on a node, excluding round trips.
 const START_COST: Duration = Duration::from_millis(25);
 
-/// A node is chosen only if a program's expected time there, multiplied by this factor, is less than its time
-/// at home by more than [`GAIN_MIN`].
+/// Minimum expected speedup for starting a program on a node instead of at home. The time on the node is
+/// multiplied by this factor, and must then still beat home by more than [`GAIN_MIN`].
 const GAIN_FACTOR: f64 = 1.15;
 
-/// Margin by which a program's expected time on a node, multiplied by [`GAIN_FACTOR`], must still beat its
-/// time at home for the node to be chosen.
+/// Minimum expected time saving for starting a program on a node instead of at home. The time on the node is
+/// multiplied by [`GAIN_FACTOR`] before the two are compared.
 const GAIN_MIN: Duration = Duration::from_millis(5);
 
 /// Factor by which the planner inflates a program's expected CPU time at home when the user prefers nodes.
 const HOME_PENALTY: f64 = 4.0;
 
-/// Expected CPU time from which a program counts as long-running. At home, such a program is assumed to
-/// occupy a whole CPU as soon as it starts.
+/// Minimum expected CPU time of a long-running program. At home, such a program is assumed to occupy a whole
+/// CPU as soon as it starts.
 const LONG: Duration = Duration::from_millis(30);
 
-/// A program that spawns others stays at home if its own CPU time is below this.
+/// Minimum CPU time for sending a program to a node if it spawns other programs. Only the program's own time
+/// counts. With less, the program stays at home so that its children can be distributed to nodes.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
-/// The load that a program with no recorded runs is at first assumed to put on home, in thousandths of a CPU.
+/// Initial estimate of an unknown program's load at home, in thousandths of a CPU. It applies to programs
+/// with no recorded runs.
 const UNKNOWN_SHARE: u32 = 500;
 
-/// Fraction of home's CPU capacity that must be in demand for home to count as saturated. While home is
-/// saturated, a program that uses at least [`COMPUTING_SHARE`] of a CPU, corrected for contention, is assumed
-/// to need a whole CPU.
+/// Ratio of CPU demand to CPU capacity at which home counts as saturated.
+///
+/// On a saturated machine, programs get less CPU time than they need. The planner therefore assumes that a
+/// program needs a whole CPU if its usage, corrected for contention, reaches [`COMPUTING_SHARE`].
 const SATURATION: f64 = 0.9;
 
-/// Minimum fraction of a CPU that a program must use to count as CPU-bound while home's CPUs are saturated.
-/// See [`SATURATION`].
+/// CPU usage at which a program counts as CPU-bound, as a fraction of one CPU. This threshold applies only
+/// while home's CPUs are saturated; see [`SATURATION`].
 const COMPUTING_SHARE: f64 = 0.3;
 
 /// Minimum time between two samples from which a program's CPU utilization is computed.
@@ -160,13 +163,16 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Lower bound on a node's overcommit limit: the number of extra compilers per CPU that the node may run when
-/// both it and home are full. The limit rises, up to one per CPU, for compilers that spend more time waiting
-/// for home.
+/// Base number of extra compilers per CPU that a fully busy node may accept.
+///
+/// Nodes are overcommitted like this when home is also fully busy. The limit rises, up to one per CPU, for
+/// compilers that spend more time waiting for home.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
-/// Bonus for a node that caches all of a program's input files, as a fraction of the program's compute time.
-/// It is added to the transfer time saved, so that cached inputs outweigh small differences in load.
+/// How strongly the planner prefers a node that caches a program's input files.
+///
+/// If all inputs are cached, the node is ranked as if it saved this fraction of the compute time, on top of
+/// the transfer time. Cached inputs thus outweigh small differences in load.
 const LOCALITY_BONUS: f64 = 0.1;
 
 /// Maximum number of tracked programs. Further programs are placed but not tracked.
@@ -185,8 +191,8 @@ struct Machine {
     /// Load of the programs placed on the machine, in thousandths of a CPU. On a node each program counts as
     /// a whole CPU.
     taken: u32,
-    /// The peak load of the programs placed on the machine since the last `take_peak_usage` call, in
-    /// thousandths of a CPU.
+    /// Peak load of the planner's programs on this machine, in thousandths of a CPU. Each call to
+    /// `take_peak_usage` starts a new measurement.
     taken_max: u32,
     /// Expected memory use of the programs placed on this machine since its last load report. It is
     /// subtracted from the reported free memory.
@@ -195,8 +201,8 @@ struct Machine {
     /// trips.
     start_seconds: Option<f64>,
 
-    /// The time since which the machine has had enough idle CPU for another program. `None` if the machine
-    /// had too little at the last check.
+    /// When the machine last became free to accept another program. `None` if it was too busy or refused
+    /// programs at the last check.
     free_since: Option<Duration>,
 }
 
@@ -212,8 +218,10 @@ struct TrackedProgram {
     executes: bool,
     /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// The CPU time that this run had used when the planner last raised the program's expected CPU time. The
-    /// planner raises that estimate again only after the run has used twice as much.
+    /// This run's CPU time at the last update of the program's profile.
+    ///
+    /// When a run takes longer than expected, the planner raises the estimate in the profile. It does so
+    /// again only after the run's CPU time has doubled.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,
@@ -225,11 +233,10 @@ struct TrackedProgram {
     /// The earliest time at which the program may migrate.
     cooldown_until: Duration,
     family: trees::Family,
-    /// The resource usage of the descendants that ran with the program on its node.
+    /// The resource usage of those of the program's descendants that ran on the same node.
     remote_descendants: RunUsage,
-    /// The program's last measured progress on its node: its CPU time including descendants, and how long it
-    /// had been running. Used to decide whether to start a second copy of a slow program; `None` if no copy
-    /// may be started.
+    /// The program's last measured progress, as (CPU time including descendants, elapsed time). If progress
+    /// on the node is slow, the planner may start a second copy elsewhere. `None` if no copy may be started.
     repeatable: Option<(Duration, Duration)>,
 }
 
@@ -328,8 +335,8 @@ impl Planner {
         machine.recent_memory = 0;
     }
 
-    /// Returns the peak number of CPUs that this planner's programs occupied on the machine `site` since the
-    /// last call. This lets the caller separate their load from that of home's other jobs.
+    /// Returns and resets the peak number of CPUs used by this planner's programs on `site`. The caller needs
+    /// this to tell its own job's load from that of home's other jobs.
     pub fn take_peak_usage(&mut self, site: Site) -> f64 {
         let machine = self.machine(site);
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
@@ -636,7 +643,8 @@ impl Planner {
     }
 }
 
-/// Returns whether a program must stay at home so that the programs it spawns can be distributed to nodes.
+/// Returns whether a program mainly spawns other programs, as `make` does. Such a program stays at home so
+/// that its children can be distributed to nodes.
 pub(crate) fn is_launcher(executes: bool, cpu: Duration) -> bool {
     executes && cpu < OWN_WORK_MIN
 }
@@ -670,10 +678,11 @@ impl Machine {
             - f64::from(self.taken) / 1000.0
     }
 
-    /// Returns the factor by which a program would be slowed if added to this node, which has no free CPU.
-    /// Returns `None` if the node already has enough programs to stay busy while some wait for home.
+    /// Estimates a new program's slowdown factor on this node when no CPU is free.
     ///
-    /// `waiting` is the ratio of the program's time waiting for home to its CPU time.
+    /// A node may run more programs than it has CPUs, to stay busy while some wait for home. Returns `None`
+    /// if the node already has enough of them. `waiting` is the new program's waiting time divided by its CPU
+    /// time.
     fn overcommitted_slowdown(&self, idle_cpus: f64, waiting: f64) -> Option<f64> {
         let programs = f64::from(self.taken) / 1000.0;
         let cpus = idle_cpus + programs;

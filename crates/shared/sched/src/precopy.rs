@@ -6,14 +6,15 @@ use std::time::Duration;
 /// Maximum number of pre-copy rounds in one migration, including the first round.
 const ROUNDS_MAX: u32 = 16;
 
-/// Limit on total pre-copy traffic, as a multiple of the first round's bytes. No round starts beyond it.
+/// Limit on total pre-copy traffic, as a multiple of the first round's bytes. Once the limit is reached, no
+/// further round starts.
 const TRAFFIC_FACTOR_MAX: u64 = 5;
 
 /// Minimum amount of dirty memory for which another pre-copy round is considered.
 const DIRTY_BYTES_MIN: u64 = 2 << 20;
 
-/// Minimum ratio of a pre-copy round's copying time to the short pause that starts the round. A smaller round
-/// is not worth the pause.
+/// Minimum ratio of copying time to pause time for a pre-copy round. Each round starts by briefly pausing the
+/// process, which is not worthwhile if there is little to copy.
 const GAIN_FACTOR: f64 = 3.0;
 
 /// The pre-copy rounds of one migration so far.
@@ -25,12 +26,12 @@ pub struct PrecopyRounds {
 }
 
 impl PrecopyRounds {
-    /// Records a pre-copy round that stopped the process for `pause` and then copied `bytes` in `time`.
-    /// Returns the range of dirty bytes for which another round is worthwhile, or `None` if pre-copy should
-    /// end.
+    /// Records a finished pre-copy round and returns the condition for running another.
     ///
-    /// Below that range, copying during the final pause is cheaper. Above it, the process dirties memory
-    /// about as fast as it is copied.
+    /// The round stopped the process for `pause`, then copied `bytes` in `time`. Another round is worthwhile
+    /// if the number of dirty bytes is in the returned range; `None` ends pre-copy. Below the range, copying
+    /// during the final pause is cheaper. Above it, the process dirties memory about as fast as the memory is
+    /// copied.
     pub fn record(&mut self, bytes: u64, time: Duration, pause: Duration) -> Option<RangeInclusive<u64>> {
         if self.count == 0 {
             self.first_bytes = bytes;

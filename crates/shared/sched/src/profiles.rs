@@ -8,22 +8,24 @@ use thiserror::Error;
 
 use crate::{CpuMatch, Program};
 
-/// Name of the flag for programs that used an instruction that a node's CPU lacks. A flag is stored as an
-/// empty profile under its own key, which leaves the file format unchanged.
+/// Name of the flag that marks a program as needing all of home's CPU features.
+///
+/// The flag is set when the program executes an instruction that its node's CPU lacks. Flags are stored as
+/// empty entries in the profile table, so they need no change to the file format.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
 /// Name of the flag that marks a program as sharing memory or IPC objects with other processes. The flag is
 /// keyed by program name, options and first operand, so marking one Python script does not mark all others.
 const SHARES: &str = "shares";
 
-/// Name of the profile entry that counts a program's completed runs at home. There is one such entry per
+/// Name of the counter of a program's completed runs at home. The profile table stores one such counter per
 /// program name.
 const HOME_RUNS: &str = "home runs";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
 const FORMAT: &[u8] = b"afield programs 2\n";
 
-/// Maximum number of profiles. The least recently used are evicted.
+/// Maximum number of stored resource usage profiles of programs. The least recently used are evicted.
 const PROFILES_MAX: usize = 8192;
 
 /// Approximate number of recent runs that the moving averages in a program's profile cover.
@@ -35,7 +37,7 @@ const UNKNOWN_CPU: Duration = Duration::from_millis(20);
 /// Assumed CPU time of a compiler without recorded runs, including its descendants.
 const UNKNOWN_COMPILER_CPU: Duration = Duration::from_millis(200);
 
-/// Assumed memory use of an unknown program.
+/// Memory use in bytes assumed for a program that has never been measured.
 const UNKNOWN_MEMORY: u64 = 64 << 20;
 
 /// Number of round trips to home assumed for a program that has never run on a node. The value assumes that
@@ -183,8 +185,10 @@ impl Profiles {
         stored
     }
 
-    /// Copies each program profile from `other`, unless this table's own profile covers at least as many
-    /// runs. Merging is needed when two jobs save their profiles to the same file.
+    /// Merges the program profiles of `other` into this table.
+    ///
+    /// If both tables have a profile, the one based on more runs is kept; this table wins a tie. Merging is
+    /// needed when two jobs save their profiles to the same file.
     pub fn merge(&mut self, other: Self) {
         for (key, theirs) in other.by_key {
             match self.by_key.get(&key) {
@@ -323,7 +327,8 @@ impl Profiles {
         self.change(program, |profile| profile.executes = true);
     }
 
-    /// Raises a program's expected CPU time based on an unfinished run that has already used `cpu`.
+    /// Raises a program's expected CPU time while the program is still running. `cpu` is the time used so
+    /// far; the run is assumed to need as much again.
     pub fn learn_at_least(&mut self, program: &Program, cpu: Duration) {
         // Assume that the program will run as long again.
         let least = 2.0 * cpu.as_secs_f32();

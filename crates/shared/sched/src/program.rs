@@ -8,8 +8,10 @@ const ARGUMENTS_MAX: usize = 64;
 /// Length to which program names are truncated.
 const NAME_BYTES_MAX: usize = 32;
 
-/// Number of profiles in which each run's resource usage is recorded. The most specific matches the program's
-/// name, options and first operand; the least specific matches only its name.
+/// Number of levels of detail at which a command is matched to past runs.
+///
+/// The most specific level compares the program's name, options and first operand; the least specific
+/// compares only the name. Each run's resource usage is recorded at every level.
 pub(crate) const LEVELS: usize = 3;
 
 /// The planner's identity for a program invocation: its name and three keys, from most to least specific.
@@ -35,8 +37,8 @@ pub struct Program {
     pub is_compiler: bool,
     /// The files that the command line names.
     pub files: FileUse,
-    /// Whether the program is treated like a compiler driver, whose recorded resource usage includes that of
-    /// its descendants.
+    /// Whether the program and its descendants are treated as one unit, as for `cc`. If so, the program's
+    /// recorded resource usage includes that of the descendants.
     pub(crate) is_driver: bool,
 }
 
@@ -52,8 +54,8 @@ pub fn is_compiler_name(name: &str) -> bool {
     )
 }
 
-/// How a machine's CPU compares with home's, ordered from the worst match to the best. A program that
-/// requires one level can run on any better one.
+/// How closely a machine's CPU matches home's. The variants are ordered from worst to best, and a program's
+/// requirement is the worst match that it accepts.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -112,14 +114,15 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// Returns the key under which the profile table stores the flag `fact`, such as "missed instruction".
-    /// All programs with the same name share this key.
+    /// Returns the profile table's key for a fact about all programs with this name. An example of `fact` is
+    /// "missed instruction", which marks programs that need all of home's CPU features.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
-    /// Returns the key under which the profile table stores the flag `fact`, such as "shares". Invocations
-    /// share this key if they have the same name, options and first operand (ignoring its digits).
+    /// Returns the profile table's key for a fact about this command, such as sharing memory. Commands get
+    /// the same key if they have the same program name, options and first operand. Digits in the operand are
+    /// ignored.
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
         Key(self.pattern).word(fact.as_bytes()).0
     }

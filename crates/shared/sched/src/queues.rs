@@ -74,8 +74,8 @@ fn take_out<Job>(jobs: &mut BTreeMap<Rank, Job>, is_it: impl Fn(&Job) -> bool) -
         .collect()
 }
 
-/// Two queues of programs that are waiting for capacity: one for those that must run at home, and one for
-/// those that can run anywhere.
+/// The run queues for programs that are waiting for a machine. One holds programs that must run at home; the
+/// other holds programs that can run anywhere.
 #[derive(Debug)]
 pub struct RunQueues<Job> {
     home: Queue<Job>,

@@ -36,7 +36,7 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// The interval at which to call [`round`](Self::round) to choose nodes to ask for their load.
+    /// How often to call [`round`](Self::round), which selects the nodes for the next load queries.
     pub const INTERVAL: Duration = Duration::from_millis(100);
 
     pub fn new(nodes: usize, seed: u64) -> Self {

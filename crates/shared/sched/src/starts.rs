@@ -1,5 +1,7 @@
-//! Records jobs that should start at home although the user names a node, because their last run there mostly
-//! waited for home.
+//! Remembers which jobs run better at home than on a given node.
+//!
+//! If a job mostly waited for round trips on a node, its next run starts at home, even if the user requests
+//! that node.
 
 use std::time::Duration;
 
@@ -14,8 +16,8 @@ const FORMAT: &[u8] = b"afield starts 1\n";
 /// Maximum number of jobs recorded as running better at home than on a node. The oldest are evicted.
 const STARTS_MAX: usize = 1024;
 
-/// A command that should start at home instead of on `node`, and how long its last run on that node waited
-/// for home.
+/// A command that should start at home instead of on `node`. `lost` is how long the command's last run on
+/// that node waited for home.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Start {
     key: u64,
@@ -23,12 +25,12 @@ struct Start {
     lost: Duration,
 }
 
-/// The jobs that start at home instead of on the requested node, because their last run there mostly waited
-/// for home.
+/// The jobs that should start at home even though the user requests a node. Each of them spent most of its
+/// last run on that node waiting for round trips to home.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HomeStarts {
-    /// One entry for each command and node for which the command should start at home instead, oldest entry
-    /// first.
+    /// The commands that should start at home, oldest first. A command has one entry for each node on which
+    /// it mostly waited for home.
     all: Vec<Start>,
 }
 
@@ -53,8 +55,8 @@ impl HomeStarts {
         stored
     }
 
-    /// Returns how long `program` waited for home when it last ran on `node`. `None` unless it should
-    /// therefore start at home.
+    /// Checks whether `program` should start at home instead of on `node`. If so, returns how long the
+    /// program's last run on that node waited for home.
     pub fn lost(&self, program: &Program, node: &str) -> Option<Duration> {
         let found = self.all.iter().find(|start| start.is_of(program, node));
         found.map(|start| start.lost)

@@ -20,7 +20,8 @@ const LOOKS: f64 = 0.25;
 /// Duration of a migration in seconds. The program keeps running for most of it.
 const MOVE: f64 = 0.4;
 
-/// Seconds between random changes in the CPU capacity that simulated external load leaves to home.
+/// Seconds between random changes in home's available CPU capacity. The changes simulate load from unrelated
+/// processes.
 const CROWDS: f64 = 2.0;
 
 /// CPU seconds of one assembler run.

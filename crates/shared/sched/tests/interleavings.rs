@@ -83,8 +83,8 @@ fn a_preempted_job_continues_before_a_new_one() {
     });
 }
 
-/// The two run queues have separate locks. The test uses one while `list` holds the other's lock, which would
-/// deadlock with a common lock.
+/// Locking one run queue does not block the other. The test dequeues from one queue while `list` holds the
+/// other's lock. With a shared lock, this would deadlock.
 #[test]
 fn one_locked_queue_does_not_block_the_other() {
     loom::model(|| {

@@ -254,8 +254,8 @@ impl Simulation {
     }
 }
 
-/// Returns how much worse the planner does than an omniscient scheduler (0.1 means 10% longer), in mean
-/// turnaround time and in time until the last job ends.
+/// Compares the planner with an omniscient scheduler. Returns the relative increase in mean turnaround time
+/// and in total time; 0.1 means that the planner takes 10% longer.
 fn loss(seed: u64, nodes: usize, bursts: usize) -> (f64, f64) {
     let (mean, last) = Simulation::new(seed, nodes, bursts).run(true);
     let (best_mean, best_last) = Simulation::new(seed, nodes, bursts).run(false);

@@ -8,7 +8,8 @@ use afield_link::migration::Refusal;
 
 use crate::sys::same_address_space;
 
-/// The system calls that start or end a `vfork`.
+/// The system calls that suggest a `vfork` is in progress. The parent waits in `vfork` or `clone` until the
+/// child executes a program or exits.
 const VFORK_CALLS: [i64; 5] = [
     libc::SYS_vfork,
     libc::SYS_clone,

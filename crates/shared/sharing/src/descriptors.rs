@@ -1,5 +1,7 @@
-//! Decides, at the source of a migration of processes that share memory, which descriptors move with them and
-//! which process sends which shared pages.
+//! Selects the descriptors and pages to send when processes that share memory migrate.
+//!
+//! This runs on the source machine. It decides which descriptors move with the processes, and which process
+//! sends each shared page.
 
 use std::fs::File;
 use std::io;
@@ -20,11 +22,11 @@ fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
 }
 
 impl Survey {
-    /// Returns the descriptors of shared memory and mapped files that migrate with process `pid`.
+    /// Selects which descriptors of shared memory and mapped files migrate with process `pid`.
     ///
-    /// The target reopens each file, which would drop its locks and give it a separate offset. A descriptor
-    /// therefore stays with the deputy if its file is locked, or if it shares its offset with a process that
-    /// stays behind.
+    /// The target reopens these files, and reopening preserves neither locks nor a shared offset. A
+    /// descriptor therefore stays with the deputy if the file is locked, or if a process that is not
+    /// migrating shares the offset.
     pub fn carried(&self, pid: u32) -> Vec<&OpenFile> {
         let is_carried = |file: &&OpenFile| {
             let is_bound = |user: &User| {
@@ -41,11 +43,14 @@ impl Survey {
         files.filter(is_carried).collect()
     }
 
-    /// Describes the descriptors that [migrate with](Self::carried) process `pid`, so that the target can
-    /// recreate them. `order` lists all processes that migrate together, in order of creation. `locate`
-    /// returns an ordinary file's inode ID and path, for its [`Inherited::File`] entry.
+    /// Describes a migrating process's descriptors of shared memory and mapped files.
+    ///
+    /// `files` are the descriptors that [migrate with](Self::carried) process `pid`; the target recreates
+    /// them from the result. `order` lists all processes that migrate together, in order of creation.
+    /// `locate` supplies the inode ID and path for each [`Inherited::File`] entry.
     ///
     /// # Errors
+    ///
     /// Fails if a memfd is locked or unreadable, or if `locate` fails.
     pub fn describe(
         &self,
@@ -92,9 +97,10 @@ impl Survey {
         Ok(described)
     }
 
-    /// Adjusts which pages are sent for process `pid`, so that memory shared by the migrating processes is
-    /// sent only once. If possible, that memory is read through a descriptor, which unlike a mapping covers
-    /// the whole memfd and reveals its holes.
+    /// Adjusts the pages to send for process `pid`, so that shared memory migrates only once.
+    ///
+    /// Shared memory is read through a descriptor if possible. Unlike a mapping, a descriptor covers the
+    /// whole memfd and reveals its holes.
     pub fn assign_pages(&self, (pid, order): (u32, &[u32]), image: &Image, pages: &mut Pages) {
         for file in self.user(pid).into_iter().flat_map(|user| &user.files) {
             if self.sender(order, file.object.id) == Some((pid, file.number)) {
@@ -132,8 +138,8 @@ impl Survey {
         pages.leave_out(&sent);
     }
 
-    /// Chooses the descriptor through which a migration reads the contents of the shared memfd `id`. Returns
-    /// the first pid in `order` that has the memfd open, and that process's descriptor number.
+    /// Chooses one descriptor from which to copy the shared memfd `id` during a migration. Returns (pid,
+    /// descriptor number) for the first process in `order` that has the memfd open.
     fn sender(&self, order: &[u32], id: ObjectId) -> Option<(u32, u32)> {
         self.first(order, |file| file.object.is_memory && file.object.id == id)
     }

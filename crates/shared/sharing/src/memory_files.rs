@@ -19,10 +19,13 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 pub struct MemoryFiles(HashMap<ObjectId, OwnedFd>);
 
 impl MemoryFiles {
-    /// Opens a new file description of the memfd for `file`, creating the memfd on first use. `proc` is the
+    /// Opens the memfd that replaces the shared memory `file` after a migration.
+    ///
+    /// The memfd is created on first use, and each call returns a new open file description. `proc` is the
     /// path of procfs, relative to `directory`.
     ///
     /// # Errors
+    ///
     /// Fails if a system call fails.
     pub fn open(
         &mut self,
@@ -59,8 +62,10 @@ pub fn borrow(pid: u32, number: u32) -> io::Result<OwnedFd> {
     Ok(pidfd_getfd(process, number, PidfdGetfdFlags::empty())?)
 }
 
-/// Describes the memfd to create for file `index` of a checkpoint image. Returns `None` unless that file is a
-/// memfd or anonymous memory mapped with `MAP_SHARED`.
+/// Describes the memfd needed to restore a migrating process's shared memory.
+///
+/// `index` selects one of the mapped files in the checkpoint `image`. Returns `None` unless that file is a
+/// memfd or anonymous memory, mapped with `MAP_SHARED`.
 pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
     let file = image.files.get(index).filter(|file| file.memory)?;
     let mut contents = image.mappings.iter().map(|mapping| &mapping.content);

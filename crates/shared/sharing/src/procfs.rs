@@ -62,8 +62,8 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns whether all processes that map this file or shared memory must migrate together because of
-    /// this mapping. False for a read-only mapping of an ordinary file, such as a font cache.
+    /// Returns whether this mapping forces all users of the mapped object to migrate together. False for a
+    /// read-only mapping of an ordinary file, such as a font cache.
     pub(crate) fn binds(&self) -> bool {
         self.is_writable || self.object.is_ipc()
     }
@@ -111,9 +111,9 @@ pub struct OpenFile {
     pub(crate) offset: i64,
     /// Whether the local kernel holds a file lock that was taken through this descriptor.
     pub(crate) is_locked: bool,
-    /// Whether the descriptor's file has the mapped file's device number, and not just its inode number. This
-    /// can be false even for the same file: on btrfs and overlayfs, `/proc/PID/maps` and `stat` report
-    /// different devices.
+    /// Whether this descriptor matches a mapped file by device number as well as inode number. This can be
+    /// false even for the same file: on btrfs and overlayfs, `/proc/PID/maps` and `stat` report different
+    /// devices.
     pub(crate) is_on_device: bool,
 }
 

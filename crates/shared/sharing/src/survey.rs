@@ -11,14 +11,15 @@ use crate::procfs::{self, Object, OpenFile, View};
 pub struct Process {
     /// The process's pid at home.
     pub pid: u32,
-    /// The process's id in the caller's `/proc`.
+    /// The id under which the process appears in the local `/proc`. It may differ from the process's pid at
+    /// home.
     pub tid: i32,
-    /// Whether the process may migrate along with those it shares memory with. False for afield's own
-    /// processes, which hold descriptors for guests.
+    /// Whether this process may be added to a migration because it shares memory. False for afield's own
+    /// processes, which only hold descriptors on behalf of guests.
     pub may_join: bool,
 }
 
-/// One process's shared mappings, and its descriptors of shared memory and mapped files.
+/// One process's use of shared memory and mapped files, through mappings and through descriptors.
 #[derive(Debug)]
 pub(crate) struct User {
     pub(crate) process: Process,
@@ -28,7 +29,8 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Returns the shared memory and mapped files whose other users must migrate together with this process.
+    /// Returns the shared memory and mapped files that this process uses. Any other process that uses one of
+    /// them must migrate together with this one.
     fn ties(&self) -> impl Iterator<Item = &Object> {
         let open = self
             .files
@@ -101,15 +103,15 @@ impl Survey {
         has_grown
     }
 
-    /// Returns the pids of the processes that must migrate together because they share memory. This includes
-    /// the `seeds` passed to `take`, if those processes were found.
+    /// Returns the pids of the processes that must migrate together because they share memory. The processes
+    /// originally chosen for migration (the `seeds` of `take`) are included, if they were found.
     pub fn members(&self) -> Vec<u32> {
         let members = self.users.iter().filter(|user| user.is_member);
         members.map(|user| user.process.pid).collect()
     }
 
-    /// Returns the shared memory and mapped files that force the processes to migrate together, without
-    /// duplicates.
+    /// Returns the shared memory and mapped files of the migrating processes, without duplicates. These
+    /// objects are the reason why the processes must migrate together.
     pub fn objects(&self) -> Vec<&Object> {
         let mut seen = HashSet::new();
         let members = self.users.iter().filter(|user| user.is_member);
@@ -119,15 +121,15 @@ impl Survey {
             .collect()
     }
 
-    /// Returns the descriptors that any examined process has for the mapped file or memfd `id`. A file on
+    /// Returns the descriptors of the mapped file or memfd `id`, across all examined processes. A file on
     /// another device may match by mistake if it has the same directory path and inode number.
     pub fn open_files(&self, id: ObjectId) -> impl Iterator<Item = &OpenFile> {
         let files = self.users.iter().flat_map(|user| &user.files);
         files.filter(move |file| file.object.id == id)
     }
 
-    /// Returns a process that shares memory with the migrating processes but cannot move with them, so that
-    /// it would be left with a separate copy.
+    /// Finds a process that shares memory with the migrating processes but cannot migrate. The migration
+    /// would leave that process with a separate copy of the memory.
     pub fn outsider(&self) -> Option<u32> {
         let objects = self.objects();
         let is_shared = |object: &Object| object.is_memory && objects.iter().any(|own| own.id == object.id);

@@ -18,8 +18,8 @@ use rustix::time::{ClockId, clock_gettime};
 /// Linkers put `.dynstr` near the start.
 const SEARCHED_BYTES: u64 = 4 << 20;
 
-/// The fields of `/proc/PID/stat` used to guess whether a process uses a System V IPC object. A deputy has
-/// the same values as its guest.
+/// A process's name, parent and age, from `/proc/PID/stat`. They help to guess whether the process uses a
+/// System V IPC object. A deputy has the same values as its guest.
 struct Stat {
     name: String,
     parent: u32,

@@ -28,8 +28,10 @@ pub fn decode(bytes: &[u8]) -> String {
         .collect()
 }
 
-/// Encodes an edited version of the text that [`decode`] returned for `original`. Unchanged lines keep their
-/// bytes, and new lines get the file's kind of line end. A UTF-16 file becomes UTF-8.
+/// Converts edited text back to the encoding of the file that it came from.
+///
+/// `original` is the file's old contents, as passed to [`decode`]. Unchanged lines keep their bytes, and new
+/// lines get the file's style of line ending. A UTF-16 file becomes UTF-8.
 pub fn encode(text: &str, original: &[u8]) -> Vec<u8> {
     let converted = from_utf16(original);
     let original = converted.as_deref().unwrap_or(original);

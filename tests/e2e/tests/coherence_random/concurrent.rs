@@ -1,13 +1,14 @@
-//! Generates concurrent programs that access files and exchange messages. For the consistency check, each
-//! access counts as a read or write of a register, which is one tracked piece of file state: a byte range, a
-//! size, a mode, a rename target, or the existence of a name.
+//! Generates concurrent test programs that access files and exchange messages.
+//!
+//! The consistency check models the files as a set of registers, and each access as a read or write of one. A
+//! register can be a byte range, a size, a mode, a rename target, or the existence of a name.
 
 use afield_e2e::Random;
 
 use super::order::{Event, INITIAL};
 
-/// The role of a worker's operation in the consistency check: a message sent or received, or a read or write
-/// of some file state.
+/// How the consistency check interprets a test process's operation. An operation can send or receive a
+/// message, or read or write file state such as a size.
 #[derive(Clone, Debug)]
 enum Meaning {
     Send(u64),
@@ -36,8 +37,8 @@ enum Meaning {
 /// The commands that one worker process runs, each with the rule for interpreting its reply.
 pub type Program = Vec<(String, Step)>;
 
-/// Says which file state an operation reads or writes, so that the worker's reply can be turned into an event
-/// for the consistency check.
+/// The rule for interpreting a test process's reply to one command. It turns the reply into an event for the
+/// consistency check, such as a read of a file's size.
 #[derive(Clone, Debug)]
 pub struct Step(Meaning);
 
@@ -172,7 +173,7 @@ fn operation(random: &mut Random, value: &mut u64, made: &mut Vec<String>) -> (S
     }
 }
 
-/// Returns the names of the new files that the workers' programs create.
+/// Returns the names of all files that the generated test programs create.
 pub fn names(programs: &[Program]) -> Vec<String> {
     let lines = programs.iter().flatten();
     lines

@@ -29,8 +29,8 @@ const STEPS: usize = 60;
 /// Number of working directory names that successive test runs use in rotation, so that paths are reused.
 const DIRECTORIES: u64 = 3;
 
-/// The machine and command channel of each worker process. The list covers home and both nodes, and every
-/// kind of channel: FIFO, poll, socket and signal.
+/// The test's worker processes, each as (machine, command channel). Together they cover home, both nodes, and
+/// every kind of channel: FIFO, poll, socket and signal.
 const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Poll),
@@ -40,8 +40,8 @@ const ALL: &[(Site, Channel)] = &[
     (Site::Home, Channel::Socket),
 ];
 
-/// The machine and command channel of each worker process in the concurrent tests. A worker gets all its
-/// commands at once, so only channels that can carry several lines are used.
+/// The worker processes of the concurrent tests, each as (machine, command channel). These tests send all
+/// commands at once, so each channel must be able to carry several lines.
 const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Fifo),
     (Site::Embedded, Channel::Fifo),

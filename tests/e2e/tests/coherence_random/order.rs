@@ -1,8 +1,10 @@
-//! Checks that the file state that processes read is consistent with the happens-before order.
+//! Checks the test processes' file reads against the happens-before order.
 //!
-//! Each process's events are in program order, a send precedes its receive, and a write precedes everything
-//! that follows a read of its value. A read may return any value except one known to be overwritten before
-//! the read began, or written only after the read ended.
+//! That order has three rules. Each process's events happen in program order. A send precedes its receive.
+//! Once a process has read a value, the write of that value precedes the process's later events.
+//!
+//! A read is wrong if its value is known to have been overwritten before the read began, or written only
+//! after the read ended. All other written or initial values are allowed.
 
 use std::collections::HashMap;
 
@@ -78,8 +80,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns the process and event index of the write that stored `value` in the file state named
-    /// `register`, if it is unique.
+    /// Finds the write that stored `value` in `register`, a piece of file state. Returns the write as
+    /// (process, event index), or `None` if the value has no unique source.
     fn source(&self, register: &str, value: u64) -> Option<(usize, usize)> {
         let mut writes = self
             .writes
@@ -92,8 +94,8 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns the events on which `event` directly depends, as (process, index): the send for a receive, or
-    /// the writes whose values a read returned.
+    /// Returns the direct causes of `event`, each as (process, event index). A receive is caused by the
+    /// matching send. A read is caused by the writes whose values it returned.
     fn causes(&self, event: &Event) -> Result<Vec<(usize, usize)>, String> {
         Ok(match event {
             Event::Receive(number) => {
@@ -153,13 +155,14 @@ impl<'a> History<'a> {
         }
     }
 
-    /// Returns whether event `index` of `process` is known to take effect before the event `later` begins.
+    /// Returns whether the first event is known to take effect before `later` begins. Each event is given as
+    /// a process and an index into that process's history.
     fn precedes(&self, (process, index): (usize, usize), later: (usize, usize)) -> bool {
         self.begins[later.0][later.1][process] > index
     }
 
-    /// Returns why the happens-before order forbids the event `reader` to read `value` from the file state
-    /// named `register`, or `None` if it allows that.
+    /// Checks one read against the happens-before order, and describes the violation if there is one. The
+    /// event `reader` got `value` from `register`, a piece of file state such as a size.
     fn read_violation(&self, reader: (usize, usize), register: &str, value: u64) -> Option<String> {
         let none = Vec::new();
         let writes = self.writes.get(register).unwrap_or(&none);

@@ -160,7 +160,8 @@ pub fn whole(number: u64, kind: Kind, payload: &[u8]) -> Vec<u8> {
     piece(number, FIRST | LAST, 0, &[&head, payload].concat())
 }
 
-/// Returns protocol violations to send after the link's first data record, each with its expected error text.
+/// Returns byte sequences that violate the link protocol, each with its expected error text. Send one only
+/// after the link's first data record.
 pub fn attacks() -> Vec<(&'static str, Vec<u8>)> {
     let both = FIRST | LAST;
     vec![

@@ -103,8 +103,10 @@ fn stopping_the_agent_withdraws_the_request() {
     });
 }
 
-/// Checks that a job migrates home and the Slurm allocation ends when `notice` warns the node of termination,
-/// and that the next job gets a new allocation.
+/// Tests a node's shutdown at the end of its Slurm allocation.
+///
+/// `notice` sends the node the termination warning. The running job must then migrate home, the allocation
+/// must end, and the next job must get a new one.
 fn drains(notice: impl FnOnce(&Arena)) {
     with_cluster(|arena| {
         touch(arena, "grant");

@@ -6,8 +6,10 @@ mod workloads;
 
 use afield_e2e::{Arena, Case, Mode, Place, need};
 
-/// Shell functions for all scripts. `job` runs a command with the layers in `$LAYERS`, or natively if `$AF`
-/// is empty. `state` prints everything about the working directory that a change would alter.
+/// Shell functions for the storage tests.
+///
+/// `job` runs a command with the `afield run` options in `$LAYERS`, or natively if `$AF` is empty. `state`
+/// prints the metadata of all files in the working directory, so that a test can detect any change.
 const PRELUDE: &str = r#"
 set -eEu
 # The message differs between the two runs of a case, so that failing in both does not pass.

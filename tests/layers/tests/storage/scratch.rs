@@ -131,8 +131,8 @@ fn a_user_can_try_an_installation() {
     transcript(EMBEDDED_USER, &[], script, expected);
 }
 
-/// `afield changes --keep` can be repeated after a crash. The test kills it before each system call that
-/// changes a file, in turn.
+/// `afield changes --keep` can be run again after a crash. Each round of the test kills the command at a
+/// different file-changing system call.
 #[test]
 fn keep_is_repeatable_after_a_crash() {
     let script = r#"

@@ -37,8 +37,8 @@ impl Workload {
         )
     }
 
-    /// Builds a case that runs the job under `--encrypt` and the extra `afield run` options in `more`, then
-    /// decrypts the result.
+    /// Builds a case that runs this workload under `--encrypt` and decrypts the result. `more` holds
+    /// additional options for `afield run`.
     fn encrypted(&self, more: &str) -> Case {
         let script = r#"
             if [ -n "$AF" ]; then initialize vault; else mkdir vault; fi

@@ -37,8 +37,8 @@ const SECRET: &str = "not-for-the-node";
 /// Home's RPCs for `afield mail`, which a node configured with `restrict = true` may not call.
 const FORBIDDEN_PROCEDURES: [&str; 5] = ["lent", "give_up", "returned", "mark", "part"];
 
-/// A home with a job on the test node. `work` is writable, `home/shared` is readable, and `home/private` and
-/// `work/sub/key` are hidden.
+/// A test fixture in which a real home runs a job on a mock node. A restricted node may write `work` and read
+/// `home/shared`; `home/private` and `work/sub/key` are hidden from it.
 struct Scene {
     node: TestNode,
     job: Running,
@@ -179,8 +179,8 @@ impl Scene {
     }
 }
 
-/// Makes requests that a restricted node must be denied, but that succeed without restrictions. Returns each
-/// request's source text and reply.
+/// Sends home a series of requests that only an unrestricted node may make. Returns each reply, labelled with
+/// the Rust expression that made the request.
 fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     macro_rules! replies {
         ($($request:expr;)*) => { vec![$((stringify!($request), $request)),*] };
@@ -299,8 +299,8 @@ fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     }
 }
 
-/// The requests that a restricted node is denied succeed without the restriction. This shows that they do not
-/// fail merely because they are malformed.
+/// Home fulfils the test's forbidden requests if the node is not restricted. This is the control case: it
+/// shows that the requests are not denied merely for being malformed.
 #[test]
 fn an_unrestricted_home_fulfils_the_requests() {
     let mut scene = Scene::new(false);
@@ -419,8 +419,8 @@ fn send_every_call(s: &mut Scene) {
     }
 }
 
-/// Calls each procedure that a restricted node may use, naming an unrelated process at home as if it were the
-/// node's guest.
+/// Calls each of home's RPCs that a restricted node may use. Instead of a guest's pid, the calls pass the pid
+/// of an unrelated process at home.
 fn call_every_procedure(s: &mut Scene) {
     let (home, own, pid) = (&s.node.home, s.node.pid, s.bystander.pid() as u32);
     let mut pending = Vec::<Box<dyn std::any::Any>>::new();
@@ -528,9 +528,10 @@ fn syncing_is_allowed_and_changes_nothing() {
     scene.finish(0);
 }
 
-/// When a program fails to start on the node, the deputy's retry must also go to the node and not execute the
-/// program at home. The retry comes from a guest's pid, so home could mistake it for a nested `afield run`,
-/// which executes its program directly.
+/// After a failed start on the node, the deputy's retry must not run at home.
+///
+/// The retry comes from a guest's pid, so home could mistake it for a nested `afield run`. A nested run
+/// executes its program directly instead of sending it to a node.
 #[test]
 fn a_deputy_that_starts_again_does_not_execute_the_program() {
     let mut scene = Scene::before_start(true, &["./script"]);
@@ -553,8 +554,10 @@ fn a_deputy_that_starts_again_does_not_execute_the_program() {
     scene.finish(7);
 }
 
-/// A job that is retried after a restricted node disconnects keeps that node's file access restrictions. This
-/// holds even if the job never started on the node, because the node could have modified the program's file.
+/// A job keeps its node's file access restrictions when it is retried elsewhere.
+///
+/// Here the restricted node disconnects without having started the job. The restrictions must still apply,
+/// because the node could have modified the program's file.
 #[test]
 fn a_job_that_the_node_never_started_keeps_the_grant() {
     let mut scene = Scene::before_start(true, &["--retry=1", "cat", "link/file"]);

@@ -11,9 +11,11 @@ use afield_link::wire::{Descriptor, Inherited};
 
 use super::Scene;
 
-/// Runs `afield move PID home` against a mock node, which sends `image` as its guest's checkpoint and `file`
-/// as an open descriptor. Returns whether home got as far as creating the process and requesting its memory.
-/// The migration always fails, because the mock node sends malformed memory.
+/// Returns whether home accepts a guest's state from a mock node during a migration.
+///
+/// The test runs `afield move PID home`, and the node sends `image` as the checkpoint and `file` as an open
+/// descriptor. The state counts as accepted if home creates the process and requests its memory. The
+/// migration then fails anyway, because the node sends malformed memory.
 fn arrives(scene: &mut Scene, image: &Image, file: Inherited) -> bool {
     let (node, mut is_created) = (&mut scene.node, false);
     let mut spawn = node.spawn.clone().unwrap();

@@ -17,7 +17,8 @@ echo 'int main() {}' > main.$SUFFIX
 printf 'out/program: out/a.o out/b.o out/c.o out/d.o out/main.o\n\t$(CC) -o $@ $^\n' > Makefile
 printf 'out/%%.o: %%.%s\n\t$(CC) -O2 -MD $(PIPE) -c -o $@ $<\nout/a.o: PIPE = -pipe\n' $SUFFIX >> Makefile"#;
 
-/// Generates a chain of crates, each of which cargo starts while the previous one is still being compiled.
+/// Script that generates a Cargo project in which each crate depends on the previous one. Cargo starts
+/// compiling each crate before the previous one has finished.
 const CARGO_PROJECT: &str = r#"mkdir p; cd p; previous=
 for c in a b c .; do
     mkdir -p $c/src
@@ -28,9 +29,11 @@ for c in a b c .; do
 done
 rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; echo '[workspace]' >> Cargo.toml"#;
 
-/// Repeats the command `build` while making nodes fail, until enough programs have been lost with their node.
-/// Each element of `sent` names the programs that one repetition runs on nodes. The output `files`, given
-/// relative to the project, must match those of a native build.
+/// Checks that a build produces the same files as natively despite node failures.
+///
+/// The command `build` is repeated until the failures have hit enough programs. Each repetition picks a
+/// random element of `sent`, which names the programs to run on nodes. `files` lists the outputs to compare,
+/// relative to the project.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
     // The Rust toolchain is in the home directory of the user who runs the tests.
     let user = !build.contains("cargo") && rustix::process::geteuid().is_root();

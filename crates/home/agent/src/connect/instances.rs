@@ -23,9 +23,9 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
-    /// The target node of each job that needs devices and is still starting. Such a job needs its own
-    /// allocation from a launcher such as `srun`, which may block until home closes another connection to
-    /// that node.
+    /// The nodes on which jobs with devices are starting, one entry per job. Such a job needs its own
+    /// allocation from a launcher such as `srun`. The launcher may block until home closes another connection
+    /// to that node.
     allocating: Mutex<Vec<Shell>>,
 }
 
@@ -35,8 +35,8 @@ pub struct Instances {
 pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
-    /// Whether the job that reserved the node needs devices, and so has an entry in [`Instances::allocating`]
-    /// to remove on drop.
+    /// Whether dropping this reservation must remove an entry from [`Instances::allocating`]. Only jobs that
+    /// need devices have such an entry.
     is_allocating: bool,
 }
 
@@ -59,8 +59,9 @@ impl Drop for Reservation<'_> {
 }
 
 impl Instances {
-    /// If a job's target is a launch command that provides several nodes, picks the node with the fewest
-    /// processes. The returned reservation keeps the node from being released as idle.
+    /// Reserves a node for a job that targets a launch command, such as `srun`. If the command provides
+    /// several nodes, picks the one with the fewest processes. The reservation keeps the node from being
+    /// released as idle.
     pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
@@ -87,8 +88,8 @@ impl Instances {
         Some(reservation)
     }
 
-    /// Closes idle connections to each node on which a job that needs devices is starting. This frees their
-    /// batch system allocations, for which the job may be waiting.
+    /// Closes idle node connections that may block a starting job's batch allocation. A job that needs
+    /// devices gets its own allocation, and may have to wait until others on the same node are freed.
     fn release_allocations(&self, slots: &Slots) {
         let allocating = lock(&self.allocating).clone();
         let unused: Vec<_> = lock(slots)

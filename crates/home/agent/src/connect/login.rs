@@ -97,9 +97,9 @@ impl Agent {
     }
 }
 
-/// Returns whether the error message `why` from a failed reconnect suggests that the node no longer exists,
-/// rather than a network outage. Matches on the text, because ssh and launch commands report the difference
-/// in no other way.
+/// Guesses whether a reconnect failed because the node no longer exists. Returns `false` if the error message
+/// `why` suggests a network outage instead. ssh and launch commands reveal the difference only in their
+/// message text.
 fn suggests_gone(place: &Place, why: &str) -> bool {
     const OUTAGE: [&str; 7] = [
         "timed out",
@@ -182,10 +182,10 @@ impl Running {
     }
 }
 
-/// Sends `SIGTERM` to a launch command, such as `srun`, that has not yet reached its node, and waits a
-/// limited time for it to exit. `SIGKILL` would leave the job of `srun` in the batch queue.
+/// Cancels a launch command, such as `srun`, that has not yet reached its node. Sends `SIGTERM` and waits a
+/// limited time for the command to exit. `SIGKILL` would leave the job of `srun` in the batch queue.
 ///
-/// `pid` is also the command's process group id, and stays valid because the command is not reaped before
+/// `pid` is also the command's process group id. It stays valid because the command is not reaped before
 /// [`Event::EndLogin`].
 fn terminate(pid: u32) {
     if let Some(pid) = Pid::from_raw(pid as i32)

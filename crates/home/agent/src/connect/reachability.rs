@@ -23,13 +23,12 @@ const DOWN_MAX: Duration = Duration::from_secs(2);
 /// reply.
 const SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Time without data from a node after which the outage is reported even to jobs whose standard error is not
-/// a terminal. It is longer than a routine reconnect takes, so that reconnects leave no message in a job's
-/// output.
+/// How long a node must be silent before jobs without a terminal report the outage. The report goes to
+/// standard error. Routine reconnects take less time, so they leave no message in a job's redirected output.
 const LONG_SILENCE: Duration = Duration::from_secs(10);
 
-/// Maximum number of recently forwarded signals that home remembers, so that it can handle them itself if the
-/// node turns out to be unreachable.
+/// Maximum number of recently forwarded signals that home remembers. If the node turns out to be unreachable,
+/// home handles these signals itself.
 const SIGNALS_MAX: usize = 64;
 
 /// Tracks whether a node is reachable.
@@ -135,8 +134,8 @@ pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> 
     }
 }
 
-/// Sends a notice about the node's reachability to the first deputy of each job on that node, to be printed.
-/// Skips jobs that would restart on another machine, since they print their own notice.
+/// Tells the node's jobs about a change in the node's reachability. The deputy of each job's first process
+/// prints the message. Skips jobs that would restart on another machine, since they print their own message.
 fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(), SessionError> {
     for deputy in session.all_deputies().iter().filter(|deputy| {
         deputy.pid == deputy.job && !crate::recovery::is_recoverable(session, &deputy.job_record)
@@ -146,8 +145,9 @@ fn notify_jobs(session: &Session, message: impl Fn(u32) -> ToDeputy) -> Result<(
     Ok(())
 }
 
-/// Applies the default action of a terminating or stopping signal to a deputy if its guest's node is
-/// unreachable. Returns `false` if the caller must forward the signal to the guest instead.
+/// Handles a terminating or stopping signal at home if the guest's node is unreachable. The signal's default
+/// action is then applied to the deputy. Returns `false` if the caller must forward the signal to the guest
+/// instead.
 pub(crate) fn handle_signal_if_unreachable(
     session: &Session,
     deputy: &Arc<DeputyEntry>,

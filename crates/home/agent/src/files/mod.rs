@@ -1,5 +1,5 @@
-//! File operations that involve processes: locks, running executables and prefetch.
-//! [`afield_export`] serves all other file requests.
+//! Handles file locks, prefetching and the write protection of running executables. These need per-process
+//! state; [`afield_export`] serves all other file requests.
 
 pub(crate) mod prefetch;
 pub(crate) mod record_locks;

@@ -1,4 +1,5 @@
-//! Decides when, and for which program, home sends a node the replies to predicted file requests.
+//! Decides when, and for which program, to prefetch files to a node. Home predicts the program's FUSE
+//! requests and sends the replies in advance.
 
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -23,8 +24,8 @@ const OPENED_MAX: usize = 16;
 pub struct ProgramTracker {
     /// The program that the guest is running, if home knows it.
     now: Option<Program>,
-    /// The program that the guest is about to run: the first file that the node has opened for execution
-    /// since the guest's last completed `execve`.
+    /// The program that the guest's current `execve` is loading. Home assumes that this is the first file
+    /// opened for execution since the last completed `execve`.
     opened: Option<Program>,
     count: usize,
 }
@@ -54,8 +55,8 @@ impl ProgramTracker {
     }
 }
 
-/// Predicts a guest's next FUSE requests from its current `request`, and sends the node replies to the
-/// predicted requests in advance. Called before home sends `reply`, the reply to the current request.
+/// Prefetches the replies to a guest's likely next FUSE requests. The prediction is based on the current
+/// `request` and its `reply`. Called before home sends that reply to the node.
 pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
     let deputy = session.deputy(requester_pid(request));
     let program = session.files.executed(request, reply);

@@ -259,8 +259,9 @@ fn begin_record_lock(
     session.send_message(deputy, id, &message, is_new.then_some(descriptor))
 }
 
-/// Records which deputy or thread the file lock request `id` now waits for, replacing its initial state
-/// `Beginning`. If the request was cancelled meanwhile, removes it and returns `true`.
+/// Changes the state of file lock request `id` from `Beginning` to `waiting`. The new state names the deputy
+/// or thread that executes the request. If the request was cancelled meanwhile, removes it instead and
+/// returns `true`.
 fn replace_beginning(session: &Session, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
     if let Some(Outstanding::File(PendingLock::Beginning(true))) = session.pending.remove(id) {
         return Ok(true);
@@ -325,8 +326,8 @@ pub(crate) fn finish_lock(
     }
 }
 
-/// Sends the reply to FUSE flush request `id`, which was held back until the deputy had released its
-/// record locks on the closed file.
+/// Sends the deferred reply to FUSE flush request `id`. Closing a file releases the process's record locks on
+/// it, so the reply waits until the deputy has released them.
 pub(crate) fn finish_unlock(session: &Session, id: u64) -> Result<(), SessionError> {
     match session.pending.remove(id) {
         Some(Outstanding::File(PendingLock::Flush { reply, .. })) => reply_file(session, id, &reply),
@@ -334,8 +335,8 @@ pub(crate) fn finish_unlock(session: &Session, id: u64) -> Result<(), SessionErr
     }
 }
 
-/// Completes a node's pending file lock or unlock request after the deputy executing it has exited. A lock
-/// request fails with `errno`.
+/// Completes a pending file lock or unlock request whose deputy has exited. A lock request fails with
+/// `errno`.
 pub(crate) fn finish_waiting(
     session: &Session,
     id: u64,

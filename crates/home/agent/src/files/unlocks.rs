@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use afield_home_sys::thread::lock;
 
-/// Maximum time that a node's request waits for deputies to release record locks that their guests have
-/// unlocked. A limit is needed because a stopped deputy releases its lock only when it continues.
+/// Maximum time that a node's request waits for pending record lock releases. A guest unlocks without
+/// waiting, and its deputy releases the lock later. The limit is needed because a stopped deputy cannot do so
+/// until it is continued.
 const WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// Tracks the POSIX record locks that guests have unlocked but their deputies have yet to release.
@@ -26,8 +27,7 @@ pub(crate) struct Unlocks {
 }
 
 impl Unlocks {
-    /// Records that request `id`, which asks `deputy` to release a file lock, is about to be sent and counts
-    /// as outstanding.
+    /// Registers unlock request `id` as pending. Call this before sending the request to `deputy`.
     pub fn expect(&self, id: u64, deputy: u32) {
         let mut pending = lock(&self.pending);
         pending.insert(id, deputy);
@@ -43,9 +43,11 @@ impl Unlocks {
         self.changed.notify_all();
     }
 
-    /// Delays a request from the node until deputies have released the record locks that their guests have
-    /// unlocked. `asked` returns the pid of the deputy that the request is for. That deputy's own unlocks are
-    /// not awaited, since it handles messages in order.
+    /// Delays a node's request until pending record lock releases have completed. A guest unlocks without
+    /// waiting, and its deputy releases the lock later.
+    ///
+    /// `asked` returns the pid of the deputy that will execute the delayed request. That deputy's own
+    /// releases are not awaited, since it handles messages in order.
     pub fn settle(&self, asked: impl FnOnce() -> Option<u32>) {
         if self.count.load(Ordering::Acquire) == 0 {
             return;

@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, Weak};
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 
-/// The stopped processes that keep guests' executables busy at home, so that writes fail with `ETXTBSY`.
-/// Keyed by device and inode.
+/// The write-protected executables of running guests, by device and inode. For each file, home keeps a
+/// stopped process that has executed it, so that writes fail with `ETXTBSY`.
 #[derive(Debug, Default)]
 pub struct ProtectedPrograms(Mutex<HashMap<(u64, u64), Weak<WriteGuard>>>);
 

@@ -1,9 +1,9 @@
 //! Migrates a process when its current machine lacks a CPU feature that the process needs.
 //!
-//! After an unsupported instruction, the process moves to a machine with features that its program may rely
-//! on: those of the CPU on which the program started, and those of home's CPU, for which it may have been
-//! compiled. Home does not decode the instruction, but remembers the CPUs on which it faulted. A truly
-//! invalid instruction therefore raises `SIGILL` after a bounded number of migrations.
+//! A program may rely on the features of the CPU on which it started. It may also have been compiled for
+//! home's CPU. After an unsupported instruction, the process therefore moves to a machine with more of those
+//! features. Home does not decode the instruction, but remembers the CPUs on which it faulted. A truly
+//! invalid instruction thus raises `SIGILL` after a bounded number of migrations.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, Weak};
@@ -27,7 +27,8 @@ use crate::session::{Session, SessionError};
 /// starts on nodes inherit it.
 pub const PORTABLE: (&str, &str) = ("AFIELD_PORTABLE", "1");
 
-/// Maximum number of instructions for which home remembers the CPUs on which they raised `SIGILL`.
+/// Maximum number of faulting instructions that home remembers. For each one, home records the features of
+/// the CPUs on which it raised `SIGILL`.
 const FAULTS_MAX: usize = 1024;
 
 /// Compares a node's CPU with home's.
@@ -161,8 +162,9 @@ fn compile_natively(
 }
 
 impl Agent {
-    /// Starts catching `SIGILL` in processes that have migrated home from a CPU with more features, to move
-    /// them to a machine that supports the instruction.
+    /// Starts intercepting `SIGILL` in processes that have migrated home. A process that started on a node
+    /// may use instructions that home's CPU lacks. After such a fault, the process migrates to a machine with
+    /// the missing features.
     pub(crate) fn start_monitor(self: &Arc<Self>) -> std::io::Result<()> {
         let agent = Arc::clone(self);
         monitor::start(move |fault| {

@@ -1,9 +1,9 @@
-//! Support for debuggers that start their tracee from a thread other than the main thread.
+//! Supports debuggers that start their tracee from a thread other than the main thread.
 //!
-//! Natively, only the thread that forked traces the program. After migrating home, `PTRACE_TRACEME` would
-//! select the debugger's main thread, because that is where the debugger's deputy forked. The agent, which
-//! still traces both processes, therefore makes the correct thread attach, and resumes the program as if its
-//! call had succeeded.
+//! `PTRACE_TRACEME` makes the thread that forked the caller its tracer. But a deputy forks from its main
+//! thread, so after debugger and tracee have migrated home, the call would select the wrong thread. Home's
+//! daemon still traces both processes at that point. It makes the correct thread attach, and resumes the
+//! tracee as if `PTRACE_TRACEME` had succeeded.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -40,16 +40,15 @@ pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
-    /// Returns the pids in `seeds` that run on the migration's source machine, plus those of all processes
-    /// that share memory with them. Also returns whether any of these processes uses a named POSIX semaphore
-    /// or shared memory object.
+    /// Finds the processes that share memory with the processes in `seeds`. Returns their pids, including
+    /// those of the seeds that run on the source machine. The returned flag is `true` if any of them uses a
+    /// named POSIX semaphore or shared memory object.
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
     /// and how long the process was paused to start the tracking.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
-    /// Starts another pre-copy round if the size of the process's dirty pages lies in the range
-    /// `dirty_bytes`. The next `read` supplies those pages. Returns how long the process was paused, or
-    /// `None` if no round was started.
+    /// Starts another pre-copy round if the amount of dirty memory is within `dirty_bytes`. The next `read`
+    /// supplies the dirty pages. Returns how long the process was paused, or `None` if no round was started.
     fn next_round(
         &mut self,
         _pid: u32,
@@ -154,8 +153,8 @@ impl From<Failure> for Refusal {
     }
 }
 
-/// The bytes of memory copied while a migrating process kept running, and how long it was paused to set that
-/// up.
+/// Statistics of a migration's pre-copy phase. `bytes` is the amount of memory copied while the process ran.
+/// `pause` is how long the process was stopped to set up the copying.
 #[derive(Debug, Clone, Copy, Default)]
 struct Precopy {
     bytes: u64,
@@ -402,8 +401,9 @@ impl<'a> Driver<'a, '_> {
     }
 }
 
-/// Rolls back a failed migration. The deputies are reattached to the source before the target's copies of the
-/// processes are discarded. Otherwise the deputies would see those copies close their files.
+/// Rolls back a failed migration. First reattaches the deputies to the source machine, then discards the
+/// partly restored processes on the target. In the opposite order, the discarded processes would make the
+/// deputies close files.
 fn undo(source: &mut impl Source, target: &mut impl Target) {
     source.resume();
     target.discard();

@@ -13,10 +13,12 @@ use super::in_progress::{ActiveMigrations, MigrationGuard};
 /// Maximum number of memory-sharing processes that one migration tries to stop.
 const MEMBERS_MAX: usize = 4096;
 
-/// Returns `seeds` and the processes that must migrate with them because they share memory.
+/// Returns the pids in `seeds`, plus all processes that share memory with them. These processes must migrate
+/// together.
 ///
-/// If they use a named semaphore or shared memory object, their descendants are included: a worker that is
-/// still starting, or the next child of a fork server, is about to open that name.
+/// If any of them uses a named semaphore or shared memory object, their descendants are included too. A
+/// descendant may be about to open the object: for example, a worker that is still starting, or a fork
+/// server's next child.
 pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32>, Refusal> {
     let (mut pids, has_names) = source.sharers(seeds)?;
     if has_names {
@@ -40,9 +42,9 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
     Ok(pids)
 }
 
-/// Stops `pid` and all processes that share memory with it, and returns their pids in the order stopped.
-/// `found` is the result of a recent search for these processes. Each process other than `pid` is marked as
-/// migrating by a guard added to `reserved`.
+/// Stops `pid` and all processes that share memory with it. Returns their pids in the order stopped. `found`
+/// is the result of a recent search for these processes. Marks all but `pid` as migrating, and stores the
+/// resulting guards in `reserved`.
 ///
 /// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is
 /// stopped. The search is repeated after each level of the process tree, so that constant forks and exits do
@@ -84,8 +86,8 @@ pub(super) fn stop<'a>(
     }
 }
 
-/// Rewords the refusal to migrate process `member` so that it explains why `pid`, which shares memory with
-/// `member`, cannot migrate.
+/// Prefixes a migration error with the pid and name of `member`, which caused it. The message explains that
+/// `pid` cannot migrate because it shares memory with `member`. Adds nothing if the two are the same process.
 pub(super) fn blame(pid: u32, member: u32, refusal: impl Into<Refusal>) -> Refusal {
     let mut refusal = refusal.into();
     if member != pid {

@@ -240,8 +240,8 @@ fn bring(
     }
 }
 
-/// Fails a system call with `errno` because the call only works at home and the guest is staying on its node.
-/// Notifies the user unless the call locks memory, which the node may still do itself.
+/// Fails a guest's system call with `errno`. Used when the call only works at home but the guest stays on its
+/// node. Notifies the user, except for memory-locking calls, which the node may still execute itself.
 fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
     if !LOCKING.contains(&number) {
         session.unsupported(pid, number, errno)?;

@@ -8,8 +8,8 @@ use std::time::Duration;
 use afield_home_sys::thread::lock;
 use afield_link::migration::Refusal;
 
-/// Maximum time that a migration waits for another migration to finish, when both must move the same process
-/// because of shared memory.
+/// Maximum time that a migration waits for a conflicting one to finish. Processes that share memory migrate
+/// together, so two migrations can need the same process.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// The pids of the processes that are migrating, used to allow only one migration per process at a time.
@@ -35,9 +35,9 @@ impl ActiveMigrations {
         Ok(self.mark(&mut pids, pid))
     }
 
-    /// Marks process `pid` as migrating because it shares memory with a migrating process. If `pid` is
-    /// already part of another migration, waits for that migration if `waits` is set, and fails otherwise.
-    /// The wait has a timeout, because the two migrations could deadlock.
+    /// Marks process `pid` as migrating along with a process that shares its memory. Fails if `pid` is
+    /// already part of another migration. With `waits`, first waits for that migration to end. The wait has a
+    /// timeout, because the two migrations could deadlock.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self
@@ -60,8 +60,9 @@ impl ActiveMigrations {
         }
     }
 
-    /// Removes all of thread `owner`'s entries from the table of migrating processes. Used when those
-    /// processes were lost with their node and will be recreated.
+    /// Clears the "migrating" mark from all processes that thread `owner` has marked. Used when a node
+    /// failure has destroyed those processes and they are about to be recreated. The thread itself may still
+    /// be waiting for the failed node.
     pub(super) fn revoke(&self, owner: ThreadId) {
         lock(&self.pids).retain(|_, other| *other != owner);
         self.changed.notify_all();

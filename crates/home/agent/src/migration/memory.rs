@@ -42,8 +42,8 @@ impl ReceivedChunks {
     }
 }
 
-/// A pending RPC in which home asks a node to send a chunk of a migrating process's memory, or to acknowledge
-/// chunks received. Home waits for these RPCs to limit the data in flight.
+/// A pending RPC in the transfer of a migrating process's memory. It asks a node either to send a chunk or to
+/// acknowledge received chunks. Home waits for these RPCs to limit the data in flight.
 type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 
 /// Reads a migrating guest's memory from its source node, chunk by chunk.

@@ -73,9 +73,9 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest migrates home because its job mostly waits for round trips to home. The first field holds
-    /// the measured round trips. The second is the helper process that will start the job's later CPU-bound
-    /// programs on the node, or `None` if the job already has such a helper.
+    /// The guest's job spends most of its time on round trips to home. The first field holds the
+    /// measurements. The second is a helper process, which sends CPU-bound programs back to the node when the
+    /// job later executes them. It is `None` if the job already has such a helper.
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 
@@ -238,9 +238,8 @@ impl Agent {
             .unwrap_or_default()
     }
 
-    /// Returns the isolation settings (`--hide`, `--scratch` and so on) that process `pid` will have after
-    /// migrating to the node `place`. `environment` holds the environment variables of the command that asked
-    /// for the migration.
+    /// Returns the isolation settings that process `pid` will have on the node `place`. Examples are `--hide`
+    /// and `--scratch`. `environment` belongs to the command that requested the migration.
     pub(crate) fn view_after_move(&self, pid: u32, place: &Place, environment: &[Vec<u8>]) -> View {
         let view = self.view_of(pid);
         let of_spread_job = self

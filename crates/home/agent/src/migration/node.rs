@@ -135,9 +135,9 @@ impl Target for Node<'_> {
     }
 }
 
-/// If the agent runs as root and a newly migrated guest has different credentials, makes home check the
-/// guest's file accesses against the guest's credentials. The effect is as if the guest had changed them
-/// on the node.
+/// Makes home check a newly migrated guest's file accesses against the guest's own credentials. This is
+/// needed only if home's daemon runs as root and the guest has different credentials. The effect is as if the
+/// guest had changed its credentials on the node.
 fn adopt_privileges(session: &Session, pid: u32) {
     let of = |pid: u32| Privileges::of(pid as i32).ok();
     if rustix::process::geteuid().is_root() && of(pid) != of(std::process::id()) {

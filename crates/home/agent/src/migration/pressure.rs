@@ -14,12 +14,11 @@ use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Interval at which home checks whether a guest that is swapped out to disk has been sent a termination
-/// signal.
+/// Interval between checks for termination signals sent to a swapped-out guest.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Minimum and maximum delay, in units of `POLL_INTERVAL`, between searches for a machine with enough memory
-/// for a swapped-out guest. Each failed search adds one unit.
+/// Range of delays between attempts to resume a swapped-out guest, in units of `POLL_INTERVAL`. Each attempt
+/// searches for a machine with enough memory. The delay grows by one unit after each failure.
 const POLLS_PER_SEARCH: std::ops::Range<u32> = 5..150;
 
 /// Handles a node's request to free memory by removing guest `pid`, which uses `bytes`. A background thread

@@ -20,8 +20,8 @@ const ASK_TIME_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of destination nodes that home tries for a guest that must leave its node.
 const ATTEMPTS_MAX: usize = 3;
 
-/// A node that could take over guests from another node. `free_cpus` and `free_bytes` exclude the capacity
-/// already assigned to such guests.
+/// A possible destination for guests that must leave another node. `free_cpus` and `free_bytes` are reduced
+/// as guests are assigned to this node.
 struct Refuge {
     place: Place,
     name: String,
@@ -29,7 +29,7 @@ struct Refuge {
     free_bytes: u64,
 }
 
-/// The machines to which the guests of one session can move.
+/// The possible destinations for guests that must leave a node.
 pub(super) struct Refuges<'a> {
     agent: &'a Arc<Agent>,
     source: &'a Session,
@@ -97,9 +97,8 @@ impl<'a> Refuges<'a> {
         None
     }
 
-    /// Migrates a guest home, and returns the destination's name for messages. `arrived` is called once the
-    /// process no longer needs its node. It may then stay paused until home's monotonic clocks catch up with
-    /// its own.
+    /// Migrates a guest home, and returns home's display name. Calls `arrived` once the process no longer
+    /// needs its node. The process may then stay paused until home's monotonic clocks catch up with its own.
     pub(super) fn move_home(
         &self,
         pid: u32,

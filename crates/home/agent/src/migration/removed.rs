@@ -32,8 +32,8 @@ pub(super) fn leads_to(path: &Path, file: &OwnedFd) -> bool {
     (found.st_dev, found.st_ino) == (open.st_dev, open.st_ino)
 }
 
-/// Returns the path by which a node's guests know `file`, and `true` if that path still refers to it. For an
-/// unlinked file, it is the last known path.
+/// Returns the path of `file` as seen by the node's guests. The returned flag is `true` if that path still
+/// refers to the file. For an unlinked file, returns the last known path and `false`.
 pub(super) fn path_for(session: &Session, file: &OwnedFd) -> (PathBuf, bool) {
     if let Some(shown) = session.files.shown_as(file) {
         return (shown.path, shown.is_linked);
@@ -43,7 +43,7 @@ pub(super) fn path_for(session: &Session, file: &OwnedFd) -> (PathBuf, bool) {
     (path, is_linked)
 }
 
-/// The nearest directory above a path that still exists, and its device number.
+/// Returns the nearest existing ancestor directory of `path`, with its device number.
 pub(super) fn directory_above(path: &Path) -> Option<(&Path, u64)> {
     let status = |path| fs::symlink_metadata(path).ok().filter(fs::Metadata::is_dir);
     path.ancestors()
@@ -61,8 +61,8 @@ pub(super) fn is_alias(path: &Path) -> bool {
         .is_some_and(|name| name.as_bytes().starts_with(ALIAS_PREFIX.as_bytes()))
 }
 
-/// Returns an `O_PATH` descriptor of a guest's file, found by its FUSE node id or, if `node` is 0, by
-/// path and inode number. The error is a noun phrase to embed in a message.
+/// Opens a guest's file at home with `O_PATH`. `node` is the file's FUSE node id; if it is 0, the file is
+/// found by `path` and `inode` instead. The error is a noun phrase, for embedding in a longer message.
 pub(super) fn guests_file(session: &Session, node: u64, path: &[u8], inode: u64) -> Result<OwnedFd, String> {
     let removed = || format!("{}, which has been removed or replaced", as_path(path).display());
     let failed = |errno| format!("a file: {}", afield_link::wire::plain_error(errno));
@@ -72,7 +72,8 @@ pub(super) fn guests_file(session: &Session, node: u64, path: &[u8], inode: u64)
     }
 }
 
-/// An `O_PATH` descriptor of the file that a guest's `/proc/PID/maps` shows with this path and inode number.
+/// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
+/// `/proc/PID/maps`.
 pub(super) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
     if !session.confinement.view().is_plain() {
         return session.files.find_mapped(as_path(path), inode);
@@ -100,8 +101,8 @@ fn find_open(pid: u32, file: &afield_image::MappedFile) -> Option<OwnedFd> {
         .find(|open| rustix::fs::fstat(open).is_ok_and(|status| status.st_ino == file.inode))
 }
 
-/// Makes a migrating process's unlinked executable and libraries available to the target. The
-/// process must be stopped at home. `path_to` returns the name by which the target opens a file.
+/// Makes a migrating process's unlinked executable and libraries available to the target machine. The process
+/// must be stopped at home. The callback `path_to` gives an open file a path that the target can use.
 pub(super) fn carry_removed_code(
     pid: u32,
     image: &mut Image,
@@ -141,9 +142,9 @@ impl Aliases {
         }
     }
 
-    /// Returns the inode number that `file` must have on a migration's target node. The number differs from
-    /// home's if the node has no separate mount for the file's file system. A directory must keep its number,
-    /// because programs that walk trees compare inode numbers.
+    /// Returns the inode number that `file` must have on a migration's target node. Inode numbers are
+    /// remapped for any file system that the node does not mount separately. A directory is still expected to
+    /// keep its number, because programs that walk trees compare inode numbers.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         if let Some(shown) = self.target.files.shown_as(file) {
             return Ok(shown.inode);

@@ -31,8 +31,9 @@ impl Process {
 }
 
 impl Returned {
-    /// Saves the `afield explain` statistics of processes that are about to migrate home, before their
-    /// session discards them. Dropping the result removes the entries of processes that have not arrived.
+    /// Saves the `afield explain` statistics of processes that are about to migrate home. The statistics
+    /// would otherwise be lost when the processes leave their node. Dropping the returned guard removes the
+    /// entries of processes that have not arrived.
     pub fn expect(&self, coming: &[Option<Explained>]) -> Expected<'_> {
         let coming = coming.iter().flatten();
         let pids = coming.clone().map(|explained| explained.pid).collect();

@@ -22,8 +22,8 @@ use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// Maximum time to wait for a job-control-stopped deputy to run or to stop again, when ptrace runs it for a
-/// migration.
+/// Maximum time to wait for a traced deputy to run or to stop again. To migrate a process stopped by job
+/// control, afield temporarily runs its deputy under ptrace.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// The thread that uses ptrace to run a deputy despite a job-control stop. It detaches when the channel's
@@ -71,8 +71,8 @@ impl Drop for Awake {
     }
 }
 
-/// Detaches from a stopped deputy that was kept running under ptrace, so that it stops again and another
-/// thread can trace it.
+/// Stops tracing a deputy. To migrate a process stopped by Ctrl-Z, afield runs its deputy under ptrace. After
+/// the detach, the deputy is stopped again and another thread can trace it.
 pub(super) fn detach(deputy: &DeputyEntry) {
     let runner = lock(&deputy.status).runner.take();
     if let Some(Runner(keep, thread)) = runner {
@@ -91,8 +91,8 @@ pub(super) fn check_awake(deputy: &DeputyEntry) -> Result<(), Refusal> {
     }
 }
 
-/// Finishes moving a job-control-stopped process off home: keeps its guest paused, and runs the new deputy
-/// just long enough to set its `comm` to `name`.
+/// Lets a new, stopped deputy run until it has set its `comm` to `name`. This is the last step in migrating a
+/// process from home while job control has it stopped. The guest stays paused throughout.
 pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &[u8]) {
     await_settled(deputy.pid);
     if let Ok(_awake) = Awake::new(session, deputy) {
@@ -101,8 +101,8 @@ pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &
     }
 }
 
-/// After a ptrace detach, waits until the process is back in its job-control stop, or is asleep because it
-/// was continued.
+/// Waits until a process is stopped or asleep after a ptrace detach. A process stopped by job control runs
+/// briefly on detach and then stops again, unless it has received `SIGCONT`.
 fn await_settled(pid: u32) {
     wait_until(|| !matches!(proc::stat_field(pid, 3).as_deref(), Some("R" | "D" | "t")));
 }
@@ -114,8 +114,8 @@ fn wait_until(condition: impl Fn() -> bool) {
     }
 }
 
-/// Keeps a job-control-stopped deputy running by resuming its threads from every ptrace stop. Detaches once
-/// the sender of the channel `kept` is dropped.
+/// Runs a deputy under ptrace although job control has stopped it. Resumes the deputy's threads from every
+/// ptrace stop. Detaches once the channel `kept` is disconnected.
 fn run(pid: u32, held: &StoppedProcess, kept: &Receiver<()>) {
     let mut traced: HashSet<i32> = held.threads.iter().map(|thread| thread.outer).collect();
     // A ptrace request fails only for a thread that was killed, whose exit is reported next.

@@ -20,17 +20,18 @@ use super::{RetryPolicy, flatten_reply, group, refuse_foreign};
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 
-/// Tracks whether a guest is swapped out to a file at home, and whether the guest is being evicted from a
-/// node that is short of memory.
+/// A guest's swap and eviction state. When a node runs short of memory, home migrates a guest away or swaps
+/// it out to a file at home.
 #[derive(Debug, Default)]
 pub struct SwapState {
     /// The file at home that holds the guest's memory while the guest is swapped out.
     pub file: Option<Arc<SwapFile>>,
-    /// True while home handles the node's request to migrate or swap out this guest because the node is short
-    /// of memory.
+    /// Whether this guest's eviction from its node is in progress. A node that is short of memory asks home
+    /// to migrate a guest or swap it out.
     pub is_evicted: bool,
-    /// Whether the guest has been sent a termination signal since its eviction from a node short of memory
-    /// began. If so, a swapped-out guest is resumed even if no machine has enough memory.
+    /// Whether the guest has been sent a termination signal since its eviction began. A guest evicted for
+    /// lack of memory may be swapped out to disk. The signal forces it to resume even if no machine has
+    /// enough memory.
     pub is_interrupted: bool,
 }
 

@@ -32,12 +32,12 @@ const PARALLEL_MAX: usize = 8;
 /// home's CPUs free for migrating the node's other guests.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The id in the requests that pause and resume all guests of a node being evacuated. Requests that freeze a
-/// job use ids from 1 up.
+/// The id under which home pauses and resumes a node's guests during an evacuation. Frozen jobs are paused by
+/// the same RPC, with ids starting at 1.
 const PAUSE_ID: u64 = 0;
 
-/// Maximum number of passes in which home tries to migrate the remaining guests off a node being evacuated.
-/// The first pass does not wait for a guest that cannot migrate yet, so that the others leave at once.
+/// Maximum number of passes over a node's guests when evacuating the node. The first pass skips any guest
+/// that cannot migrate yet, so that the others leave at once.
 const ROUNDS_MAX: usize = 3;
 
 /// A callback that reads the configuration and returns the address and name of each known node.
@@ -258,8 +258,9 @@ impl Agent {
         nodes
     }
 
-    /// Asks a job's first deputy to print `text` on standard error, unless standard error is the job's
-    /// terminal. Call before the job may migrate home, since a process at home has no deputy.
+    /// Prints `text` on a job's standard error, unless that is the job's terminal. The deputy of the job's
+    /// first process does the printing. Call this before the job can migrate home, since a process at home
+    /// has no deputy.
     ///
     /// Prints nothing for `--spread` jobs, because configure scripts treat such output as a failure.
     pub(super) fn notify_stderr(&self, job: u32, text: &str) {

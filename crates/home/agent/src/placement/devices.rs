@@ -8,7 +8,8 @@ use afield_proto::place::Place;
 use crate::Agent;
 use crate::session::Session;
 
-/// Maximum number of devices, and of hardware units in each, that are accepted from a node.
+/// Maximum number of entries that home accepts in a node's device list. The same limit applies to each
+/// device's list of hardware identifiers.
 const DEVICES_MAX: usize = 1024;
 
 /// Asks a node for the list of its devices, such as GPUs. The list also includes each device file whose
@@ -31,9 +32,9 @@ pub(crate) fn inventory(
     Ok(inventory)
 }
 
-/// If the guests on this connection have access to devices of their node, returns a message that explains why
-/// they cannot migrate. This applies even to a guest with no device open, since it may have loaded a driver
-/// or may open a device later.
+/// Returns an error message if device access prevents the guests of `session` from migrating. Being allowed
+/// to use a node's device is enough: a guest with no device open may have loaded a driver, or may open a
+/// device later.
 pub(crate) fn obstacle(session: &Session) -> Option<String> {
     let devices = &session.confinement.view().devices;
     (!devices.is_empty()).then(|| {

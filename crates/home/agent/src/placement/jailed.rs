@@ -1,8 +1,8 @@
-//! Serves a `--spread` job whose processes at home are sandboxed in a [`Jail`] because the job uses an
-//! untrusted node.
+//! Serves `--spread` jobs that use an untrusted node.
 //!
-//! These processes may run code that the node has written. They reach the agent only through a private
-//! socket, on which they can only start a program on one of the job's nodes, under the job's access rules.
+//! Such a job's processes at home may run code written by the node, so they are sandboxed in a [`Jail`]. They
+//! reach home's daemon only through a private socket. The only permitted request starts a program on one of
+//! the job's nodes, under the job's access rules.
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -19,8 +19,8 @@ use super::spread::Supervisor;
 use crate::Agent;
 use crate::process::deputies::DeputyEntry;
 
-/// A `--spread` job that runs in a sandbox at home. These settings come from its supervisor, which runs
-/// outside the sandbox.
+/// The settings of a `--spread` job that is sandboxed at home. They come from the job's scheduler process,
+/// which runs outside the sandbox.
 #[derive(Debug)]
 pub(crate) struct JailedJob {
     pub(crate) jail: Jail,
@@ -39,9 +39,9 @@ impl JailedJob {
         UnixListener::bind(path)
     }
 
-    /// Returns whether home's daemon accepts `request` from the sandboxed process `pid`. The process may only
-    /// ask to run a program on one of its job's nodes. Overwrites the fields of `request` that the process
-    /// must not choose, such as the access rules.
+    /// Validates a request from the sandboxed process `pid`, and returns whether to accept it. The only
+    /// permitted request runs a program on one of the job's nodes, or on a node embedded at home. Fields that
+    /// the process must not choose, such as the access rules, are overwritten.
     pub(crate) fn admit(&self, pid: u32, request: &mut Request) -> bool {
         let Request::Run(run) = request else {
             return false;
@@ -57,8 +57,8 @@ impl JailedJob {
     }
 }
 
-/// Accepts connections to home's daemon from a `--spread` job's sandboxed processes at home. Returns when the
-/// process that schedules the job closes `connection`.
+/// Accepts clients on the private socket of a sandboxed `--spread` job. Returns when the job's scheduler
+/// process closes `connection`.
 pub(super) fn accept(
     agent: &Arc<Agent>,
     supervisor: &Arc<Supervisor>,

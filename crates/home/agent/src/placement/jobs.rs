@@ -36,8 +36,8 @@ impl Jobs {
         })
     }
 
-    /// Changes the state that `afield ps` shows from running to frozen for each of `processes` whose job is
-    /// frozen.
+    /// Marks the processes of frozen jobs as frozen in an `afield ps` listing. Only entries in the running
+    /// state are changed.
     pub(crate) fn mark_frozen(&self, processes: &mut [Process]) {
         for process in processes {
             if process.state == State::Running && self.freezer.job_of(process.pid).is_some() {
@@ -83,7 +83,7 @@ impl Agent {
     }
 }
 
-/// Thaws a frozen guest if the signal with this `siginfo` asks it to terminate.
+/// Thaws a frozen guest when it is sent a termination signal. `info` is the signal's raw `siginfo`.
 pub(crate) fn note_signal(session: &Session, deputy: &DeputyEntry, info: &[u8]) {
     if info
         .first_chunk()

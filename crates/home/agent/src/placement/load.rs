@@ -16,8 +16,8 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// Minimum time that a failed query for a node's load must have taken to count as a timeout, for example in
-/// connecting. Home repeats such a query if the client's deadline allows.
+/// Threshold for treating a failed load query to a node as a timeout. A query that fails this late has
+/// probably timed out, for example while connecting. Home retries it if the client's deadline allows.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {

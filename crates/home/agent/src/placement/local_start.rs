@@ -1,5 +1,5 @@
-//! Starts a job at home, although the user named a node, if its previous run on that node spent most of its
-//! time on round trips to home.
+//! Starts latency-bound jobs at home instead of on the requested node. A job qualifies if its previous run on
+//! that node spent most of its time on round trips to home.
 
 use std::time::Duration;
 
@@ -20,8 +20,9 @@ pub(crate) fn program_of(spawn: &Spawn) -> Program {
 }
 
 impl Agent {
-    /// Decides whether a job starts at home instead of on the requested node. If so, returns how long its
-    /// previous run on that node waited for round trips to home.
+    /// Decides whether a job starts at home instead of on the requested node. It does if its previous run
+    /// there mostly waited for round trips to home. Returns that run's waiting time, or `None` to start on
+    /// the node.
     pub(crate) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
         // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
         if !request.may_start_at_home || request.stay || self.supervisor_above(pid).is_some() {

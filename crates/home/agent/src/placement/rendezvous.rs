@@ -1,8 +1,7 @@
-//! Migrates a program that `--spread` placed on a node back home before it shares memory or IPC objects with
-//! other processes.
+//! Migrates a `--spread` job's guest home before it uses shared memory or IPC objects.
 //!
-//! The node forwards the system call that would start the sharing. The migration interrupts it, and the
-//! process restarts it at home.
+//! The node forwards the system call that would start the sharing. The migration interrupts that call, and
+//! the process restarts it at home.
 
 use std::sync::{Arc, Weak};
 

@@ -1,10 +1,12 @@
-//! Supervisors for jobs that migrated home because they mostly waited on their node. Such a supervisor sends
-//! CPU-bound programs back to the node.
+//! Sends CPU-bound programs back to a node after their job has migrated home.
 //!
-//! Each returning process gets the seccomp filter of a `--spread` job before its first instruction at home,
-//! and its descendants inherit it. The supervisor listens on these filters ([`returned`]). It is a separate
-//! process because the job may outlive the agent. Where only ancestors may trace a process ([`Scope`]), the
-//! agent starts none, since the job was started under one ([`spread::supervise`](afield_supervisor::supervise)).
+//! A job migrates home if it mostly waits for round trips. A supervisor process then intercepts the job's
+//! `execve` calls with a seccomp filter, as for `--spread` (see [`returned`]). Each migrated process gets the
+//! filter before its first instruction at home, and its descendants inherit it.
+//!
+//! The supervisor is a separate process because the job may outlive home's daemon. Normally the daemon starts
+//! it. If only ancestors may trace a process ([`Scope`]), the job is instead started as the supervisor's
+//! child ([`spread::supervise`](afield_supervisor::supervise)).
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -33,22 +35,22 @@ use crate::{Agent, listener};
 /// Polling interval while waiting for a new session's first round-trip time.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A connection to the helper process that starts a job's CPU-bound programs on a node after the job itself
-/// has migrated home.
+/// A connection to the supervisor of a job that migrates home. The supervisor is a helper process. It sends
+/// any CPU-bound program that the job later executes back to the node.
 #[derive(Debug)]
 pub(crate) struct ReturnSupervisor {
     /// The supervisor's pid.
     pid: u32,
     channel: UnixStream,
-    /// A random value that bypasses the seccomp filters with which afield intercepts `execve`. The filters
-    /// allow a system call that has this value as an argument.
+    /// A random token for bypassing afield's interception of `execve`. The seccomp filter lets a system call
+    /// through if this token is passed as an argument.
     pass: u64,
 }
 
 impl Agent {
-    /// Returns whether a job must start as the child of a supervisor process, which decides where the job's
-    /// programs run if the job migrates home. This is needed if the node has high latency and home lets only
-    /// a process's ancestors ptrace it.
+    /// Returns whether a job must start as the child of a supervisor process. A job on a high-latency node
+    /// may migrate home, where a supervisor then uses ptrace to place the job's programs. The supervisor must
+    /// be the parent if home's kernel restricts ptrace to descendants.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay
@@ -60,8 +62,9 @@ impl Agent {
             && is_far(session)
     }
 
-    /// Starts the process that sends a job's CPU-bound programs back to the node `place` after the job has
-    /// migrated home. It gets the job's environment.
+    /// Starts the supervisor process for a job that migrates home. When the job later executes a CPU-bound
+    /// program, the supervisor sends that program to the node `place`. The supervisor runs with the job's
+    /// environment.
     pub(crate) fn start_return_supervisor(
         &self,
         (place, name): (&Place, &str),
@@ -115,8 +118,9 @@ impl Agent {
     }
 }
 
-/// Returns whether a node's latency is high enough for jobs to migrate home automatically. If no round trip
-/// has been measured yet, waits up to the latency threshold for one, and returns `true` if none completes.
+/// Returns whether a node's latency is high enough for jobs to migrate home automatically. On a new
+/// connection, waits for the first round-trip measurement. If that wait exceeds the latency threshold, the
+/// result is `true`.
 fn is_far(session: &Session) -> bool {
     let deadline = Instant::now() + ReturnPolicy::ROUND_TRIP_MIN;
     loop {
@@ -130,8 +134,8 @@ fn is_far(session: &Session) -> bool {
 }
 
 impl ReturnSupervisor {
-    /// Wraps the socket to a job's supervisor, the process that chooses where the job's programs run. Used if
-    /// the job was started as that supervisor's child.
+    /// Wraps the socket to a supervisor process that has started the job as its child. The supervisor chooses
+    /// where the job's programs run.
     pub(crate) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
         Self {
             pid: parent.pid,
@@ -140,8 +144,9 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Installs a seccomp filter in a process being restored at home, so that the job's supervisor process
-    /// can intercept `execve` and start new programs on the node. On failure, those programs run at home.
+    /// Puts a process under the job's supervisor while the process is restored at home. A seccomp filter lets
+    /// the supervisor intercept `execve` and start new programs on the node. If the filter cannot be
+    /// installed, those programs run at home.
     pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {
@@ -168,8 +173,8 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Installs the seccomp filter that intercepts the process's `execve` calls, and returns its notification
-    /// descriptor. Returns `None` if the process already has such a filter.
+    /// Installs a seccomp filter that intercepts `execve` in process `pid`. Returns the filter's listener
+    /// descriptor, or `None` if the process already has a filter with a listener.
     fn install_filter(&self, pid: u32, restore: &mut Restore) -> io::Result<Option<OwnedFd>> {
         // Under a filter without a listener, every `execve` would fail.
         if listener::has_gone(&self.channel) {

@@ -1,9 +1,10 @@
-//! Migrates jobs home that spend most of their time waiting for home.
+//! Migrates a job home if it spends most of its time on round trips.
 //!
-//! A thread monitors each job on a high-latency node: its round trips, which are [counted](afield_proto::trips)
-//! anyway, and its CPU time. [`ReturnPolicy`] decides when the job would finish sooner at home. The processes
-//! that spawn others ([`spawners`]) then migrate, starting with the one that waits most. Other programs stay
-//! until they exit, since they may have recorded values that differ at home, such as device numbers.
+//! Each job on a high-latency node has a monitoring thread. The thread samples the job's CPU time and its
+//! round trips to home, which are [counted](afield_proto::trips) anyway. [`ReturnPolicy`] decides when the
+//! job would finish sooner at home. The processes that spawn others ([`spawners`]) then migrate, starting
+//! with the one that waits most. Other processes stay until they exit, since they may have stored values that
+//! differ at home, such as device numbers.
 //!
 //! Programs that the job executes later start at home, and a [supervisor](super::return_supervisor) sends the
 //! CPU-bound ones to the node. Programs of [`--spread`](super::spread) jobs are monitored too; they already
@@ -38,8 +39,8 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// CPU-bound.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// Number of thread wakeups during one ping from home to a node and back. To estimate the network's latency
-/// on busy machines, the scheduling delay of this many wakeups is subtracted from the ping time.
+/// Number of thread wakeups in one ping between home and a node. On a busy machine, each wakeup adds
+/// scheduling delay. Home subtracts these delays from the ping time to estimate the network's latency.
 const WAKES: u32 = 4;
 
 /// The throughput between home and a node, in bytes per second, that home assumes until it measures a higher
@@ -49,12 +50,12 @@ const RATE_MIN: f64 = 12.5e6;
 /// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Delay, in network round trips, between migrating the first of a job's guests home and migrating the rest.
-/// Short-lived children usually exit meanwhile.
+/// Length of a pause in a job's migration home, in round-trip times. One guest migrates before the pause and
+/// the rest after it. Short-lived children usually exit meanwhile.
 const SHORT_TRIPS: u32 = 16;
 
-/// How long home monitors a job before taking the lowest measured round-trip time to its node as the
-/// network's latency. Until then, all measurements may have been inflated by busy CPUs.
+/// How long home monitors a job before trusting the measured latency to its node. The latency estimate is the
+/// lowest round-trip time seen. Early on, busy CPUs may have inflated every measurement.
 const SURE_AFTER: Duration = Duration::from_secs(1);
 
 /// Number of forks after which home expects a guest to keep forking, like a shell. Such a guest migrates home
@@ -67,8 +68,8 @@ pub(crate) struct MonitoredJob {
     pub(crate) job: Arc<Job>,
     pub(crate) place: Place,
     pub(crate) name: String,
-    /// The key by which later runs of the same job are recognized, so that they can start at home. `None` if
-    /// they must not.
+    /// A key that identifies later runs of the same command. If this run is slow on the node, those runs
+    /// start at home. `None` disables that.
     pub(crate) program: Option<Program>,
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
@@ -122,11 +123,10 @@ struct Trips {
 }
 
 impl Trips {
-    /// Adds the increase in the job's round-trip counters since the last call to the totals, and returns the
-    /// totals.
+    /// Updates the job's round-trip totals from the new reading `counted`, and returns them.
     ///
-    /// A decrease is ignored. It occurs when a guest migrates away with its counts, or after an exiting guest
-    /// was counted twice.
+    /// Only increases since the previous reading are added. A reading can drop when a guest migrates away and
+    /// takes its counts along, or after an exiting guest was counted twice.
     fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);
@@ -145,14 +145,14 @@ struct JobMonitor<'a> {
     sent: MonitoredJob,
     began: Instant,
     homeward: ReturnPolicy,
-    /// The time of the last query for the guests' CPU usage, relative to `began`, and the CPU time that the
-    /// node reported for each pid.
+    /// The previous sample of the guests' CPU usage. Holds the sample's time, relative to `began`, and each
+    /// guest's CPU time by pid.
     uses: (Duration, HashMap<u32, Duration>),
     trips: Trips,
     /// Highest throughput observed on the link, in bytes per second.
     rate: f64,
-    /// The time at which the traffic between home and the node was last sampled, and the total bytes
-    /// transferred by then. Used to compute the throughput.
+    /// The previous traffic sample, used to compute the throughput between home and the node. Holds the
+    /// sample's time and the total bytes transferred by then.
     carried: (Duration, u64),
     /// A moving average of how late the job's monitoring thread wakes from a sleep. Used to subtract
     /// scheduling delays from measured round-trip times.
@@ -255,8 +255,7 @@ impl<'a> JobMonitor<'a> {
         first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
     }
 
-    /// If waiting for round trips made this job slower on the node, records that the same command should
-    /// start at home next time.
+    /// Makes this command start at home next time, if round trips slowed this run down.
     fn note_loss(&self, done: &JobCounters, time: Duration) {
         let lost = done.lost(time, self.round_trip_max);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {
@@ -284,11 +283,11 @@ impl<'a> JobMonitor<'a> {
         guests
     }
 
-    /// Returns the round-trip time to the node, for deciding whether the job should migrate home. Returns
-    /// zero before the first measurement, and `None` if the connection does not measure round trips.
+    /// Returns the round-trip time used to decide whether the job should migrate home. Returns zero before
+    /// the first measurement, and `None` if the connection to the node does not measure round trips.
     ///
-    /// Busy CPUs inflate the measurements, so the result is kept below the threshold for migrating unless the
-    /// network itself is known to be slow.
+    /// Busy CPUs inflate the measurements. Unless the network itself is known to be slow, the result is
+    /// therefore capped at a value too low to trigger a migration.
     fn sample_link(&mut self) -> Option<Duration> {
         let status = self.session.writer.status()?;
         let now = self.began.elapsed();
@@ -308,9 +307,8 @@ impl<'a> JobMonitor<'a> {
         })
     }
 
-    /// Queries the node for the resource usage of `guests`, and adds their CPU time to the job's counters in
-    /// `done`. Returns the guests' total resident memory in bytes, and the pids of the guests that were
-    /// CPU-bound since the last query.
+    /// Queries the node for the resource usage of `guests`. Adds their CPU time to `done`. Returns their
+    /// total resident memory in bytes, and the pids of those that were CPU-bound since the last query.
     fn sample_guests(&mut self, guests: &[Arc<DeputyEntry>], done: &mut JobCounters) -> (u64, Vec<u32>) {
         // If the query fails, the next sample retries it.
         let mut uses = self.session.node.uses().unwrap_or_default();

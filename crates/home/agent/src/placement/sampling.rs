@@ -138,8 +138,8 @@ fn capacity(session: &Session) -> Capacity {
     }
 }
 
-/// Asks a node for its load and for the CPU time of a `--spread` job's programs, and sends both to the
-/// process that schedules that job.
+/// Polls a node and sends the results to a `--spread` job's scheduler process. The results are the node's
+/// load and the CPU time of the job's programs there.
 fn report(supervisor: &Supervisor, index: usize, session: &Session) {
     // Without an answer, the planner's last report simply ages.
     if let Ok(mut load) = session.load() {

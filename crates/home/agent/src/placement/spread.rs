@@ -50,9 +50,9 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Returns the access rules for a `--spread` job's guests on the node `place`. Fails if that node has
-    /// restricted access to home but the job's processes at home are not sandboxed with the same
-    /// restrictions.
+    /// Returns the access rules for a `--spread` job's guests on the node `place`. If that node has `restrict
+    /// = true`, the job's processes at home must be sandboxed with the same restrictions. Fails if they are
+    /// not.
     pub(super) fn view_on(&self, place: &Place) -> Result<&View, String> {
         let at_home = self
             .jailed
@@ -142,8 +142,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Node { index, state });
     }
 
-    /// Reports to the process that schedules this `--spread` job how much CPU time each of the job's programs
-    /// has used so far on the node of `session`.
+    /// Sends this `--spread` job's scheduler process the CPU time of each running program. Covers only the
+    /// programs on the node of `session`.
     pub(super) fn report_progress(&self, session: &Session) {
         events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
@@ -202,9 +202,9 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Kills the slow program `pid` on its node, because a speculative second run of it has finished first.
-    /// `requester` must be the pid of the process that schedules its `--spread` job. Does nothing if the
-    /// program's side effects cannot be undone, or if the user has frozen the program.
+    /// Kills the slow program `pid` after a speculative second run has finished first. `requester` must be
+    /// the pid of the scheduler of the program's `--spread` job. Does nothing if the program's side effects
+    /// cannot be undone, or if the user has frozen the program.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;
@@ -326,8 +326,9 @@ impl Agent {
         None
     }
 
-    /// Translates a pid given by the user. If a job runs under a supervisor process, the shell shows the
-    /// supervisor's pid; that is translated to the pid of the job's first process.
+    /// Translates a user-supplied pid to the process that the user means. If afield starts a job under a
+    /// supervisor process, the shell shows the supervisor's pid. That pid maps to the job's first process;
+    /// any other pid is returned unchanged.
     pub(crate) fn resolve_pid(&self, pid: u32) -> u32 {
         let program = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).ok();
         if program(&pid.to_string()) != program("self") {

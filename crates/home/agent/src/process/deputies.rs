@@ -40,7 +40,7 @@ pub struct DeputyEntry {
     pub job_record: Arc<Job>,
     /// Pid of the parent process, if that is a deputy.
     pub parent: Option<u32>,
-    /// Pid of the deputy that forked this deputy. The former may be the latter's sibling rather than its
+    /// Pid of the deputy that forked this one. With `CLONE_PARENT`, that deputy is a sibling rather than the
     /// parent.
     pub forked_by: Option<u32>,
     /// Start or fork time, in milliseconds since the Unix epoch.
@@ -53,8 +53,8 @@ pub struct DeputyEntry {
     /// `commands_confirmed` counts those that the deputy is known to have executed.
     commands_sent: AtomicU64,
     commands_confirmed: AtomicU64,
-    /// The acknowledgements that home's daemon awaits from the deputy, oldest first. Each entry is the
-    /// sequence number of a one-way command that the deputy must confirm having executed.
+    /// Sequence numbers of the commands that await the deputy's acknowledgement, oldest first. These commands
+    /// have no reply, so home's daemon asks separately whether they have been executed.
     pending_confirmations: Mutex<VecDeque<u64>>,
     /// Receive buffer of the deputy's channel, normally read by the session's event loop.
     pub incoming: Mutex<Incoming>,
@@ -69,8 +69,8 @@ pub struct DeputyEntry {
     /// An eventfd that the deputy increments when it dequeues signals or readiness events for its guest.
     /// Home's daemon resets the eventfd after forwarding them to the node.
     announced: OnceLock<OwnedFd>,
-    /// The deputy's epoll instance, readable while it has unconsumed readiness events. Set only if the guest
-    /// polls descriptors held at home.
+    /// The epoll instance with which the deputy watches descriptors for its guest. It is readable while
+    /// events are pending. Set only if the guest polls descriptors held at home.
     watching: OnceLock<OwnedFd>,
     /// The id of the node connection whose event loop reads this deputy's messages.
     listener: AtomicU64,
@@ -121,22 +121,24 @@ pub struct EntryStatus {
     /// During a migration, the files on which the deputy holds record locks, identified by the source node's
     /// FUSE inode number and the access mode.
     pub source_lock_files: HashSet<(u64, u32)>,
-    /// References that keep the guest's working directory reachable through home's file server. At the
-    /// guest's start, the directory's ancestors are referenced too.
+    /// References that pin the guest's working directory in home's file server, keeping it reachable. When
+    /// the guest starts, the directory's ancestors are pinned too.
     pub directory: Vec<WorkingDirectoryPin>,
-    /// The directory of the guest's latest `chdir`, which the deputy may not have entered yet. Set only for a
-    /// guest with isolation settings such as `--hide`, whose relative paths home's daemon resolves.
+    /// The target of the guest's latest `chdir`, which the deputy may not have executed yet. Home's daemon
+    /// resolves relative paths against this directory. Set only for guests with isolation settings such as
+    /// `--hide`.
     pub entered: Option<Arc<OwnedFd>>,
-    /// The id of the node connection whose isolation settings, such as `--hide`, were last sent to the
-    /// deputy. Used to avoid sending them again.
+    /// The id of the node connection whose isolation settings the deputy last received. This avoids sending
+    /// the same settings, such as `--hide`, twice.
     pub confined_by: Option<u64>,
-    /// Signals from the terminal that were already forwarded to the guest, because another deputy in the
-    /// process group reported them first. When this deputy reports one of them, it is not forwarded again.
+    /// Terminal signals that were forwarded to the guest before this deputy reported them. Home forwards such
+    /// a signal to the whole process group as soon as one deputy reports it. This deputy's own report is then
+    /// ignored.
     pub early_signals: HashSet<i32>,
     /// Whether home's daemon has already sent this deputy the memory region that home shares with the node.
     pub has_area: bool,
-    /// Ids of the open files passed between guests for which this deputy already has a descriptor. Home's
-    /// daemon does not send it these files again.
+    /// Handles of the passed files that this deputy already has. When one guest passes a descriptor to
+    /// another, home's daemon sends the receiver's deputy a duplicate, unless the file is listed here.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -151,8 +153,8 @@ pub struct EntryStatus {
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// The id of the connection on which a node reported lacking CPU features that this guest needs. Set
-    /// while home handles the report, so that repeated reports are ignored.
+    /// Set while home handles a node's report that this guest needs other CPU features. Holds the id of that
+    /// node's connection, so that repeated reports from the node are ignored.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
@@ -211,8 +213,8 @@ impl DeputyEntry {
         }
     }
 
-    /// Creates the record for the new deputy `pid`, which the deputy `maker` has forked to serve a guest's
-    /// current or future child.
+    /// Creates the record for deputy `pid`, newly forked by the deputy `maker`. The new deputy serves a
+    /// guest's child, or is pre-forked for a future one.
     pub fn of_child(maker: &Self, pid: u32, parent: Option<u32>, channel: OwnedFd) -> Self {
         let job = Arc::clone(&maker.job_record);
         Self {
@@ -281,16 +283,16 @@ impl DeputyEntry {
         }
     }
 
-    /// Returns the sequence number of the last one-way command sent to the deputy, or `None` if the deputy
-    /// has confirmed executing it.
+    /// Returns the sequence number of the last one-way command sent to the deputy. Returns `None` if the
+    /// deputy has already acknowledged that command.
     pub fn last_unconfirmed(&self) -> Option<u64> {
         let last = self.commands_sent.load(Ordering::Acquire);
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Records that home's daemon awaits the deputy's acknowledgement of the one-way command with sequence
-    /// number `order`. Returns `true` if the caller must ask the deputy for that acknowledgement, and `false`
-    /// if the deputy was already asked.
+    /// Registers a wait for the deputy to acknowledge the command with sequence number `order`. Deputies
+    /// acknowledge one-way commands only on request. Returns `true` if the caller must send that request, and
+    /// `false` if it was already sent.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);
@@ -300,16 +302,17 @@ impl DeputyEntry {
         is_new
     }
 
-    /// Records that the deputy has confirmed executing the oldest command that awaited confirmation. Returns
-    /// that command's sequence number; all earlier commands are confirmed too.
+    /// Handles the deputy's answer to the oldest pending request for an acknowledgement. Returns the
+    /// acknowledged command's sequence number. The deputy has executed that command and all earlier ones.
     pub fn confirm(&self) -> Option<u64> {
         let order = lock(&self.pending_confirmations).pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);
         Some(order)
     }
 
-    /// Holds back frames for the deputy until its [first message](Self::send_first_message) is sent. Used
-    /// while a migrating process has yet to execute afield and become the deputy.
+    /// Queues all frames for the deputy until the [first message](Self::send_first_message) has been sent. A
+    /// process that migrates away from home becomes a deputy only by executing afield, and cannot handle
+    /// frames before then.
     pub fn hold(&self) {
         lock(&self.outgoing).hold();
     }
@@ -345,8 +348,8 @@ impl DeputyEntry {
         lock(&self.status).ending || is_ready(&self.channel, PollFlags::empty())
     }
 
-    /// Stores the eventfd that the deputy increments before dequeuing signals for its guest. The eventfd
-    /// stays nonzero until home's daemon has forwarded those signals to the node.
+    /// Stores the eventfd with which the deputy announces signals for its guest. The deputy increments the
+    /// eventfd before dequeuing a signal. Home's daemon resets it after forwarding the signal to the node.
     pub fn set_announced(&self, count: Option<OwnedFd>) {
         let _ = count.map(|count| self.announced.set(count));
     }
@@ -355,16 +358,16 @@ impl DeputyEntry {
         let _ = epoll.map(|epoll| self.watching.set(epoll));
     }
 
-    /// Records that home's daemon has forwarded to the node the signals and readiness events that the deputy
-    /// dequeued for its guest.
+    /// Resets the eventfd with which the deputy announces signals and readiness events for its guest. Call
+    /// this after forwarding those events to the node.
     pub fn events_forwarded(&self) {
         if let Some(count) = self.announced.get() {
             let _ = rustix::io::read(count, &mut [0; 8]);
         }
     }
 
-    /// Returns whether a signal or readiness event for the guest has yet to be forwarded to the node, whether
-    /// it is still in home's kernel or already dequeued by the deputy.
+    /// Returns whether a signal or readiness event still awaits forwarding to the guest's node. The event may
+    /// be pending in home's kernel, or the deputy may have already dequeued it.
     pub fn has_pending_events(&self) -> bool {
         // A signal wakes the main thread before the sender continues. If the thread sleeps again, it has
         // dequeued all signals.

@@ -22,16 +22,16 @@ const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// this text.
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
-/// While home waits for deputies to exit or start, the interval at which it checks whether they are stopped.
-/// It does not wait for a stopped deputy.
+/// Interval between checks of whether an awaited deputy is stopped. Home waits for deputies to exit or start,
+/// but gives up on a stopped one.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks deputies that lag behind their guests: the guest has exited or started, but the deputy has not yet.
 /// Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Whether any deputy may still have to exit or start to catch up with its guest. While this is `false`,
-    /// home serves the node's requests without checking for such deputies.
+    /// Whether a deputy may still have to follow its guest's exit or start. This is a fast-path flag: while
+    /// it is `false`, home serves the node's requests without looking for such deputies.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -43,8 +43,8 @@ struct PendingChanges {
     ending: HashMap<u32, OwnedFd>,
     /// The children that deputies have been asked to reap: maps each child's pid to its parent's.
     awaited: HashMap<u32, u32>,
-    /// Maps the pid of each newly forked guest to its parent's, until the child's deputy has received the
-    /// inherited state. Only used for deputies that were forked in advance.
+    /// Maps each pre-forked deputy that is being put into service to its parent's pid. The entry is removed
+    /// once the deputy has received the state that a child inherits on `fork`.
     settling: HashMap<u32, u32>,
 }
 
@@ -55,7 +55,8 @@ impl PendingChanges {
 }
 
 impl Exiting {
-    /// Records that the deputy of a guest's child is about to be asked to exit.
+    /// Registers deputy `pid` as exiting, so that the node's next request waits for the exit. Called when a
+    /// guest's child has exited, before the child's deputy is told to exit.
     pub fn expect_exit(&self, pid: u32) {
         let Some(process) =
             Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
@@ -89,15 +90,15 @@ impl Exiting {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Records that deputy `pid`, which was forked in advance, has received all the state that its new guest
-    /// inherits from the parent process.
+    /// Records that the pre-forked deputy `pid` is ready to serve its new guest. The deputy has received all
+    /// the state that a child inherits on `fork`.
     pub fn activated(&self, pid: u32) {
         if lock(&self.pending).settling.remove(&pid).is_some() {
             self.changed.notify_all();
         }
     }
 
-    /// Stops waiting for the children of deputy `pid` to be reaped or set up, because that deputy is gone.
+    /// Cancels all waits for deputy `pid` to reap or set up its children. Called when that deputy is gone.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);
@@ -106,8 +107,8 @@ impl Exiting {
         self.changed.notify_all();
     }
 
-    /// Waits, with a timeout, until deputies have caught up with their guests: each deputy must have exited,
-    /// been reaped or started if its guest has.
+    /// Waits, with a timeout, until deputies have caught up with their guests. When a guest starts, exits or
+    /// is reaped on the node, the same happens to its deputy slightly later.
     pub fn settle(&self) {
         if !self.any.swap(false, Ordering::Acquire) {
             return;

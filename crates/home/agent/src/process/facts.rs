@@ -20,11 +20,13 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Maximum number of parent processes, and of resource limits, that home watches in order to invalidate a
-/// node's cached `getppid` and `prlimit` results. Checking one takes a fraction of a microsecond.
+/// Maximum number of parent processes that home watches, and likewise of resource limits. A change to one
+/// invalidates the node's cached `getppid` or `prlimit` results. Each check takes a fraction of a
+/// microsecond.
 const WATCHED_MAX: usize = 64;
 
-/// Files that report `POLLPRI` after the host or domain name is set in any namespace.
+/// The `/proc` files for the host name and domain name. They report `POLLPRI` after the name is set in any
+/// UTS namespace.
 const NAMES: [&str; 2] = ["/proc/sys/kernel/hostname", "/proc/sys/kernel/domainname"];
 
 /// Watches the parent pids, resource limits and host names that a session's node has cached.
@@ -36,11 +38,11 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// Whether a guest has queried a parent pid, resource limit or host name that home cannot watch for
-    /// changes. If so, the node must not cache the result.
+    /// Whether a guest has queried a value that home cannot watch for changes. The value is a parent pid, a
+    /// resource limit or the host name. The node must not cache it.
     unwatchable: bool,
-    /// The open `/proc` files for the host and domain name, each with the contents last read, to detect
-    /// changes. Used only for guests in the agent's UTS namespace.
+    /// The open `/proc` files for the host name and domain name. Each is paired with its last contents, to
+    /// detect changes. Used only for guests in the same UTS namespace as home's daemon.
     names: Vec<(File, String)>,
     /// Pidfds of the guests' parent processes, by pid. A parent's exit invalidates the node's cached
     /// `getppid` results.
@@ -66,8 +68,8 @@ impl Facts {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Starts watching a new child's resource limits for changes, if they are watched in its parent process.
-    /// Called before the node is notified of the fork.
+    /// Extends the watch on `parent`'s resource limits to its new child. Home watches limits in order to
+    /// invalidate the node's cached `prlimit` results. Called before the node is notified of the fork.
     pub fn forked(&self, parent: u32, child: u32) {
         if !self.any.load(Ordering::Acquire) {
             return;
@@ -81,8 +83,8 @@ impl Facts {
         watched.unwatchable |= watched.limits.len() > WATCHED_MAX;
     }
 
-    /// Checks the parent pids, resource limits and host name that the node caches. If any has changed,
-    /// appends an invalidation to `changes`.
+    /// Appends an invalidation to `changes` if the node's cached process information is stale. The node
+    /// caches parent pids, resource limits and the host name.
     pub fn piggyback(&self, changes: &mut Vec<u8>) {
         if !self.any.load(Ordering::Acquire) {
             return;

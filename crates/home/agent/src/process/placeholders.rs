@@ -1,7 +1,7 @@
-//! Blocks the migration of a guest while descriptors from another guest may be in flight to it.
+//! Blocks a guest's migration while descriptors from another guest may be in flight to it.
 //!
-//! Such a descriptor stays on the node, and an empty memfd travels through home's socket in its place. A
-//! guest that had left the node would receive only the memfd.
+//! Some descriptors exist only on the node. When a guest passes one through a socket at home, an empty memfd
+//! travels in its place. A receiver that had left the node would get only the memfd.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,8 +18,8 @@ pub(crate) struct Placeholders {
 }
 
 impl Placeholders {
-    /// Records whether a guest's outgoing socket messages pass a descriptor that exists only on the node.
-    /// Such a descriptor stays there, and an empty memfd travels through home's socket in its place.
+    /// Records whether the outgoing socket messages in `data` pass a node-local descriptor. Such a descriptor
+    /// stays on the node, and an empty memfd travels through home's socket in its place.
     pub(crate) fn note(&self, data: &[u8]) -> Result<(), WireError> {
         let (_, objects) = message::decode_outgoing(data)?;
         if objects
@@ -31,8 +31,9 @@ impl Placeholders {
         Ok(())
     }
 
-    /// Refuses to migrate a stopped guest whose sockets may have a queued descriptor that is valid only on
-    /// the current node. The kernel shows how many descriptors are queued in a socket, but not which.
+    /// Refuses to migrate a stopped guest if its sockets may hold unreceived node-local descriptors. Such
+    /// descriptors are valid only on the current node. The check is conservative: the kernel shows how many
+    /// descriptors are queued in a socket, but not which.
     pub(crate) fn check(&self, pid: u32) -> Result<(), Refusal> {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());

@@ -17,12 +17,12 @@ use afield_streams::table::Holder;
 use super::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 
-/// Maximum number of descriptors that home keeps open because one node's guests have passed them to each
-/// other.
+/// Maximum number of passed descriptors that home's daemon holds per node connection. The daemon keeps a
+/// duplicate when one guest passes a descriptor to another.
 const OBJECTS_MAX: usize = 16384;
 
-/// High bits set in the id of each request that [`SharedObjects::fetch`] sends to a deputy, to keep those ids
-/// distinct from all others.
+/// Tag bits for the request ids of [`SharedObjects::fetch`]. They prevent collisions with the ids of other
+/// requests to a deputy.
 const FETCH_ID: u64 = 3 << 61;
 
 /// Maximum time to wait for a deputy to send a descriptor.
@@ -66,8 +66,8 @@ impl SharedObjects {
     }
 }
 
-/// Asks `deputy` to send home's daemon a duplicate of the descriptor with id `handle`, because the deputy's
-/// guest is about to pass that descriptor to another guest.
+/// Asks `deputy` to send home's daemon a duplicate of the open file `handle`. The deputy's guest is about to
+/// pass this file to another guest, whose deputy will need a descriptor too.
 pub(crate) fn share(
     session: &Session,
     deputy: &Arc<DeputyEntry>,
@@ -92,8 +92,9 @@ pub(crate) fn share(
     session.send_message(deputy, id, &ToDeputy::Share { handle }, None)
 }
 
-/// Handles a deputy's reply to a request for one of its descriptors. Hands the duplicate to the thread
-/// waiting for it, or stores it for other guests' deputies.
+/// Accepts a duplicate descriptor that home's daemon has requested from `deputy`. If a thread of the daemon
+/// is waiting for the descriptor, that thread gets it. Otherwise the descriptor is being passed between
+/// guests, and is stored for the receiver's deputy.
 pub(crate) fn store(
     session: &Session,
     deputy: &Arc<DeputyEntry>,
@@ -135,8 +136,8 @@ pub(crate) fn store(
     }
 }
 
-/// Sends a deputy a duplicate of the open file with id `handle`, which another guest has passed to its guest.
-/// Does nothing if the file was not passed or the deputy already has it.
+/// Sends `deputy` a duplicate of the open file `handle`. The deputy needs one if its guest has received the
+/// file from another guest. Does nothing if no guest has passed the file, or if the deputy already has it.
 pub(crate) fn lend(session: &Session, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
     if lock(&deputy.status).lent.contains(&handle) {
         return Ok(());

@@ -28,8 +28,8 @@ use super::deputies::DeputyEntry;
 use crate::session::requests::changes_rights;
 use crate::session::{Session, SessionError};
 
-/// Home forks deputies in advance for guests' future children only if the round-trip time to the node is at
-/// least this long. On a faster link, a round trip per `fork` costs less than deputies that may go unused.
+/// Minimum round-trip time to a node at which home pre-forks deputies for future children. Pre-forking saves
+/// one round trip per `fork`. On a faster link, that saving is not worth deputies that may go unused.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 
 /// Number of round trips to a node that home must measure before deciding to fork deputies in advance.
@@ -66,7 +66,8 @@ struct Spare {
     /// The sequence number of this deputy among those forked in advance. The node assigns such deputies to a
     /// guest's new children in this order.
     number: u64,
-    /// Time at which the deputy was pre-forked, or at which home last asked the node to give it up.
+    /// The start of this pre-forked deputy's idle period. It is set at the fork, and reset whenever home asks
+    /// the node to return the deputy.
     since: Instant,
 }
 
@@ -76,8 +77,7 @@ pub struct Owner {
     /// A generation counter, incremented whenever this process's pre-forked deputies are terminated. A deputy
     /// that was requested in an earlier generation is not used.
     round: u64,
-    /// Number of deputies that this process's deputy has been asked to fork in advance and has not yet
-    /// created.
+    /// Number of outstanding requests to pre-fork a deputy for this process's future children.
     asked: u32,
     /// Number of deputies to keep forked in advance for this guest's future children; 0 before the guest's
     /// first fork.
@@ -85,8 +85,8 @@ pub struct Owner {
     /// The time at which the guest last forked with no deputy ready for the child, and so needed a round trip
     /// to home.
     asked_last: Option<Instant>,
-    /// Whether every deputy forked in advance for this process's children also forks one for a grandchild;
-    /// otherwise only the first does. Set once a child or sibling of this process has forked with no deputy
+    /// Whether each of this process's pre-forked deputies pre-forks one of its own, for a grandchild. If
+    /// `false`, only the first does. Set once a child or sibling of this process has forked with no deputy
     /// ready.
     deep: bool,
     /// Whether home must not fork deputies in advance for this process's future children.
@@ -94,8 +94,8 @@ pub struct Owner {
 }
 
 impl Owner {
-    /// Copies the parent process's settings for forking deputies in advance: whether that is disabled, and
-    /// whether deputies are also forked for grandchildren.
+    /// Inherits the parent process's settings for pre-forking deputies. They say whether pre-forking is
+    /// disabled, and whether it covers the children of every child.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;
@@ -116,8 +116,8 @@ fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
     taken
 }
 
-/// Returns the number of forks between pre-forked deputy `pid` and its nearest ancestor that serves a guest.
-/// Returns 0 if `pid` itself serves one.
+/// Returns the depth of `pid` in a tree of pre-forked deputies. The root is the deputy of a running guest,
+/// and has depth 0.
 fn depth_of(spares: &HashMap<u32, Spare>, pid: u32) -> usize {
     let parent = |pid: &u32| spares.get(pid).and_then(|spare| spare.deputy.parent);
     std::iter::successors(Some(pid), parent).count() - 1
@@ -274,8 +274,8 @@ pub(crate) fn activate(session: &Session, parent: u32, pid: u32) -> Result<(), S
     request(session, &child)
 }
 
-/// Terminates pre-forked deputy `pid` after the node has reported that it will not use it. Returns
-/// `false` if `parent` has no such child.
+/// Terminates the pre-forked deputy `pid`, which the node has returned unused. Returns `false` if `parent`
+/// has no such child.
 pub(crate) fn take_back(session: &Session, parent: u32, pid: u32) -> Result<bool, SessionError> {
     let mut spares = lock(&session.guests.spares.by_pid);
     if spares
@@ -311,8 +311,8 @@ pub(crate) fn terminate(session: &Session, owner: &DeputyEntry) -> Result<(), Se
     session.send_message(owner, 0, &ToDeputy::EndSpares, None)
 }
 
-/// Terminates the deputies pre-forked for a guest's future children if `call` would notice them (such as
-/// `wait4`) or leave their inherited state stale (such as `setsid`).
+/// Terminates a guest's pre-forked deputies if they conflict with the system call `call`. For example,
+/// `wait4` would see them as children, and `setsid` would leave them in the old session.
 pub(crate) fn terminate_for_call(
     session: &Session,
     deputy: &DeputyEntry,
@@ -339,7 +339,8 @@ pub(crate) fn terminate_for_call(
     terminate(session, deputy)
 }
 
-/// Terminates a guest's pre-forked deputies if an ioctl changes its controlling terminal.
+/// Terminates a guest's pre-forked deputies if `operation` is a `TIOCSCTTY` or `TIOCNOTTY` ioctl. Otherwise
+/// the guest's future children would have the old controlling terminal.
 pub(crate) fn terminate_for_operation(
     session: &Session,
     deputy: &DeputyEntry,
@@ -353,8 +354,8 @@ pub(crate) fn terminate_for_operation(
     }
 }
 
-/// Removes the records of the unused deputies that deputy `pid` forked in advance, because `pid` is exiting
-/// or has exited. The unused deputies exit on their own.
+/// Forgets the unused pre-forked children of deputy `pid`. Called when that deputy is exiting or has exited.
+/// The children exit on their own.
 pub(crate) fn forget_owner(session: &Session, pid: u32) -> Result<(), SessionError> {
     forget(session, &mut lock(&session.guests.spares.by_pid), pid)
 }
@@ -372,8 +373,8 @@ pub(crate) fn find(session: &Session, pid: u32) -> Option<Arc<DeputyEntry>> {
     spares.get(&pid).map(|spare| Arc::clone(&spare.deputy))
 }
 
-/// Returns whether a deputy whose channel has closed was pre-forked and had no guest yet. If the node has
-/// meanwhile forked a guest for that deputy, the guest is killed.
+/// Handles the death of a pre-forked deputy that has no guest yet. Returns `false` for any other deputy. If
+/// the node has meanwhile forked a guest for the dead deputy, that guest is killed later.
 pub(crate) fn handle_death(session: &Session, deputy: &Arc<DeputyEntry>) -> Result<bool, SessionError> {
     let is_one = find(session, deputy.pid).is_some_and(|spare| Arc::ptr_eq(&spare, deputy));
     if is_one {
@@ -388,8 +389,8 @@ pub(crate) fn recall_idle(session: &Session) -> Result<(), SessionError> {
     recall(session, IDLE_MAX)
 }
 
-/// Asks the node to give up the deputies forked in advance for a guest's future children, for each guest that
-/// has used none of them for the duration `idle`.
+/// Asks the node to return idle pre-forked deputies. A guest's pre-forked deputies are recalled together,
+/// once all of them have been unused for the duration `idle`.
 fn recall(session: &Session, idle: Duration) -> Result<(), SessionError> {
     let mut spares = lock(&session.guests.spares.by_pid);
     let mut owners: HashMap<u32, bool> = HashMap::new();

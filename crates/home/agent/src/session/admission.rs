@@ -23,12 +23,12 @@ use super::{Session, SessionError};
 use crate::placement::jailed::jail_of;
 use crate::process::deputies::DeputyEntry;
 
-/// Maximum number of paths in one request from a node to a deputy. The number is limited because each path
-/// takes a descriptor both in home's daemon and in the deputy.
+/// Maximum number of paths in one request forwarded to a deputy. Each path costs one descriptor in home's
+/// daemon and one in the deputy.
 const PATHS_MAX: usize = 256;
 
-/// Returns whether a session's forwarded calls need access checks (as with `--hide`) or path translation (as
-/// with `--encrypt`) before a deputy executes them.
+/// Returns whether home's daemon must inspect the node's forwarded calls before deputies execute them. For
+/// example, `--hide` needs access checks, and `--encrypt` needs path translation.
 fn is_filtered(session: &Session) -> bool {
     let view = session.confinement.view();
     view.confines() || !view.encrypt.is_empty() || view.private_tmp.is_some()
@@ -52,8 +52,9 @@ pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), Ses
     Ok(())
 }
 
-/// Checks a forwarded call or descriptor operation against the guest's access rules. Returns the payload to
-/// pass to the deputy, or `None` if the request was answered here, for example with a denial.
+/// Checks a forwarded system call or descriptor operation against the guest's access rules. Returns the
+/// payload to pass to the deputy. Returns `None` if this function has already answered the request, for
+/// example with a denial.
 pub(super) fn admit<'a>(
     session: &Session,
     deputy: &DeputyEntry,
@@ -181,7 +182,8 @@ pub(super) fn open(
     })
 }
 
-/// Fails if the node has `restrict = true` and such nodes may not call home's RPC number `operation`.
+/// Checks that the node may call the RPC with number `operation`. A node with `restrict = true` may call only
+/// some of home's RPCs.
 pub(super) fn check_procedure(session: &Session, operation: u16) -> Result<(), SessionError> {
     let name = HOME_INTERFACE
         .operations
@@ -203,8 +205,8 @@ fn files<'a>(session: &'a Session, deputy: &DeputyEntry) -> Files<'a> {
     }
 }
 
-/// Returns whether `pid` is a guest, on any node, in the same job as `caller`. If `caller` is sandboxed at
-/// home, returns whether `pid` is in the same sandbox instead.
+/// Returns whether process `pid` belongs to the same job as `caller`. If `caller` is sandboxed at home, the
+/// job consists of the processes in that sandbox. Otherwise it consists of the job's guests on all nodes.
 fn is_in_job(session: &Session, caller: &DeputyEntry, pid: u32) -> bool {
     if let Some(jail) = jail_of(caller) {
         return jail.contains(pid);

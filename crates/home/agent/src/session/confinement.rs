@@ -11,8 +11,8 @@ use afield_view::{Denial, Guard, TemporaryNames, View};
 
 use super::{Session, SessionError};
 
-/// Maximum number of messages shown per job about accesses that home has denied to a node with `restrict =
-/// true`.
+/// Maximum number of "access denied" messages shown per job. Home shows one when a node with `restrict =
+/// true` exceeds its permissions.
 const DENIALS_MAX: usize = 32;
 
 /// Files for which a denied access is not reported to the user, because programs work without them. They
@@ -26,8 +26,8 @@ const OPTIONAL: [&str; 5] = [
 ];
 
 thread_local! {
-    /// The first access that was denied while this thread served its current request from a node, and the
-    /// name of the node whose restrictions caused the denial.
+    /// The first access denied during this thread's current request. The string names the node whose
+    /// restrictions caused the denial.
     static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
 }
 
@@ -40,8 +40,8 @@ pub struct ShownDenials(Mutex<HashSet<Denial>>);
 #[derive(Debug, Default)]
 pub struct Confinement {
     pub(crate) guard: Arc<Guard>,
-    /// The node connection to which these access rules apply, and the strong count of its `Arc` when idle. A
-    /// higher count means that the connection is in use.
+    /// The node connection to which these access rules apply. The number is the connection's `Arc` strong
+    /// count when idle; a higher count means that the connection is in use.
     owner: Arc<OnceLock<(Weak<Session>, usize)>>,
 }
 
@@ -63,9 +63,9 @@ impl Confinement {
         }
     }
 
-    /// Associates these access rules with the node connection `session`, and records its `Arc` strong count.
-    /// A higher count later means that the connection is in use, so call this after the connection's own
-    /// threads have started.
+    /// Binds these access rules to the node connection `session`. Also records the `Arc` strong count of
+    /// `session` as a baseline; a higher count later means that the connection is in use. Call this after the
+    /// connection's own threads have started, so that the baseline includes them.
     pub(crate) fn attach(&self, session: &Arc<Session>) {
         session.files.set_owner(Arc::<Session>::downgrade(session));
         let _ = self
@@ -86,8 +86,8 @@ impl Confinement {
     }
 }
 
-/// Calls `serve` to handle a request from guest `pid`. If the access limits configured for the guest's node
-/// deny the request, notifies the user, once per job and denied access.
+/// Runs `serve` for a request from guest `pid`, and reports denied access to the user. This applies only to
+/// nodes with `restrict = true`. Each distinct denial is reported once per job.
 pub(super) fn reporting<T>(
     session: &Session,
     pid: u32,

@@ -46,7 +46,8 @@ impl DeputyTable {
         lock(&self.registered).len()
     }
 
-    /// Lets [`Self::get`] find a deputy before its guest's migration is committed.
+    /// Registers a deputy whose guest is still migrating to this node. [`Self::get`] then finds the deputy
+    /// before the migration is committed.
     pub fn add_arriving(&self, entry: &Arc<DeputyEntry>) {
         lock(&self.arriving).insert(entry.pid, Arc::clone(entry));
     }
@@ -57,8 +58,8 @@ impl DeputyTable {
         lock(&self.arriving).remove(&pid).is_some()
     }
 
-    /// Atomically removes the deputies whose guests are still migrating to this node and whose pids `keep`
-    /// rejects.
+    /// Atomically filters the deputies whose guests are still migrating to this node. A deputy is removed if
+    /// `keep` returns `false` for its pid.
     pub fn retain_arriving(&self, keep: impl Fn(u32) -> bool) {
         lock(&self.arriving).retain(|&pid, _| keep(pid));
     }

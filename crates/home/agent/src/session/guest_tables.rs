@@ -14,7 +14,7 @@ use crate::process::spares::Spares;
 /// The tables in which home tracks the guests of one session. Each table has its own lock.
 #[derive(Debug, Default)]
 pub(crate) struct GuestTables {
-    /// Descriptors held at home that guests pass to each other.
+    /// Home's duplicates of descriptors that guests pass to each other over Unix sockets.
     pub(crate) shared: SharedObjects,
     pub(crate) placeholders: Placeholders,
     /// Watches the parent pids, resource limits and host names that the node has cached.

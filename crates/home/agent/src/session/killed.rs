@@ -17,8 +17,9 @@ const KILLED_MAX: usize = 1024;
 pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
 
 impl KilledDeputies {
-    /// Saves a killed deputy's parent pid and the resource usage of its reaped children. Does nothing if the
-    /// deputy was asked to exit, or if its parent is not a deputy.
+    /// Remembers a killed deputy until the node reports its guest's resource usage. Saves the parent's pid
+    /// and the usage of the guest's reaped children. Does nothing if the deputy was asked to exit, or if its
+    /// parent is not a deputy.
     pub fn record(&self, entry: &DeputyEntry) {
         let status = lock(&entry.status);
         if let Some(parent) = entry.parent.filter(|_| !status.ending) {

@@ -103,8 +103,8 @@ pub enum SessionError {
     /// The agent is shutting down.
     #[error("the agent was stopped")]
     Stopped,
-    /// Home gave up its session with a node that runs none of its guests, for example instead of reconnecting
-    /// after losing contact.
+    /// Home closed the connection because it had no guests on the node. For example, home does this instead
+    /// of reconnecting after losing contact.
     #[error("no contact")]
     Abandoned,
     /// The session reached its idle timeout.
@@ -145,14 +145,16 @@ impl From<rustix::io::Errno> for SessionError {
     }
 }
 
-/// Home's resources for an embedded node: a node process that it has started on the home machine itself.
+/// The pid and IPC resources of an embedded node. An embedded node is a node process that runs on the home
+/// machine itself.
 #[derive(Debug)]
 pub struct Embedded {
     /// Pid of the node process that runs on the home machine.
     pub pid: u32,
     /// Memory shared with the node process that runs on the home machine.
     pub area: Option<OwnedFd>,
-    /// Channel that passes the descriptors of connections to the node process that runs on the home machine.
+    /// A socket for passing descriptors to a node on the home machine. It lets that node use guests'
+    /// connected sockets directly.
     pub fd_channel: FdChannel,
 }
 
@@ -192,8 +194,8 @@ pub struct Session {
     pub(crate) number: u64,
     /// The memory contents received from the node for guests that are migrating away from it.
     pub(crate) memory: ReceivedChunks,
-    /// Read-ahead and write-behind state of the sockets, pipes, terminals and files at home that guests use
-    /// without round trips.
+    /// The read-ahead and write-behind state of guests' sockets, pipes, terminals and files at home. This
+    /// buffering lets guests do I/O without waiting for a round trip.
     pub(crate) streams: Arc<Streams>,
     pub(crate) ended_jobs: EndedJobs,
     /// The queue through which guests' starts, migrations and exits reach the log that `afield log` shows.
@@ -201,8 +203,8 @@ pub struct Session {
     load_cache: LoadCache,
     /// Tracks whether the node is reachable.
     pub(crate) contact: Reachability,
-    /// Logs guests' changes to files so that they can be undone, and rejects changes from guests that home
-    /// has abandoned.
+    /// State for recovering from a node failure. It logs guests' file changes so that they can be undone, and
+    /// rejects further changes once home considers a guest lost.
     pub(crate) recovery: Recovery,
     /// The agent that owns this session.
     pub(crate) agent: OnceLock<Weak<Agent>>,
@@ -691,9 +693,10 @@ impl Session {
         self.gone(&why.unwrap_or_default())
     }
 
-    /// Ends the session, unless it has already ended: closes the connection to the node and leaves the
-    /// cleanup to the event loop. Does nothing if `error` is only a failure to send, because the reading
-    /// threads will end the session at end of file.
+    /// Ends the session by closing the connection to the node. The event loop does the remaining cleanup.
+    ///
+    /// Does nothing if the session has already ended, or if `error` is only a failure to send. After a failed
+    /// send, the reading threads end the session when they reach end of file.
     pub fn end(&self, error: &SessionError) {
         if error.is_send_failure() {
             return;

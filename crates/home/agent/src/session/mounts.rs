@@ -10,13 +10,14 @@ use afield_home_sys::thread::lock;
 pub struct AnnouncedMounts(Mutex<MountSnapshot>);
 
 impl AnnouncedMounts {
-    /// Creates the record of the mounts that the node knows, from the mount table sent in the handshake.
+    /// Starts tracking which of home's mounts a node knows about. `mounts` is the mount table that home sent
+    /// when it connected.
     pub fn new(mounts: MountSnapshot) -> Self {
         Self(Mutex::new(mounts))
     }
 
-    /// Calls `announce` to send home's mounts to the node if they have changed. The lock is held during the
-    /// call, so that updates keep their order and no job start overtakes one.
+    /// Calls `announce` to send home's mount table to the node, if the table has changed. Other callers block
+    /// meanwhile, so updates stay in order and a request to start a job cannot overtake one.
     pub fn update<E>(&self, announce: impl FnOnce(&MountSnapshot) -> Result<(), E>) -> Result<(), E> {
         let mut mounts = lock(&self.0);
         if mounts.poll_changes() {

@@ -17,7 +17,8 @@ use crate::process::deputies::DeputyEntry;
 /// Maximum number of requests from one node that may await home's reply at once.
 const OUTSTANDING_MAX: usize = 1 << 16;
 
-/// The bit that is set in request ids assigned by home, so that they never collide with the node's.
+/// The bit that marks a request id as assigned by home. It keeps those ids distinct from the ids that the
+/// node assigns.
 const OWN_ID: u64 = 1 << 62;
 
 /// A request from the node that has not been answered yet.
@@ -43,11 +44,11 @@ pub enum Outstanding {
     /// Home's daemon has asked a deputy for a duplicate of the open file with this id, in order to pass it to
     /// another guest.
     Share(Arc<DeputyEntry>, u64),
-    /// Home's daemon has asked a deputy for a duplicate of the open file with this id, in order to read ahead
-    /// and buffer writes on it for the guest.
+    /// Home's daemon is waiting for a deputy to send a duplicate of an open file. The daemon will then read
+    /// ahead and buffer writes on the file for the guest. The number is the file's id.
     Stream(Arc<DeputyEntry>, u64),
-    /// A guest's system call that works only in a process running at home. Home withholds the reply during
-    /// the migration home that the call has triggered.
+    /// A system call that is waiting for its guest to migrate home. The call cannot work on a node, so it has
+    /// triggered the migration; home withholds the reply meanwhile.
     Homeward(Arc<DeputyEntry>),
 }
 
@@ -55,7 +56,8 @@ pub enum Outstanding {
 #[derive(Debug, Default)]
 pub struct PendingRequests {
     outstanding: Mutex<HashMap<u64, Outstanding>>,
-    /// Counter that numbers the pending requests for which the node supplied no id.
+    /// The counter from which home assigns request ids. It is used when the node supplies no id, as when home
+    /// asks a deputy to fork.
     own_next: AtomicU64,
 }
 
@@ -75,8 +77,8 @@ impl PendingRequests {
         Ok(())
     }
 
-    /// Adds a request that has no node-assigned id to the table of unanswered requests. Returns the id that
-    /// home allocates for it.
+    /// Records a request as unanswered, under a new id, and returns that id. Used when the node supplies no
+    /// id, as when home asks a deputy to fork.
     pub fn insert_unnumbered(&self, what: Outstanding) -> Result<u64, SessionError> {
         let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
         self.insert(id, what)?;
@@ -111,9 +113,9 @@ impl PendingRequests {
             .collect()
     }
 
-    /// Interrupts the node's request `id` if it waits for a file lock in home's daemon. For a cancellable
-    /// request that a deputy is executing, returns that deputy, to which the caller forwards the
-    /// cancellation.
+    /// Starts cancelling the node's request `id`. If home's daemon is waiting for a file lock for this
+    /// request, that wait is interrupted. If a deputy is executing the request and can cancel it, returns the
+    /// deputy; the caller must then forward the cancellation.
     pub fn interrupt(&self, id: u64) -> Option<Arc<DeputyEntry>> {
         self.with(id, |what| match what {
             Some(

@@ -17,7 +17,8 @@ const STREAMS_KEY: u64 = u64::MAX - 1;
 /// An event that wakes a session's event loop.
 #[derive(Debug)]
 pub enum Ready {
-    /// A descriptor on which home reads ahead or writes behind for a guest has changed state.
+    /// A socket or pipe has changed state. Home's daemon watches it in order to read ahead or buffer writes
+    /// for a guest.
     Streams,
     /// A deputy's channel is ready for I/O. `readable` includes hang-ups and errors.
     Deputy {
@@ -86,8 +87,8 @@ impl Poller {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Waits for events on the sockets to deputies, and on the descriptors whose I/O home buffers for guests.
-    /// Returns no events if a timeout, a signal or another thread ends the wait.
+    /// Waits for epoll events from deputies' sockets and from guests' buffered sockets and pipes. Returns no
+    /// events if a timeout, a signal or another thread ends the wait.
     pub fn wait(
         &self,
         buffer: &mut [MaybeUninit<Event>],

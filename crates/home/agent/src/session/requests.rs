@@ -76,8 +76,8 @@ impl Session {
         record_locks::finish_file(self, id, asker, outcome, validity, reply)
     }
 
-    /// Reads and handles the node's frames in arrival order until one is a FUSE request that may be served
-    /// concurrently, and returns that request. Returns `None` once the session has ended.
+    /// Returns the node's next FUSE request that can be served concurrently. All frames before it are handled
+    /// here, in arrival order. Returns `None` once the session has ended.
     fn next_file_request(self: &Arc<Self>) -> Option<Frame> {
         self.turns.next(|frame| {
             if self.is_over() {
@@ -106,8 +106,8 @@ impl Session {
         })
     }
 
-    /// Handles a frame from the node before any thread can read the next one. If the frame is a FUSE request
-    /// that need not run in arrival order, returns it instead, to be served concurrently.
+    /// Handles one frame from the node, in arrival order. No thread can read the next frame meanwhile. A FUSE
+    /// request whose order does not matter is returned instead, so that the caller can serve it concurrently.
     fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.guests.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
@@ -167,8 +167,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Queues an event log entry for each message listed in `payload`. Guests received these messages through
-    /// afield's mailboxes directly on the node, so home has not seen them.
+    /// Queues an event log entry for each mailbox message listed in `payload`. The node reports these
+    /// messages because they reached its guests without passing through home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
         for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
@@ -474,12 +474,11 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards to a deputy a system call or descriptor operation that had to wait for the guest's buffered
-    /// writes.
+    /// Forwards a delayed system call or descriptor operation to the guest's deputy. The call was held back
+    /// until the guest's buffered writes were done.
     ///
-    /// Does not wait for other deputies to exit or for file locks to be released. The exits and releases that
-    /// preceded the guest's call were awaited on its arrival. Waiting for later ones could deadlock, since
-    /// this thread may have to complete them.
+    /// When the call arrived, home already waited for earlier deputy exits and file lock releases. Waiting
+    /// here for later ones could deadlock, since this thread may have to complete them.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -667,8 +666,8 @@ impl Session {
         self.notice_once(pid, format!("{text}: {}", wire::presentable(why)))
     }
 
-    /// With `-v`, tells the user why a guest cannot migrate home although its operation `what` works only at
-    /// home.
+    /// With `-v`, tells the user why a guest cannot migrate home. The guest has attempted the operation
+    /// `what`, which works only at home.
     pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
         if self.verbose_root(pid).is_some() {
             // The session detects a failure of the deputy's channel separately.
@@ -676,7 +675,8 @@ impl Session {
         }
     }
 
-    /// Returns the deputy of the first process in a guest's job, if the job runs in verbose mode.
+    /// If guest `pid` belongs to a job run with `-v`, returns the job's first deputy. That deputy prints
+    /// messages to the user.
     fn verbose_root(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let deputy = self.deputy(pid)?;
         self.deputy(deputy.job).filter(|root| root.verbose)
@@ -694,8 +694,8 @@ impl Session {
     }
 }
 
-/// Returns the protocol error for a node that has sent too many requests on one descriptor: more requests are
-/// queued behind the descriptor's buffered writes than the node's guests could have issued.
+/// Returns the protocol error for a node that floods one descriptor with requests. Requests queue up behind
+/// the descriptor's buffered writes, and real guests could not have made the queue this long.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }

@@ -280,8 +280,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Passes an `event` from the node to the thread that serves afield's mailboxes at home. The event
-    /// concerns `end`, a connection to such a queue on which messages travel without passing through home.
+    /// Forwards a node's mailbox `event` to the thread that serves mailboxes at home. `end` identifies a
+    /// direct mailbox connection, whose messages bypass home.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

@@ -1,5 +1,5 @@
-//! Passes messages between a node, its guests' deputies and the buffers in which home reads ahead and writes
-//! behind for those guests ([`afield_streams::table`]).
+//! Handles the messages from nodes and deputies that control buffered I/O. To save round trips, home's daemon
+//! reads ahead and buffers writes on guests' descriptors ([`afield_streams::table`]).
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Weak};
@@ -38,8 +38,8 @@ impl Deputy for DeputyEntry {
     }
 }
 
-/// Supplies the data sent ahead of each frame to the node: cache invalidations, and the read-ahead data and
-/// state changes of sockets and pipes.
+/// The hook that sends pending updates ahead of each frame to a node. The updates include file cache
+/// invalidations, and read-ahead data and state changes of sockets and pipes.
 #[derive(Debug)]
 pub(crate) struct LinkPiggyback {
     pub facts: Arc<Facts>,
@@ -68,8 +68,8 @@ impl Session {
         self.send_message(deputy, id, &ToDeputy::ReadAhead { handle }, None)
     }
 
-    /// Makes home's daemon start reading ahead and buffering writes for a guest on `file`, which the guest's
-    /// deputy has sent in reply to request `id`.
+    /// Starts reading ahead and buffering writes on `file` for a guest. Home's daemon asked the deputy for
+    /// this descriptor in request `id`.
     pub(crate) fn begin_stream(
         &self,
         deputy: &Arc<DeputyEntry>,
@@ -98,8 +98,9 @@ impl Session {
         self.send_stream_updates()
     }
 
-    /// Starts a thread that checks whether home may read ahead on a guest's pipe, by looking for readers
-    /// other than this node's guests. afield's helper processes are ignored, since they never read the pipe.
+    /// Starts a thread that looks for other readers of a guest's pipe. Reading ahead would take data away
+    /// from any reader besides this node's guests. afield's helper processes are ignored, since they never
+    /// read the pipe.
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
         let streams = Arc::clone(&self.streams);
         let agent = self.agent.get().and_then(Weak::upgrade);
@@ -126,8 +127,9 @@ impl Session {
         Ok(())
     }
 
-    /// Sends the node new data and state changes of the descriptors whose I/O home buffers for guests. Then
-    /// processes the guests' calls and exits that were held back for buffered writes and can now proceed.
+    /// Handles activity on the sockets and pipes that home buffers for guests. Sends new data and state
+    /// changes to the node. A guest's call or exit may have been waiting for buffered writes; if those are
+    /// now done, it is processed.
     pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {
@@ -143,8 +145,8 @@ impl Session {
         Ok(())
     }
 
-    /// Replies with success to a guest's `shutdown` of a socket for which home still buffers unsent data.
-    /// First fails `writers`, the writes waiting behind that data, with `EPIPE`.
+    /// Acknowledges a guest's `shutdown` of a socket while home still buffers unsent data. `writers` are the
+    /// writes still waiting behind that data; they are first failed with `EPIPE`.
     pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;

@@ -19,7 +19,8 @@ use crate::placement::spread::Supervisor;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Why a deputy is about to be removed from its session.
+/// Why a guest is no longer running on its node. It is recorded just before home's daemon unregisters the
+/// guest's deputy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Departure {
     /// The guest has exited with this `waitpid` status.
@@ -60,8 +61,8 @@ pub(crate) fn registered(session: &Session, deputy: &DeputyEntry) {
     }
 }
 
-/// Handles the result of starting a job on a node. If its program is running, notifies any `--spread`
-/// scheduler; otherwise records the failure for the event log.
+/// Records whether a job's program has started on a node. Success is reported to the job's scheduler, if it
+/// has one (`--spread`). A failure is saved for the event log.
 pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
     match is_running {
         true => notify(deputy, GuestEvent::Started),
@@ -93,21 +94,22 @@ pub(crate) fn restored(session: &Session, deputy: &DeputyEntry) {
     log(session, Kind::Start, deputy, &text);
 }
 
-/// Logs that a guest is about to be moved to the node `to` at the request of its current node.
+/// Logs that a guest is about to be evicted to the node `to`. Its current node has asked for this, because
+/// that node is draining or short of memory.
 pub(crate) fn evicts(agent: &Agent, pid: u32, to: &str) {
     let text = format!("its node is draining or short of memory, and {to} has capacity");
     agent.journal.record(Kind::Place, pid, text);
 }
 
-/// Reports the destination and downtime of a guest's migration to the process that schedules its job's
-/// programs, if there is one.
+/// Reports a guest's migration to the job's scheduler, if the job has one (`--spread`). The report gives the
+/// destination and the downtime.
 pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
     let (to, pause) = (moved.to.clone(), moved.pause);
     notify(deputy, GuestEvent::Moved { to, pause });
 }
 
-/// Records a guest's exit status, and sends it with the guest's resource usage to any `--spread` scheduler.
-/// The exit is logged once the deputy has exited too.
+/// Records a guest's exit status, to be logged once its deputy has exited too. In a `--spread` job, also
+/// sends the status and resource usage to the job's scheduler.
 pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage: &Usage) {
     lock(&deputy.status).departure = Some(Departure::Exited(status));
     if let Some(supervisor) = &deputy.job_record.supervisor {
@@ -119,8 +121,8 @@ pub(crate) fn exited(session: &Session, deputy: &DeputyEntry, status: i32, usage
     }
 }
 
-/// Logs how a guest ended, once its deputy is unregistered. If a forked guest has disappeared without an exit
-/// status, also notifies any `--spread` scheduler.
+/// Logs how a guest ended, once its deputy is unregistered. In a `--spread` job, also notifies the job's
+/// scheduler if a forked guest has disappeared without an exit status.
 pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
     let status = lock(&deputy.status);
     let how = match status.departure {
@@ -151,8 +153,8 @@ fn notify(deputy: &DeputyEntry, event: GuestEvent) {
     }
 }
 
-/// Reports the bytes sent to and received from a node to the scheduler of a `--spread` job. Does nothing for
-/// a node on the home machine, which has no such counters.
+/// Tells a `--spread` job's scheduler how many bytes home has exchanged with a node. Does nothing for a node
+/// on the home machine, whose traffic is not counted.
 pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
     if let Some(status) = session.writer.status() {
         let _ = supervisor.send(&ToSupervisor::Traffic(Traffic {
@@ -163,8 +165,8 @@ pub(crate) fn report_traffic(session: &Session, supervisor: &Supervisor) {
     }
 }
 
-/// Copies log entries from `socket` to the event log of home's daemon until the socket closes. They come from
-/// the process that schedules a job's programs.
+/// Copies log entries from a job's scheduler (`--spread`) into the event log of home's daemon. Returns when
+/// the scheduler closes `socket`.
 pub(crate) fn copy_to_log(agent: &Agent, socket: &UnixStream, mut incoming: Incoming) {
     let _ = socket.set_read_timeout(None);
     while let Ok(frame) = incoming.wait_frame(socket.as_fd()) {

@@ -26,8 +26,8 @@ const ENDED_JOBS_MAX: usize = 32;
 pub struct Job {
     /// Pid of the job's first process.
     pub pid: u32,
-    /// The process that schedules the `--spread` job to which this program belongs, if any. That process
-    /// receives reports of the program's resource usage.
+    /// The connection to the scheduler, if this program is part of a `--spread` job. The program's resource
+    /// usage is reported there.
     pub supervisor: Option<Arc<Supervisor>>,
     pub(crate) recovery: JobRecovery,
     pub(crate) denials: ShownDenials,
@@ -91,7 +91,8 @@ impl Job {
         *cpu = cpu.saturating_add(used);
     }
 
-    /// Returns the round trips, by cause, and the CPU time of the job's exited processes.
+    /// Returns the total round trips and CPU time of the job's exited processes. Round trips to home are
+    /// counted separately for each cause.
     pub(crate) fn exited_totals(&self) -> ([Count; 4], Duration) {
         let left = lock(&self.exited);
         (left.tally.by_cause(), left.cpu)
@@ -115,9 +116,9 @@ struct Ended {
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
-    /// Adds the round-trip statistics of a deputy that has just been removed to its job's totals. Records the
-    /// job as ended unless the job appears in `others`, the jobs of the remaining deputies. The caller must
-    /// hold the lock on the session's table of deputies.
+    /// Adds a removed deputy's round-trip statistics to the totals of its job. `others` lists the jobs of all
+    /// remaining deputies; if this job is not among them, it is recorded as ended. The caller must hold the
+    /// lock on the session's table of deputies.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {

@@ -10,8 +10,8 @@ use afield_link::deferred::DEFERRED;
 use afield_proto::trips::{Cause, Operation, RequestDetails, cause_of};
 use zerocopy::FromBytes;
 
-/// Returns the cause and operation under which a raw FUSE request is counted in the round-trip statistics.
-/// Returns `None` if no guest waits for the reply.
+/// Classifies a FUSE request for the round-trip statistics. Returns why the node had to ask home, and for
+/// which operation. Returns `None` if no guest waits for the reply.
 pub fn cause_of_file(files: &FileService, request: &[u8], reply: &[u8]) -> Option<(Cause, Operation)> {
     let (header, body) = RequestHeader::ref_from_prefix(request).ok()?;
     let opcode = Opcode::from_wire(header.opcode).filter(|_| header.padding != DEFERRED)?;

@@ -41,8 +41,9 @@ pub(super) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Reads the type, flags and offset of `file` for a checkpoint. `O_NONBLOCK` and `O_APPEND` come from
-    /// `seen_flags`, the process's own flags, because a node tracks those two without updating home.
+    /// Reads the type, flags and offset of `file` for a checkpoint. `seen_flags` are the flags as the process
+    /// sees them. They supply `O_NONBLOCK` and `O_APPEND`, because a node changes those two without updating
+    /// home.
     pub fn new(file: OwnedFd, holder: (u32, u32), seen_flags: u32) -> Result<Self, Error> {
         let what = format!("descriptor {}", holder.1);
         let status = rustix::fs::fstat(&file).context(&what)?;
@@ -136,8 +137,11 @@ impl OpenFile {
         })
     }
 
-    /// Captures a connected pair of UNIX sockets, and returns it with the peer's device and inode number.
-    /// Returns `None` unless the peer is closed or among `all`, the open files of the checkpointed processes.
+    /// Captures this UNIX socket and its peer for a checkpoint. Also returns the peer's device and inode
+    /// number.
+    ///
+    /// `all` lists the open files of the checkpointed processes. Returns `None` if the peer is still open but
+    /// not among them.
     fn socket_pair(&self, all: &[Self]) -> Option<(Object, (u64, u64))> {
         let identity = (self.identity.0, unix_peer(self.identity.1)?);
         let peer = all.iter().find(|other| other.identity == identity);
@@ -229,8 +233,9 @@ fn unix_peer(inode: u64) -> Option<u64> {
     (attribute == PEER_ATTRIBUTE).then_some(peer.into())
 }
 
-/// The pipes and socket pairs already saved in the checkpoint: maps a device and inode number to an index in
-/// `State::objects`. A socket pair is listed under its second socket.
+/// The pipes and socket pairs already saved in the checkpoint. Maps a device and inode number to an index in
+/// `State::objects`. A socket pair is saved when its first socket is found, and is listed here under the
+/// other socket's inode.
 type SavedObjects = HashMap<(u64, u64), usize>;
 
 impl Recorder {
@@ -333,8 +338,8 @@ impl Recorder {
     }
 }
 
-/// Returns a terminal's settings if it is in non-canonical mode and its holder is in the foreground. For a
-/// background process, the settings are the shell's.
+/// Returns a terminal's settings for a checkpoint, if the terminal is in non-canonical mode. Returns `None`
+/// if the checkpointed process is in the background, since the settings are then the shell's.
 fn terminal_modes(open: &OpenFile) -> Option<TerminalModes> {
     let (modes, (pid, _)) = (termios::tcgetattr(&open.file).ok()?, open.holder);
     (!crate::tree::is_in_background(pid) && !modes.local_modes.contains(LocalModes::ICANON)).then(|| {

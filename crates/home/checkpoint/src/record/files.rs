@@ -18,8 +18,8 @@ use crate::{Writer, tree};
 /// files, like the JVM's performance counters, are often removed at exit or at boot.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// The lowest stream number that tags a checkpoint's records of file contents. Lower numbers are pids, and
-/// tag process memory.
+/// The lowest tag for checkpoint records that hold file contents. Records that hold process memory are tagged
+/// with the pid, which is always lower.
 const COPY_STREAMS: u64 = 1 << 32;
 
 /// Hashes of files by path, size and modification time, so that periodic checkpoints read each library once.

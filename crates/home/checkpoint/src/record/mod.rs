@@ -30,8 +30,8 @@ pub struct Recorder {
     files: Files,
     /// The open file behind each entry of `State::descriptions`, in the same order.
     open: Vec<OpenFile>,
-    /// Detects reads from the pipe that is the processes' standard input, made after their state was
-    /// captured.
+    /// Detects whether the job reads from its standard input pipe after the checkpoint. A job that resumes
+    /// from the checkpoint cannot read such input again.
     pub input: Option<ReadWatch>,
 }
 
@@ -50,10 +50,11 @@ impl Recorder {
         }
     }
 
-    /// Adds a stopped process to the checkpoint, given the state that a migration would send.
+    /// Adds a stopped process to the checkpoint. `guest` and `image` describe the process in the format used
+    /// for migration.
     ///
-    /// `resolve` opens its files at home. For an [`Inherited::Handle`] it must duplicate the original
-    /// descriptor; for an [`Inherited::File`], any descriptor of the file will do.
+    /// `resolve` opens one of the process's files at home. For an [`Inherited::Handle`] it must duplicate the
+    /// original descriptor; for an [`Inherited::File`], any descriptor of the file will do.
     pub fn add(
         &mut self,
         (guest, image): (MovedGuest, Image),

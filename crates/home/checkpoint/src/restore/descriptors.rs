@@ -107,8 +107,9 @@ pub(super) fn open_all(
     Ok(tables)
 }
 
-/// Returns the open files that a deputy can reuse when it restores its job after a node failure, by their
-/// index in the checkpoint. Closes its other files, which releases their locks and socket addresses.
+/// Selects the deputy's open files to reuse when restoring its job after a node failure. The result is keyed
+/// by each file's index in the checkpoint. All other files are closed, which releases their locks and socket
+/// addresses.
 fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, OwnedFd> {
     let (mut inherited, mut survivors) = (std::mem::take(&mut resumption.inherited), HashMap::new());
     for (index, description) in state.descriptions.iter().enumerate() {
@@ -161,9 +162,11 @@ impl Opener<'_> {
             .context("dup")
     }
 
-    /// Reopens the checkpoint's open file description `index`, or reuses `survivor`, a descriptor of that
-    /// file that the deputy still holds. Returns `None` if the restored process is to use the standard input,
-    /// output or error of `afield restore` instead.
+    /// Recreates the checkpoint's open file description `index`. After a node failure, the deputy may still
+    /// have the file open as `survivor`, which is then reused.
+    ///
+    /// Returns `None` if the restored process should instead inherit the standard input, output or error of
+    /// `afield restore`.
     fn description(&mut self, index: usize, survivor: Option<OwnedFd>) -> Result<Option<OwnedFd>, Error> {
         let Description {
             flags,

@@ -16,13 +16,14 @@ use crate::record::{digest, tail_digest};
 use crate::state::{Kind, SavedFile, State, Target, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
 
-/// Records whether a checkpoint's files are still written by the original processes or an enclosing script.
-/// Determine this before entering a new pid namespace, which hides those processes.
+/// Other processes that may still write to a checkpoint's files during a restore. They can be the original
+/// processes, or the script that started those. Look for them before entering a new pid namespace, which
+/// hides them.
 pub(super) struct Writers {
     /// The pid of a checkpointed process that is still running, if any.
     original: Option<u32>,
-    /// Indices of the saved files to which an enclosing script also writes its output. Like terminals, they
-    /// are not rewound on restore, since truncating them would remove the script's output.
+    /// The indices of the checkpoint's output files that the job's calling script also writes to. A restore
+    /// treats them like terminals and does not truncate them, since that would erase the script's own output.
     pub logs: Vec<usize>,
 }
 

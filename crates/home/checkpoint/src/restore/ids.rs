@@ -13,13 +13,14 @@ use rustix::thread::CapabilitySet;
 use super::Options;
 use crate::{Checkpoint, Error, Process, State};
 
-/// The copies of a process's thread ids in its memory.
+/// The places in a checkpointed process's memory that store its thread ids. A restore must patch them if the
+/// threads get new ids.
 pub(super) struct ThreadIds {
     /// True if each thread stores its id at its `clear_child_tid` address, as with glibc. A restore can then
     /// assign new ids and patch them in there.
     are_patchable: bool,
-    /// The words in the process's memory that equal one of its thread ids, by address. Each may be the owner
-    /// field of a mutex.
+    /// Possible mutex owner fields in the process's memory, mapping each address to a thread id. Any word
+    /// that equals one of the process's thread ids is a candidate.
     pub lock_owners: BTreeMap<u64, u32>,
 }
 
@@ -50,8 +51,8 @@ pub(super) enum Layout {
     InPlace,
     /// The restored process is a child of `afield restore`.
     Child,
-    /// The restored process runs in new namespaces, whose init is its parent and a child of `afield restore`.
-    /// The text says why the namespaces are needed.
+    /// The restored process runs in new namespaces. `afield restore` forks their init process, which in turn
+    /// forks the restored process. The string tells the user why the namespaces are needed.
     Namespaces(&'static str),
 }
 

@@ -25,24 +25,24 @@ pub(super) struct Loader<'a> {
     pub options: &'a Options,
     /// The credentials for processes that are restored at home.
     pub credentials: Credentials,
-    /// For each saved process, the copies of its thread ids found in its memory, which need patching if the
-    /// ids change. In the same order as `channels`.
+    /// Where each checkpointed process stores its thread ids in memory, in the order of `channels`. Those
+    /// places need patching if the threads get new ids.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
-    /// True if files opened for appending must still be truncated to their size at the checkpoint. The
-    /// truncation is postponed until the node for the restore is known to be reachable.
+    /// Whether the restore has yet to undo what was appended to files after the checkpoint. A restore on a
+    /// node postpones this until the node is known to be reachable.
     pub rewinds_files: bool,
 }
 
-/// Converts the reason for a refused migration into an error that suggests `afield restore --force` instead
-/// of `afield move --force`.
+/// Rewords a migration error for a restore. The message then suggests `afield restore --force` instead of
+/// `afield move --force`.
 pub(super) fn reword(why: &str) -> Error {
     Error::Refused(why.replace("`afield move --force` moves", "`afield restore --force` restores"))
 }
 
 impl Loader<'_> {
-    /// Waits until the processes forked for a restore are ready, restores the checkpoint into them or onto a
-    /// node, and resumes the saved programs.
+    /// Loads the checkpoint and resumes its programs, at home or on a node. One process has already been
+    /// forked for each saved process; this first waits until all of them are ready.
     pub fn load(&self, files: Files<'_>) -> Result<(), Error> {
         let (state, options) = (&self.checkpoint.state, self.options);
         let ready = self

@@ -47,11 +47,11 @@ pub struct Options {
     pub nodes: Vec<(Place, String)>,
     /// Restore even if the CPU lacks features that the programs may use.
     pub force: bool,
-    /// If true, a checkpoint of a single process is restored with its original pid, instead of taking over
-    /// the pid of `afield restore`.
+    /// Whether to restore the original pid even if the checkpoint has only one process. Normally, a single
+    /// process takes over the pid of `afield restore`.
     pub keep_pids: bool,
-    /// If true, files that the processes were writing are neither checked against nor truncated to their
-    /// length at the checkpoint.
+    /// Whether to leave the processes' output files as they are. Normally, a restore checks their lengths and
+    /// removes what was appended after the checkpoint.
     pub keep_files: bool,
     pub runtime: RuntimeDir,
     /// Arguments that start afield as the agent.

@@ -119,7 +119,8 @@ fn represented(pid: u32) -> Option<u32> {
         .find(|child| tree::status_numbers(*child, "NSpid:").get(level) == Some(&inner))
 }
 
-/// Returns whether a process is a restoring command, or is traced by one.
+/// Returns whether process `pid` is still being restored from a checkpoint. During a restore, the process
+/// either runs afield's restore command or is traced by it.
 fn is_being_restored(pid: u32) -> bool {
     let is_command = |pid: u32| {
         let words = proc::bytes(&format!("{pid}/cmdline")).unwrap_or_default();
@@ -136,12 +137,12 @@ fn is_being_restored(pid: u32) -> bool {
             .any(is_command)
 }
 
-/// Finds the process on which an afield command should act when the user names `pid`, and returns its pid. A
-/// waiting `afield restore` stands for the process that it restored.
+/// Translates a pid given by the user, and enters a restored process's namespaces if necessary. If `pid` is a
+/// waiting `afield restore` command, the result is the pid of the process that it restored.
 ///
-/// If the process was restored into new namespaces, this function returns in a forked child inside them, with
-/// `/` as its working directory, and also returns the runtime directory of the daemon there. The caller must
-/// be single-threaded.
+/// If that process was restored into new namespaces, this function forks and returns only in the child. The
+/// child is inside the namespaces, with `/` as its working directory, and also gets the runtime directory of
+/// the daemon there. The caller must be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {
     let deadline = Instant::now() + RESTORE_TIME_MAX;
     loop {

@@ -14,14 +14,16 @@ use crate::{Effects, tree};
 /// Maximum time to wait until the pids of the lost job's other processes are free.
 const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The open files and other state with which a job's first deputy restores the job after losing its node.
+/// The state needed to restore a job's checkpoint after a node failure. The deputy of the job's first process
+/// does this, and reuses its open files where possible.
 #[derive(Debug)]
 pub struct Resumption {
     /// The files that this process had open as a deputy when its guest was lost. The restore reuses those
     /// that match the checkpoint.
     pub(super) inherited: Vec<OwnedFd>,
     pub effects: Effects,
-    /// A message to print once the job's standard error has been truncated to its length at the checkpoint.
+    /// The message that tells the user that the job is resuming from a checkpoint. It must be printed after
+    /// the restore has truncated the job's standard error, or it would be erased.
     pub announcement: String,
 }
 

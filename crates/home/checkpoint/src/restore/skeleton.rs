@@ -28,8 +28,8 @@ use crate::reading::mapping_flags;
 use crate::state::{Process, State, Target, as_path, shown};
 use crate::sys;
 
-/// The message that a process forked for a restore sends after its setup: its pid and the descriptors that it
-/// would keep as a deputy, or an error.
+/// The message by which a process forked for a restore reports that it is ready. It holds the pid and the
+/// descriptors that the process would keep as a deputy. If setup failed, it holds the error instead.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
 /// The open files and settings that restored processes inherit from the restoring command.
@@ -44,8 +44,8 @@ pub(super) struct Skeletons<'a> {
 }
 
 impl<'a> Skeletons<'a> {
-    /// Prepares to fork the processes into which a checkpoint is restored. Also returns a socket to each, for
-    /// use by the process that will load their memory.
+    /// Prepares to fork the processes into which a checkpoint is restored. Also returns one socket per
+    /// process. Another process, which loads their memory, controls them through these sockets.
     pub fn new(
         state: &'a State,
         files: &'a Files<'a>,
@@ -71,9 +71,9 @@ impl<'a> Skeletons<'a> {
         ))
     }
 
-    /// Forks a process for each saved process whose parent is not in the checkpoint; for the checkpoint's
-    /// first process, only if `includes_root` is set. Then closes the caller's copies of the descriptors
-    /// reopened for the restore.
+    /// Forks the top-level processes of a restore: those whose parents are not in the checkpoint. The
+    /// checkpoint's first process is skipped unless `includes_root` is set. Afterwards, closes the caller's
+    /// copies of the files reopened for the restore.
     pub fn fork_eldest(self, includes_root: bool) -> Result<(), Error> {
         self.fork_each(|process| {
             self.state.process(process.parent).is_none() && (includes_root || process.pid != self.state.root)
@@ -101,8 +101,8 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
-    /// Sets up the calling process as the empty process into which the saved process `pid` is restored, and
-    /// forks its children.
+    /// Turns the calling process into an empty process for restoring the checkpointed process `pid`. First
+    /// forks a process for each checkpointed child of `pid`.
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {

@@ -1,9 +1,9 @@
-//! Recognizes the processes in a job's sandbox at home, and keeps descriptors sent to them from leading out
-//! of it.
+//! Prevents sandboxed processes at home from escaping through descriptors sent by home's daemon. Also
+//! determines which processes are in a job's sandbox.
 //!
 //! Any sandboxed process can control the job's deputies, and so use their descriptors. A directory opened by
-//! home's daemon belongs to home's mount namespace, where `..` leads to all files and no mount is read-only.
-//! A deputy therefore gets the same file reopened through the sandbox's mounts.
+//! the daemon belongs to home's mount namespace, where `..` leads to all files and no mount is read-only. The
+//! daemon therefore reopens a file through the sandbox's mounts before sending it to a deputy.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
@@ -47,9 +47,9 @@ impl Jail {
         Ok(root)
     }
 
-    /// Returns a descriptor of `file` that the sandboxed deputy `pid` cannot use to escape its mount
-    /// namespace, reopening the file there if necessary. If that fails, returns a dummy descriptor on which
-    /// file operations fail.
+    /// Returns a descriptor of `file` that is safe to give the sandboxed deputy `pid`. A descriptor from
+    /// outside could let the deputy escape its mount namespace, so the file is reopened inside if necessary.
+    /// On failure, returns a dummy descriptor that supports no file operations.
     pub fn import(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
         self.equivalent(pid, file)
             .or_else(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC))

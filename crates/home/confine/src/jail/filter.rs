@@ -13,8 +13,9 @@ const X32_FIRST: u32 = 1 << 30;
 /// Calls whose arguments a filter cannot inspect. Programs fall back to older calls on `ENOSYS`.
 const UNAVAILABLE: &[u32] = &[nr::IO_URING_SETUP, nr::OPENAT2];
 
-/// System calls that the sandbox denies. They reach the user's keyrings, kernel state or files outside the
-/// mount namespace, or they change the root directory, by which home's daemon recognizes sandboxed processes.
+/// System calls that the sandbox denies. Most give access to the user's keyrings, kernel state or files
+/// outside the mount namespace. Changing the root directory is denied because home's daemon identifies
+/// sandboxed processes by their root.
 const DENIED: &[u32] = &[
     nr::KEYCTL,
     nr::ADD_KEY,

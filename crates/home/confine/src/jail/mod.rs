@@ -108,15 +108,16 @@ impl Jail {
         fs::write("/proc/self/gid_map", format!("{group} {group} 1"))
     }
 
-    /// Returns the name of one of the job's restricted nodes, for messages.
+    /// Returns the name of the job's first untrusted node (`restrict = true`), for messages.
     fn node(&self) -> &str {
         self.view.restrictions.first().map_or("", |grant| &grant.node)
     }
 
-    /// Returns a cleanup function for the job's sandbox. It takes the job's wait status, removes the sandbox
-    /// and returns warnings for the user, for example about discarded files in `/tmp`.
+    /// Returns a function to call with the job's wait status when the job ends. That function removes the
+    /// job's sandbox and returns warnings for the user, for example about discarded files in `/tmp`.
     ///
-    /// Call after process `first` has entered the sandbox, and before it executes the command.
+    /// Call `watch` after process `first` has entered the sandbox, and before that process executes the job's
+    /// command.
     pub fn watch(self, first: u32) -> impl FnOnce(i32) -> Vec<String> {
         let temporary = fs::File::open(format!("/proc/{first}/root/tmp"));
         let list = move || -> BTreeSet<CString> {

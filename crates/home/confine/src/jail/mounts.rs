@@ -21,8 +21,8 @@ use crate::grant::DEVICES;
 /// The kind of mount that backs a path in the sandbox.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Content {
-    /// A read-only tmpfs directory that contains only the entries on the way to files that the job may
-    /// access.
+    /// A read-only tmpfs directory that stands in for one of home's directories. It contains only the entries
+    /// needed to reach the job's permitted files.
     Skeleton,
     /// An empty, writable tmpfs in place of a shared temporary directory.
     Temporary,
@@ -35,9 +35,9 @@ struct Builder<'a> {
     guard: Guard,
     /// The directory that `pivot_root` will make the sandbox's root.
     root: PathBuf,
-    /// Directories that the sandbox mounts read-only although the job's access rules allow writing to them.
-    /// Otherwise the job could create a path in them that must be read-only: a path that does not exist yet
-    /// cannot have its own mount.
+    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. The rules
+    /// make some path below each of them read-only, but that path does not exist and so cannot have its own
+    /// mount. A writable directory would let the job create the path.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }
@@ -127,8 +127,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Mounts, recreates or hides `path` in the sandbox, as its access rules require. Call for the parent
-    /// directory first, unless that is hidden.
+    /// Mounts, recreates or hides `path` in the sandbox, according to the job's access rules. Call for
+    /// parents before children: `path` is skipped if its parent is not in the sandbox.
     fn place(&mut self, path: &'a Path) -> io::Result<()> {
         // Like an entry of a temporary directory, the root needs both a mount point and a mount.
         let parent = path

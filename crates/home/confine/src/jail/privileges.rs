@@ -16,8 +16,9 @@ use rustix::fs::{self, FileType, OFlags};
 use rustix::io::{Errno, FdFlags, fcntl_getfd};
 use rustix::thread::{self, CapabilitySet};
 
-/// Creates a Landlock ruleset that so far allows only reopening the process's inherited files. Fails if the
-/// kernel lacks a Landlock feature that the access rules in `view` need.
+/// Creates the initial Landlock ruleset for a job's sandbox. Until more rules are added, it allows only
+/// reopening the process's inherited files. Fails if the kernel's Landlock cannot enforce the access rules in
+/// `view`.
 pub(super) fn ruleset(view: &View) -> io::Result<RulesetCreated> {
     let lacks = |what: &'static str| move |_: RulesetError| io::Error::other(what);
     let mut ruleset = Ruleset::default()

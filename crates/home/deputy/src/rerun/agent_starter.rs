@@ -1,5 +1,5 @@
-//! Restarts a killed agent on behalf of a job with access restrictions, whose deputy may not execute
-//! programs.
+//! A helper process that restarts home's daemon if the daemon is killed. A deputy normally does that itself,
+//! but the deputy of a job with access limits may not execute programs.
 
 use std::io;
 use std::os::fd::AsRawFd;

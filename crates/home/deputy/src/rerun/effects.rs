@@ -21,8 +21,9 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
         .is_some_and(|server| Some(server.id) == file_id(file))
 }
 
-/// Returns whether a deputy must do all I/O on an inherited file, so that home's daemon may not buffer it.
-/// This applies to make's job-server pipe, and to input that is being replayed to a restarted program.
+/// Returns whether all I/O on an inherited file must go through the deputy. If so, home's daemon must not
+/// buffer the file. This applies to the `make` jobserver's pipe, and to input that is being replayed to a
+/// restarted program.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
     is_job_server(file) || outstanding() > Some(0)
@@ -44,14 +45,14 @@ fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
 }
 
 impl Operation {
-    /// Returns whether the guest's I/O is on a regular file opened read-only. Data read from such a file need
-    /// not be recorded for a restart of the program, since the file can be rewound.
+    /// Returns whether the guest's I/O is on a regular file opened read-only. The deputy records other input
+    /// in case the program is restarted, but such a file can simply be rewound.
     fn is_input_file(&self) -> bool {
         self.handle.kind == FileKind::Regular && !self.handle.is_writable_non_socket()
     }
 
-    /// Returns a copy of the first `count` bytes that the guest reads or writes. They come from the memory
-    /// shared with the node if this I/O uses it, and otherwise from `inline`.
+    /// Copies the first `count` bytes of a guest's read or write. The data is in `inline`, unless this I/O
+    /// uses memory shared with the node.
     fn bytes(&self, inline: &[u8], count: usize) -> Vec<u8> {
         let Some((area, offset, length)) = &self.shared else {
             return inline[..count.min(inline.len())].to_vec();
@@ -62,9 +63,11 @@ impl Operation {
     }
 }
 
-/// Checks whether `operation` repeats I/O that the program did before a node failure forced its restart. If
-/// so, returns the result to give the guest without doing the I/O again. If a write repeats only its first
-/// bytes, stores their count in `operation.delivered`.
+/// Replays a guest's I/O `operation` if the program already performed it before being restarted. A program
+/// restarted after a node failure repeats its earlier reads and writes. Returns the result to give the guest,
+/// or `None` if the I/O must really be done.
+///
+/// If only the start of a write is a repeat, stores the number of repeated bytes in `operation.delivered`.
 pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     let journal = journal()?;
     let replayed = |is_input| {
@@ -111,8 +114,9 @@ pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     None
 }
 
-/// Logs the data that the guest has just read or written, in case its program is restarted after a node
-/// failure. If `operation` had another side effect, logs that as a reason not to restart.
+/// Logs the side effect of a guest's completed I/O `operation`. If the program is restarted after a node
+/// failure, logged input is replayed and logged output is skipped. Any other side effect is logged as a
+/// reason not to restart.
 pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
     let (Some(journal), Ok(count)) = (journal(), outcome.result.map(|count| count as usize)) else {
         return;
@@ -148,9 +152,9 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
-    /// Replies with the recorded `outcome` to a read or write that a program repeats after being restarted.
-    /// Once all recorded input is replayed, lets home's daemon read ahead on the pipe, unless child processes
-    /// may share it.
+    /// Answers a restarted program's read or write with the `outcome` recorded in its earlier run. When a
+    /// pipe's recorded input is used up, home's daemon is told that it may read ahead again. That is skipped
+    /// if child processes may share the pipe.
     pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
         if operation.op == HandleOp::Read
             && self.root.is_some()
@@ -168,8 +172,9 @@ impl Deputy {
         self.answer_operation(id, outcome.result, &outcome.data);
     }
 
-    /// Exits with 125 instead of the wait status `status` if a restarted program did not reproduce the output
-    /// that its earlier run had already delivered.
+    /// Exits with status 125 if a restarted program did not reproduce its earlier output. The earlier output
+    /// has already been delivered. `status` is the program's wait status; a program killed by a signal is not
+    /// checked.
     pub(crate) fn fail_if_diverged(&self, status: i32) {
         if let Some(root) = &self.root
             && libc::WIFEXITED(status)

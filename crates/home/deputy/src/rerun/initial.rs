@@ -1,4 +1,5 @@
-//! The process state with which a program started, and the descriptors that are needed to restore it.
+//! Saves a program's initial process state and inherited descriptors. The deputy needs them to restart the
+//! program after a node failure.
 
 use std::collections::HashMap;
 use std::io;
@@ -23,16 +24,16 @@ pub(crate) struct InitialState {
     /// The request that started the program on the node, with its initial descriptors, working directory,
     /// limits and signal settings.
     pub(crate) spawn: Spawn,
-    /// The id that home's daemon assigned to the first inherited open file. The file ids in `spawn` are
-    /// relative to it.
+    /// The id of the program's first inherited open file, as assigned by home's daemon. `spawn` numbers those
+    /// files from 0, so add this value to get their ids.
     pub(crate) handle_first: u64,
 }
 
-/// Inherited files that the guest has closed, kept open in case the program is restarted after a node
-/// failure.
+/// Inherited files that the deputy keeps open after the guest has closed them. The guest may have closed them
+/// only because it exited or died with its node, and a restart of the program would need them.
 ///
-/// A guest also closes its files when it exits or is killed along with its node. Once the node confirms that
-/// the guest still runs, the deputy closes them too, since a peer may be waiting for end of file.
+/// Once the node confirms that the guest still runs, the deputy closes the files, since a peer may be waiting
+/// for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
     /// The ids of the open files that the program inherited. Empty unless this deputy serves the first
@@ -60,8 +61,9 @@ impl RetainedFiles {
         }
     }
 
-    /// Closes the inherited files that were kept open for a rerun. The pipe of make's job server stays open,
-    /// since no process waits for it to close.
+    /// Closes the inherited files that the guest has already closed. The deputy had kept them open in case
+    /// the program had to be restarted. The `make` jobserver's pipe stays open, since no process waits for it
+    /// to close.
     pub(crate) fn release(&self) {
         let closed = lock(&self.files)
             .extract_if(|_, file| !is_job_server(file.as_fd()))

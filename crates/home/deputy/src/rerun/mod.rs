@@ -36,7 +36,8 @@ const CHILD_TIMEOUT: Duration = Duration::from_secs(5);
 /// creating that log. Forked deputies inherit it.
 static JOURNAL: OnceLock<Result<Journal, String>> = OnceLock::new();
 
-/// The job server that the program has inherited, if any.
+/// The `make` jobserver that the program has inherited, if any. Before the program is restarted, the tokens
+/// that it took are returned there.
 static JOB_SERVER: OnceLock<JobServer> = OnceLock::new();
 
 /// Returns the log of the program's side effects at home, or `None` if none is kept. It is needed to restart
@@ -77,20 +78,20 @@ pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
     });
 }
 
-/// Returns whether the restarted program has yet to repeat input or output of its earlier run. Only a deputy
-/// can replay that I/O.
+/// Returns whether a restarted program has yet to catch up with its earlier run's I/O. Until then, it needs a
+/// deputy to replay old input and skip output that was already written.
 pub(crate) fn is_replaying() -> bool {
     journal().is_some_and(Journal::is_replaying)
 }
 
-/// Returns whether a program whose node has failed may be restarted natively at home. It needs a node and a
-/// deputy if it has I/O to replay or access rules to obey.
+/// Returns whether a program may be restarted natively at home after its node has failed. It may not if
+/// earlier I/O must be replayed or access rules enforced, since both require a deputy.
 pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Writes `messages` to standard error, skipping the part that the guest has already written. `messages` is
-/// the error output of another run of the same command, which finished first and so replaced the guest.
+/// Prints the error output of a second copy of the guest's command. That copy finished first and has replaced
+/// the guest. Any leading part of `messages` that the guest has already written to standard error is skipped.
 pub fn finish_messages(messages: &[u8]) {
     let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
     for line in messages.split_inclusive(|&byte| byte == b'\n') {

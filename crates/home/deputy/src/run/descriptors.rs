@@ -21,16 +21,16 @@ use crate::Handles;
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct Inventory {
     descriptors: Vec<Descriptor>,
-    /// The descriptor numbers of the open files that stay with the deputy. Entries of `descriptors` refer to
-    /// those files by their index here.
+    /// The descriptor numbers of the files that the deputy will keep open for the guest. An entry of
+    /// `descriptors` refers to such a file by its index in this vector.
     numbers: Vec<RawFd>,
 }
 
-/// An index for detecting duplicates among the descriptors that a guest inherits. Maps a device and inode
-/// number to pairs of an id and a descriptor in this process.
+/// An index for detecting duplicates among the descriptors that a guest inherits. For each device and inode
+/// number, it lists the open files seen so far as `(id, descriptor in this process)`.
 ///
-/// The id is the file's id in the deputy's table or, if the node reopens the file by path, the guest's
-/// descriptor number.
+/// If the deputy keeps the file open, `id` is the file's index in the deputy's table. If the node reopens the
+/// file by path, `id` is the guest's descriptor number.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
@@ -152,8 +152,11 @@ impl Inventory {
         })
     }
 
-    /// Moves the inherited open files into the deputy's table, with ids from `handle_first` up. Closes all
-    /// other descriptors except afield's `own`. Returns the table and the id of standard error.
+    /// Builds the deputy's table of open files from the descriptors that the guest inherits. The files get
+    /// consecutive ids starting at `handle_first`. Other descriptors are closed, except afield's internal
+    /// ones in `own` and those needed to preserve record locks.
+    ///
+    /// Returns the table and the id of standard error.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,
@@ -183,8 +186,9 @@ impl Inventory {
         (handles, stderr)
     }
 
-    /// Returns this process's duplicate descriptors of regular files, or nothing if it holds no POSIX record
-    /// locks. The duplicates must stay open, since closing one could release such a lock.
+    /// Returns the duplicate descriptors that must stay open to preserve this process's POSIX record locks.
+    /// Closing any descriptor of a file releases the locks on that file. If the process holds any such lock,
+    /// the result has all duplicates of regular files; otherwise it is empty.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors

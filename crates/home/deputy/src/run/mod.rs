@@ -48,10 +48,10 @@ pub struct Job {
     pub is_named: bool,
     /// The node's name as given by the user, for messages and `afield ps`.
     pub place_name: String,
-    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
+    /// The pid of the `--spread` scheduler that sent this program to a node, if any.
     pub supervisor: Option<u32>,
-    /// Number of nodes that can be started with the login command configured in `place`. The job may run on
-    /// any of them.
+    /// Number of interchangeable nodes that the login command in `place` can start. The job runs on the least
+    /// loaded one.
     pub instances: u32,
     /// The job's isolation settings, from options such as `--hide`, `--no-network`, `--scratch` and
     /// `--encrypt`.
@@ -79,20 +79,20 @@ pub struct Job {
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
-/// What the caller of `run` must do next if the job was not started as requested, or has to be restarted.
+/// Tells the caller of `run` to start the job again or in another way.
 #[derive(Debug, Clone)]
 pub enum AlternativeStart {
-    /// Run the command natively at home, because it was slow when last run on the node. Holds the time that
-    /// it then spent waiting for round trips to home.
+    /// Run the command natively at home, because its last run on the node was slow. Holds the time which that
+    /// run spent waiting for round trips to home.
     AtHome(Duration),
-    /// Restart the job on any machine, as [`Job::rerun`] allows after its node or home's daemon has failed.
-    /// Holds a description of the failure.
+    /// Restart the job on any machine, because its node or home's daemon has failed. [`Job::rerun`] must
+    /// allow this. Holds a description of the failure.
     Again(String),
     /// Put the job back in the job queue, because another job has taken a device, such as a GPU, that was
     /// assigned to this job.
     Requeue,
-    /// Start on the given node, as the child of a supervisor process that may trace the job in order to
-    /// migrate it home.
+    /// Start the job on the given node, with an afield process as its parent. Migrating home requires
+    /// `ptrace`, which some systems allow only to an ancestor.
     Supervised {
         /// The node to run on.
         place: Place,
@@ -181,8 +181,8 @@ pub fn run(job: &Job) -> AlternativeStart {
     process::exit(error.status())
 }
 
-/// Why [`attempt`] did not run the program to its end. Either way, the calling process has the descriptors
-/// and other state that it had before the call.
+/// The reason why [`attempt`] returned without completing the program. In both cases, the caller's
+/// descriptors and other process state are as before the call.
 #[derive(Debug)]
 pub enum Stopped {
     /// The program was not executed, because of this error.
@@ -606,8 +606,8 @@ impl RootDeputySetup {
     }
 }
 
-/// Converts the error for a closed socket to home's daemon into one that allows another attempt to start the
-/// job. Use only before the daemon has accepted the job, when no node can have started it.
+/// Makes `error` retryable if it says that the socket to home's daemon has closed. Use only before the daemon
+/// has accepted the job; after that, a node may already have started it.
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
@@ -679,8 +679,9 @@ impl Title {
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,
-    /// A socket to the afield process that is the job's parent. The parent receives on it the pid and seccomp
-    /// listener of each process that migrates home, in order to intercept that process's `execve` calls.
+    /// A socket to the afield process that is the job's parent. When a guest migrates home, its pid and
+    /// seccomp listener are sent over this socket. The parent can then intercept that process's `execve`
+    /// calls.
     pub channel: Arc<OwnedFd>,
 }
 

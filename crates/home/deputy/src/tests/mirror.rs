@@ -24,7 +24,8 @@ fn shown(deputy: &FakeAgent) -> BTreeMap<i32, String> {
     numbers.map(|number| (number, name(number))).collect()
 }
 
-/// Expects the deputy to request inode `wanted`, and replies with an `O_PATH` descriptor of `path`.
+/// Answers the deputy's next message with an `O_PATH` descriptor of `path`. Panics unless that message asks
+/// for the inode `wanted`.
 fn answer(deputy: &mut FakeAgent, wanted: u64, path: Option<&str>) {
     match deputy.message() {
         (_, FromDeputy::RequestPathFd { node }) => assert_eq!(node, wanted),

@@ -28,8 +28,8 @@ use super::{Deputy, DeputyConfig, Handles, MainLoop, RootJob};
 /// which arrive first on the channel (standard input).
 const OBJECTS: &str = "AFIELD_TEST_DEPUTY_OBJECTS";
 
-/// Environment variable holding the handle of standard error. If set, the deputy acts as a job's first
-/// process.
+/// The environment variable that tells a test deputy which open file is standard error. If it is set, the
+/// deputy acts as a job's first process.
 const STDERR: &str = "AFIELD_TEST_DEPUTY_STDERR";
 
 /// Starts the deputy before `main`, while the process is single-threaded. Forking the test process would not
@@ -75,7 +75,8 @@ struct FakeAgent {
     pid: u32,
     channel: OwnedFd,
     incoming: Incoming,
-    /// The eventfd that the deputy increments before it dequeues and forwards signals.
+    /// The eventfd with which the deputy announces that it is about to forward signals. The deputy increments
+    /// it before dequeuing them.
     announced: Option<OwnedFd>,
     id_next: u64,
     /// Whether the deputy is the test's child and must be killed on drop.

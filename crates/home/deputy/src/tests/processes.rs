@@ -244,8 +244,8 @@ fn deputy_exits_with_its_agent() {
     assert_eq!(process::reap(pid), Some(125 << 8));
 }
 
-/// The deputy must still print why a guest died with its node, although the guest's standard error is closed
-/// before the reason arrives.
+/// When a node fails, the deputy prints the reason on the guest's standard error. This must work although the
+/// dying guest closes standard error before the reason arrives.
 #[test]
 fn job_end_reason_is_shown_after_guest_death() {
     for is_gone in [true, false] {

@@ -43,8 +43,8 @@ use program::Program;
 /// from other login output.
 const MARK: &str = "afield-bootstrap ";
 
-/// Timeout for each line of output from the script that starts a node. It does not apply to the first line
-/// from a configured login command, such as `srun`, while a client is waiting.
+/// Timeout for each line of output from the script that starts a node. A configured login command such as
+/// `srun` may wait in a batch queue, so its first line has no timeout as long as a client is waiting.
 pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// How often a login in progress shows its command's new output and checks that a client still waits for it.
@@ -156,8 +156,8 @@ pub struct Login {
     failed: Failed,
 }
 
-/// A connection to a remote shell while it is used to upload and start the node daemon, before it carries the
-/// link protocol.
+/// A connection to a remote shell, used to upload afield and start the node's daemon. Afterwards, the same
+/// connection carries the traffic between home and the node.
 pub struct Bootstrap {
     stream: TcpStream,
     program: Program,

@@ -62,7 +62,8 @@ impl Program {
         encoder.finish()
     }
 
-    /// Returns the bootstrap script as a single line that any shell accepts.
+    /// Returns the shell command that starts afield on a node. It is a single line, so that any login shell
+    /// accepts it.
     pub fn script(&self, home: Fingerprint, apart: &str) -> String {
         let script = SCRIPT
             .replace("@KEY@", &home.to_string())

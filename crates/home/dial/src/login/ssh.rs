@@ -40,7 +40,8 @@ const PLAIN: [&str; 19] = [
 pub enum Connection<'a> {
     /// A new, dedicated ssh connection.
     Own,
-    /// The persistent master connection that was opened because ssh had to prompt the user.
+    /// An ssh master connection that afield has opened, with its control socket at this path. afield keeps
+    /// one if ssh had to prompt the user, so that later logins need no prompt.
     Persistent(&'a Path),
     /// A shared connection from the user's configuration (`ControlPath`), if there is one.
     Shared,

@@ -23,7 +23,7 @@ use super::{LOGIN_TIME_MAX, POLL_PERIOD, TERMINATE_TIME_MAX};
 /// Time after which a login command's output is shown to the user, so that a quick login stays silent.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
-/// Time after which the user is notified that a login command is still running, if it has printed nothing.
+/// How long a login command may stay silent before afield prints a "waiting" message.
 const SILENT_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// A client, such as `afield run`, that waits for the login to a node and shows its progress to the user.
@@ -104,11 +104,13 @@ pub struct Logins {
 }
 
 impl Logins {
-    /// Waits until no other thread is logging in to a node, and returns the exclusive right to do so.
-    /// `requester` is the client, such as `afield run`, that can cancel the wait. Without one, the login
-    /// timeout applies even while a command such as `srun` is in a batch queue.
+    /// Takes the lock for logging in to a node, waiting for any login in progress.
+    ///
+    /// `requester` is the client, such as `afield run`, that needs the login and can cancel the wait. Without
+    /// a client, the login timeout applies even while a command such as `srun` is in a batch queue.
     ///
     /// # Errors
+    ///
     /// Returns the reason if the wait was abandoned.
     pub fn take_turn(
         &self,
@@ -281,8 +283,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Fails if the client for which this thread began logging in to the node has stopped waiting. The login
-    /// itself may have continued for other clients.
+    /// Fails if the client that triggered this login to a node has stopped waiting. The login itself may have
+    /// continued for other clients.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

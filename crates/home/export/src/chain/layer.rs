@@ -104,8 +104,8 @@ operations! {
         next.access(&*self.lower(next, file, Intent::Inspect)?, access)
     }
 
-    /// Returns whether this file system layer and those below it allow ordinary files of any name to be
-    /// created anywhere under `directory`.
+    /// Returns whether guests may create ordinary files of any name anywhere under `directory`. The answer
+    /// covers this file-system layer and all lower ones.
     fn is_tree_writable(&self, next, directory: &File) -> Result<bool> {
         next.is_tree_writable(&*self.lower(next, directory, Intent::Inspect)?)
     }
@@ -197,9 +197,11 @@ operations! {
         next.remove_xattr(&*self.lower(next, file, Intent::Change)?, name)
     }
 
-    /// Returns an `O_PATH` descriptor of the real file at home, for direct access such as opening a FIFO or
-    /// setting inode flags. That access bypasses all file-system layers, so a layer must fail this call if
-    /// the use that `intent` names would defeat its purpose.
+    /// Returns an `O_PATH` descriptor of the real file at home. It is needed for direct access, such as
+    /// opening a FIFO or setting inode flags.
+    ///
+    /// Direct access bypasses all file-system layers. `intent` says whether the caller will inspect, read or
+    /// change the file; a layer must fail this call if it cannot safely be bypassed for that.
     fn expose(&self, next, file: &File, intent: Intent) -> Result<OwnedFd> {
         next.expose(&*self.lower(next, file, intent)?, intent)
     }
@@ -223,7 +225,7 @@ operations! {
 }
 
 impl Intent {
-    /// Returns whether an `open` with these flags reads or changes the file.
+    /// Classifies an `open` by its flags: `Change` if it writes or truncates, otherwise `Read`.
     pub fn of_open(flags: OFlags) -> Self {
         match flags.intersects(OFlags::RWMODE | OFlags::TRUNC) {
             true => Self::Change,

@@ -107,7 +107,8 @@ impl Chain {
         self.layers.iter().any(|(other, _)| *other == level)
     }
 
-    /// Returns true if files may be stored under other names or with other contents than guests see.
+    /// Returns true if guests may see different file names or contents than home stores. This happens with
+    /// encryption, copy-on-write or a private `/tmp`.
     pub(crate) fn redirects(&self) -> bool {
         self.has(Level::Redirect) || self.has(Level::Translate) || self.has(Level::Store)
     }

@@ -21,8 +21,8 @@ pub type File = Arc<dyn Object>;
 /// A file as represented by one file-system layer, such as encryption or copy-on-write. `as_fd` returns an
 /// `O_PATH` descriptor of its current backing file at home, which is watched for changes.
 pub trait Object: AsFd + Any + Debug + Send + Sync {
-    /// Returns home's original file if copy-on-write has copied it, or home's original directory if guests
-    /// see it merged with a copy. An original directory is also watched for changes.
+    /// Returns home's original of a file or directory that a copy-on-write layer has copied. Guests see an
+    /// original directory merged with its copy, so home watches both for changes.
     fn origin(&self) -> Option<BorrowedFd<'_>> {
         None
     }

@@ -22,15 +22,15 @@ use crate::files::proc_path;
 /// writers, regardless of the kernel's writeback settings.
 const AGE_MIN: Duration = Duration::from_secs(60);
 
-/// Time for which another user's file must be unmodified before it is assumed to have no mmap writers, if
-/// periodic writeback is disabled.
+/// The mtime age at which home assumes that another user's file has no `mmap` writers. This value applies on
+/// tmpfs, and where periodic writeback is disabled or its settings are unknown.
 const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 
 /// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
 const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
-/// Time for which another user's file must be unmodified before home assumes that no process writes to it
-/// through `mmap`. Ongoing writes would have updated the mtime within this time.
+/// The mtime age at which home assumes that another user's file has no `mmap` writers. A process that kept
+/// writing through a mapping would have updated the mtime by then.
 static AGE: LazyLock<Duration> = LazyLock::new(|| {
     let setting = |name| {
         let text = std::fs::read_to_string(format!("/proc/sys/vm/{name}")).ok()?;
@@ -44,8 +44,9 @@ static AGE: LazyLock<Duration> = LazyLock::new(|| {
     )
 });
 
-/// Computes how old an mtime must be to rule out ongoing mmap stores, given that the kernel writes back pages
-/// dirty for longer than `expire` and checks every `writeback`.
+/// Computes how old a file's mtime must be to rule out ongoing writes through `mmap`. Such a write updates
+/// the mtime again only after the page has been written back. `expire` and `writeback` are the kernel's
+/// `dirty_expire_centisecs` and `dirty_writeback_centisecs`.
 fn age(expire: Option<Duration>, writeback: Option<Duration>) -> Duration {
     match (expire, writeback) {
         (Some(expire), Some(writeback)) if !writeback.is_zero() => {

@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Maximum number of file changes that home logs for one node. A change that raced with a FUSE request is
-/// resent after the reply; if it has already left the log, the node's whole file cache is invalidated.
+/// Maximum number of file changes that home logs for one node. After each FUSE reply, home resends the
+/// changes made while the request ran. If any of them has been dropped from the log, home invalidates the
+/// node's whole file cache instead.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -107,16 +107,17 @@ const NAME_EVENTS: u64 = libc::FAN_CREATE | libc::FAN_DELETE | libc::FAN_MOVED_F
 /// entire file cache is invalidated.
 const READS_MAX: usize = 1000;
 
-/// Minimum interval between removals of all fanotify marks, which happen when the limit on their number is
-/// reached.
+/// Minimum interval between resets of the fanotify group. When home reaches the limit on fanotify marks, it
+/// removes all of them and starts over.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Time for which a node keeps its cached pages of a file with outside writers when it reads another such
-/// file. If reading one invalidated the others at once, a program that needs pages of several would livelock.
+/// Grace period before a node's read of one volatile file invalidates its cache of others. A file is volatile
+/// if other processes may be writing to it, and home invalidates such data soon after sending it. Without the
+/// grace period, a program that needs pages of several such files would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Time that the thread that sends file cache invalidations to nodes sleeps between rounds, so that the
-/// invalidations for a busy node are batched.
+/// Minimum pause between rounds of sending file cache invalidations in the background. The pause lets a busy
+/// node's invalidations accumulate into batches.
 const PAUSE: Duration = Duration::from_millis(4);
 
 /// Maximum sleep of the thread that sends invalidations to idle nodes. It backs off while fanotify events
@@ -126,8 +127,8 @@ const PAUSE_MAX: Duration = Duration::from_millis(32);
 /// `FS_CASEFOLD_FL`, the inode flag of a directory with case-insensitive lookups.
 const CASEFOLD: u32 = 0x4000_0000;
 
-/// Interval at which the idle thread that sends invalidations checks whether `Coherence` has been dropped, so
-/// that it can exit.
+/// The `poll` timeout of the cache invalidation thread when it is idle. After each timeout, the thread exits
+/// if `Coherence` has been dropped.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lets the cache invalidation code use the descriptors and attributes of a session's inodes.
@@ -185,8 +186,8 @@ fn is_watchable(magic: u32) -> bool {
     )
 }
 
-/// One node's subscription to changes in an inode: the number of home's session with that node, and the FUSE
-/// inode ID that the node uses.
+/// Identifies a node to notify when an inode changes. `session` is the number of home's connection to the
+/// node, and the field `node` is the FUSE inode ID used there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Watcher {
     session: u32,
@@ -205,12 +206,13 @@ struct Listener {
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,
-    /// The files whose cached data the node must soon be told to drop, because other processes could change
-    /// them without a fanotify event. Maps each inode ID to the time at which the data was sent.
+    /// Files that the node may cache only briefly. Other processes could change them through `mmap` without a
+    /// fanotify event, so home invalidates their data soon after sending it. Maps each inode ID to the time
+    /// of sending.
     hot: HashMap<u64, Instant>,
-    /// The position in `log` at which home stops when it resends cache invalidations after a FUSE reply.
-    /// Stopping there skips the precautionary invalidations just sent for the files in `hot`, which can
-    /// change without a fanotify event.
+    /// The position in `log` where the latest invalidations for the files in `hot` begin. Those files can
+    /// change without a fanotify event, so home invalidates them as a precaution. After a FUSE reply, home
+    /// resends recent invalidations, but stops here to leave out the precautionary ones.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -244,8 +246,8 @@ type Opened = HashMap<Key, HashSet<i32>>;
 /// A non-blocking callback that sends pending invalidations to a session's node.
 type Notifier = Arc<dyn Fn() + Send + Sync>;
 
-/// Tracks whether a node's FUSE requests may have modified files since the fanotify queue was last drained,
-/// so that events can be attributed to that node.
+/// Tracks whether a node's requests may have modified files since home last read fanotify events. Home uses
+/// this to work out which node caused an event.
 #[derive(Debug, Default)]
 struct WriteActivity {
     active: AtomicU32,
@@ -271,8 +273,8 @@ pub struct Coherence {
     pid: i32,
     /// Whether the agent runs as root.
     root: bool,
-    /// Sequence number for the next fanotify mark, used to tell whether an inode was already watched when its
-    /// state was read.
+    /// The sequence number for the next fanotify mark. It serves as a logical clock, with which home checks
+    /// that it began watching an inode before reading it.
     stamp: AtomicU64,
     /// Number of inodes that have a fanotify mark.
     marks: AtomicUsize,
@@ -280,8 +282,9 @@ pub struct Coherence {
     /// entirely.
     resets: AtomicU64,
     state: Mutex<State>,
-    /// Read-locked while a brief `F_SETLEASE` tests a file for writers; write-locked by operations that such
-    /// a lease could make fail.
+    /// A lock that suspends home's tests of whether files are open for writing. Each test holds the read lock
+    /// and briefly takes a lease (`F_SETLEASE`). A lease can make a non-blocking `open` fail, so such an
+    /// `open` is retried under the write lock.
     probing: RwLock<()>,
     /// Serializes the brief `F_SETLEASE` calls that test whether a file is open for writing.
     probe_lock: Mutex<()>,
@@ -580,7 +583,8 @@ impl Coherence {
     }
 }
 
-/// Returns true if another process may be writing to the file through a mapping.
+/// Returns true if another process may be changing the watched file through `mmap`. Such writes raise no
+/// fanotify event.
 fn may_have_writers(mark: &Mark) -> bool {
     !mark.directory && mark.writers() != Writers::None
 }
@@ -598,9 +602,9 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns the session numbers of the nodes that may have caused the pending fanotify events, because home is
-/// modifying or has modified files for them. If `forget` is set, later calls ignore the modifications
-/// completed so far.
+/// Returns the session numbers of the nodes that may have caused the pending fanotify events. A node counts
+/// if home is modifying or has modified files on its behalf. If `forget` is set, later calls ignore the
+/// modifications completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         let done = match forget {
@@ -619,8 +623,9 @@ fn authors_now(state: &State) -> HashSet<u32> {
     authors(state, false)
 }
 
-/// Queues an invalidation for every session that watches the inode `key`. Skips `author`, the session that
-/// made the change, unless it has several inode IDs for the file.
+/// Queues a cache invalidation for every node that caches the inode `key`. `author` identifies the node that
+/// made the change and so already knows of it. That node is skipped, unless it has several FUSE inode IDs for
+/// the file.
 fn notify_watchers<'a>(
     state: &mut State,
     key: &Key,
@@ -649,8 +654,9 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Looks for an open descriptor of the inode `key` in the inode tables of the nodes that cache it. Calls
-/// `ask` with each table and the inode's ID there until a call returns true, and returns whether one did.
+/// Looks for a descriptor of the inode `key` that home already has open. Home keeps one inode table per node.
+/// For each node that caches the inode, calls `ask` with the table and the FUSE inode ID. Returns true as
+/// soon as `ask` does.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

@@ -20,7 +20,7 @@ use super::{
 use crate::files::{PathDescriptor, proc_path};
 
 impl Coherence {
-    /// Registers a session to receive cache invalidations. `ways` provides access to its inodes.
+    /// Subscribes a node to invalidations of its file cache. `ways` is home's inode table for that node.
     pub fn join(self: &Arc<Self>, ways: Weak<dyn InodeAccess>) -> Session {
         let (end, author) = <(Arc<NextSequence>, Arc<WriteActivity>)>::default();
         let mut state = self.lock();
@@ -65,8 +65,8 @@ pub struct Session {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogPosition(u64);
 
-/// A guard held while home executes a node's FUSE request that may modify files, so that the resulting
-/// fanotify events can be attributed to that node.
+/// A guard held while home may be modifying files for a node. It lets home attribute the resulting fanotify
+/// events to that node.
 #[derive(Debug)]
 pub struct ChangeGuard<'a>(&'a WriteActivity);
 
@@ -91,9 +91,11 @@ impl Session {
         ChangeGuard(&self.author)
     }
 
-    /// Appends to `payload` the cache invalidations to send directly after a FUSE reply: those for files that
-    /// changed since the request started at `begun`. If the reply carries cacheable data of a file that other
-    /// processes may be writing to, pass its inode ID as `hot`, so that the data is invalidated later.
+    /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. The reply may be
+    /// stale for any file that changed after the request started at `begun`.
+    ///
+    /// If the reply carries cacheable file data and other processes may be writing to that file, pass its
+    /// inode ID as `hot`. Home then invalidates the data later.
     pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -120,8 +122,8 @@ impl Session {
         });
     }
 
-    /// Tells one node to drop the cached file data, attributes or directory entry that `change` names. The
-    /// node is identified by `inodes`, home's inode table for it.
+    /// Sends the file cache invalidation `change` to another node. Home keeps one inode table per node, so
+    /// the table `inodes` identifies the recipient.
     pub fn notify_other(&self, inodes: &dyn InodeAccess, change: Change<'_>) {
         let mut state = self.coherence.lock();
         let mut listeners = state.listeners.values_mut();
@@ -143,9 +145,9 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns the sequence number that the next fanotify mark will get. Call before reading an inode's
-    /// state; [`is_active_since`](Mark::is_active_since) then tells whether the inode was already watched at
-    /// that time.
+    /// Returns the sequence number that the next fanotify mark will get. It serves as a timestamp: take it
+    /// before reading an inode, and pass it to [`is_active_since`](Mark::is_active_since) to check that the
+    /// inode was already watched.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -260,8 +262,8 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether processes other than this node's guests may write to a watched file. They cannot if
-    /// `file`, the descriptor through which the guests write, is the file's only open descriptor.
+    /// Tests whether a watched file may have writers other than this node's guests. The guests write through
+    /// `file`. If the file is open nowhere else, there are no other writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -279,8 +281,9 @@ impl Session {
         mark.set_writers(writers, doubts);
     }
 
-    /// Returns true if the node may reuse one guest's name lookups in a watched directory for all guests,
-    /// which requires that all of them may search it. `directory` is an `O_PATH` descriptor.
+    /// Returns true if all guests have search permission on a watched directory. Only then may the node reuse
+    /// one guest's name lookups for other guests. Always false for a case-insensitive directory. `directory`
+    /// is an `O_PATH` descriptor.
     pub fn is_searchable_by_all(&self, mark: &Mark, directory: BorrowedFd<'_>) -> bool {
         if mark.case_insensitive {
             return false;
@@ -312,8 +315,8 @@ impl Session {
         }
     }
 
-    /// Runs `work` while the agent takes no leases (`F_SETLEASE`) to test files for writers, since a lease
-    /// could make `work` fail.
+    /// Runs `work` with home's tests for file writers suspended. Each test briefly takes a lease
+    /// (`F_SETLEASE`), which could make a non-blocking `open` fail.
     pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
         let _alone = self
             .coherence

@@ -161,8 +161,9 @@ fn try_lease(file: BorrowedFd<'_>, kind: libc::c_int) -> Result<()> {
     check(unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLEASE, libc::F_UNLCK) }.into()).map(drop)
 }
 
-/// Returns true if the file is not open for writing elsewhere. If `file` is itself `writable`, it must be the
-/// file's only open descriptor.
+/// Returns true if the file is not open for writing elsewhere. The test briefly takes a lease. Set `writable`
+/// if `file` itself is open for writing. In that case any other open, even a read-only one, makes the result
+/// false.
 pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
     let kind = if writable { libc::F_WRLCK } else { libc::F_RDLCK };
     match try_lease(file, kind) {

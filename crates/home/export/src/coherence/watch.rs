@@ -6,17 +6,17 @@ use std::time::{Duration, Instant};
 
 use super::event::Key;
 
-/// Maximum number of times per `PROBE_WINDOW` that home tests whether a file is open for writing because an
-/// unidentified process opened it. The test itself opens the file, so two afield daemons could otherwise
-/// trigger each other forever.
+/// Maximum number of times per `PROBE_WINDOW` that home retests a file for writers. Home retests when an
+/// unidentified process opens the file. The test itself opens the file, so without a limit two afield daemons
+/// could trigger each other forever.
 const PROBES_MAX: u32 = 8;
 
-/// Period within which a file is tested for writers at most `PROBES_MAX` times. Further tests are skipped
-/// until the period ends.
+/// The rate-limit period for testing whether a file is open for writing. After `PROBES_MAX` tests, further
+/// ones are skipped until the period ends.
 const PROBE_WINDOW: Duration = Duration::from_secs(5);
 
-/// An inode watched by fanotify, with cached answers to whether other processes may write to it and whether
-/// all guests may search it.
+/// The state of an inode that home watches with fanotify. It includes two cached checks: whether other
+/// processes may write to the file, and whether all guests have search permission on the directory.
 #[derive(Debug)]
 pub struct Mark {
     pub(super) key: Key,
@@ -26,16 +26,16 @@ pub struct Mark {
     pub(super) case_insensitive: bool,
     /// Whether this process may take a lease on the file to probe for writers.
     pub(super) can_lease: bool,
-    /// Rate limit for testing, after fanotify open events, whether this file is open for writing. Holds the
-    /// number of tests in the current period, and the period's start time.
+    /// Rate-limit state for testing whether this file is open for writing. A fanotify open event can trigger
+    /// such a test. Holds the number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,
-    /// Sequence number of this fanotify mark. It tells whether the mark already existed when the inode's
-    /// state was read; if not, a change in between raised no event.
+    /// The sequence number assigned to this fanotify mark when it was added. Home uses it to check that the
+    /// mark predates a read of the inode. Otherwise, a change just after that read may have raised no event.
     number: AtomicU64,
     /// Whether fanotify still watches the inode.
     alive: AtomicBool,
-    /// The cached answer to whether other processes may write to the file, encoded from a [`Writers`] value.
-    /// `writers_generation` advances whenever the answer is discarded.
+    /// Caches whether other processes may write to the file, as a [`Writers`] discriminant. Each invalidation
+    /// of this value increments `writers_generation`.
     writers: AtomicU8,
     writers_generation: AtomicU64,
     /// Whether all guests may search the directory, as a cached [`Search`] value.
@@ -46,7 +46,7 @@ pub struct Mark {
 /// Whether other processes can modify a file through `mmap`. Such writes raise no fanotify event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
-    /// The file has not yet been tested for writers.
+    /// Home has yet to test whether another process has the file open for writing.
     Unknown,
     /// No other process can write to the file without first opening it, which raises a fanotify event.
     None,
@@ -87,8 +87,8 @@ impl Mark {
         self.alive.load(Ordering::SeqCst)
     }
 
-    /// Returns true if fanotify has watched the inode ever since the sequence number `stamp` was sampled, so
-    /// that state read since then is invalidated when it changes.
+    /// Returns true if fanotify has watched the inode continuously since the logical time `stamp`. If so,
+    /// home cannot have missed an event for anything that it read after that time.
     pub fn is_active_since(&self, stamp: u64) -> bool {
         self.is_alive() && self.number.load(Ordering::SeqCst) < stamp
     }
@@ -107,7 +107,8 @@ impl Mark {
         asked.0 <= PROBES_MAX
     }
 
-    /// Returns true while the rate limit suspends tests of whether the file is open for writing.
+    /// Returns true if home has tested this file for writers too often recently. Further tests are skipped
+    /// until the rate-limit period ends.
     pub(super) fn is_throttled(&self) -> bool {
         let asked = self.probes.lock().unwrap_or_else(PoisonError::into_inner);
         asked.0 > PROBES_MAX && asked.1.is_some_and(|since| since.elapsed() <= PROBE_WINDOW)
@@ -122,9 +123,9 @@ impl Mark {
         }
     }
 
-    /// Returns a counter that advances whenever the cached answer to whether other processes may write to the
-    /// file is invalidated. Read it before testing for writers, and discard the test's result if it has
-    /// changed.
+    /// Returns the generation number of the file's cached `Writers` value. Each invalidation increments it.
+    /// Read it before testing whether other processes may write to the file, and discard the result if the
+    /// number has changed meanwhile.
     pub fn writers_generation(&self) -> u64 {
         self.writers_generation.load(Ordering::SeqCst)
     }
@@ -151,8 +152,9 @@ impl Mark {
         }
     }
 
-    /// Returns how often the cached search permission has been invalidated. Sample it before checking
-    /// permissions, so that a stale result is discarded.
+    /// Returns the generation number of the directory's cached search permission. Each invalidation
+    /// increments it. Read it before checking the permission, and discard the result if the number has
+    /// changed meanwhile.
     pub fn search_generation(&self) -> u64 {
         self.search_generation.load(Ordering::SeqCst)
     }

@@ -19,8 +19,8 @@ const DIRECTORIES_MAX: usize = 4;
 pub struct WritableDirectories(Vec<(u64, Arc<PathDescriptor>)>);
 
 impl WritableDirectories {
-    /// Records that the node caches a directory as writable, unless it is immutable. Returns the ID of the
-    /// directory evicted to stay within the limit, if any.
+    /// Records that the node caches write permission for a directory. An immutable directory is not recorded.
+    /// If that makes more than `DIRECTORIES_MAX` directories, removes the oldest and returns its inode ID.
     pub fn add(&mut self, node: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(node);
         if is_immutable(&*directory) {
@@ -30,7 +30,8 @@ impl WritableDirectories {
         (self.0.len() > DIRECTORIES_MAX).then(|| self.0.remove(0).0)
     }
 
-    /// Returns true if the node may cache this directory as writable.
+    /// Returns true if the node may cache write permission for this directory. The argument `node` is the
+    /// directory's FUSE inode ID.
     pub fn has(&self, node: u64) -> bool {
         self.0.iter().any(|(known, _)| *known == node)
     }

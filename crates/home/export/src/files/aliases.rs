@@ -1,8 +1,8 @@
-//! Aliases: temporary names for unlinked files, so that the node to which a process migrates can open those
-//! that it has mapped.
+//! Aliases: temporary names for unlinked files. A migrating process may have such files mapped, and its new
+//! node needs a name to open each one.
 //!
-//! An alias is [`ALIAS_PREFIX`] followed by an inode's id. It resolves in every directory and is listed in
-//! none.
+//! An alias is [`ALIAS_PREFIX`] followed by a FUSE inode ID. It can be looked up in any directory, but
+//! appears in no listing.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -34,10 +34,11 @@ impl Aliases {
 }
 
 impl FileService {
-    /// Gives an unlinked file, passed as an `O_PATH` descriptor, a temporary name that the node can look up.
-    /// Returns the inode id contained in that name.
+    /// Gives an unlinked file a temporary name, so that the node can look it up. `file` is an `O_PATH`
+    /// descriptor. Returns the file's FUSE inode ID; the name is a fixed prefix followed by that ID.
     ///
     /// # Errors
+    ///
     /// Fails if `statx` on the file fails.
     pub fn add_alias(&self, file: OwnedFd) -> std::io::Result<u64> {
         let file = self.stored_in(&file).unwrap_or_else(|| host_file(file));
@@ -58,8 +59,8 @@ impl FileService {
         }
     }
 
-    /// Returns an `O_PATH` descriptor of a regular file that the node is using, given home's device number
-    /// and the inode number that guests see.
+    /// Returns an `O_PATH` descriptor of a regular file that the node is using. `device` is the device number
+    /// at home, and `inode_shown` is the inode number as guests see it.
     pub fn find_in_use(&self, device: u64, inode_shown: u64) -> Option<OwnedFd> {
         // The translation is its own inverse.
         let inode = self.inode_shown(device, inode_shown);

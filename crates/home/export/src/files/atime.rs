@@ -1,5 +1,5 @@
-//! Per-mount properties of files: whether a read updates the atime, and whether descriptors of idle files may
-//! stay open although they prevent unmounting.
+//! Determines each mount's atime policy, and whether the mount is likely to stay mounted. An open file
+//! prevents unmounting, so unused files may stay open only on permanent mounts.
 
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -13,8 +13,8 @@ use crate::mounts::{self, Mount};
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// Age from which a read is assumed to update an atime under `relatime`. It is one hour short of the kernel's
-/// threshold of one day.
+/// The age at which an atime counts as due for an update under `relatime`. It is one hour short of the
+/// kernel's threshold of one day.
 const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
 
 /// A mount's atime policy.

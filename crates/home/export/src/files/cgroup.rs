@@ -18,15 +18,15 @@ use super::validity::Cacheability;
 use super::{FileService, Result, proc_path};
 use crate::chain::host_file;
 
-/// Empty memfds that stand in for cgroup resource limit files missing at home. The node supplies the
-/// contents. Their size is 0, like that of real cgroup files, because `copy_file_range` and `splice` would
-/// cut the contents off at any other size.
+/// Empty memfds that stand in for cgroup resource limit files missing at home. The node supplies the contents
+/// when a guest reads one. The size must be 0, as for real cgroup files: `copy_file_range` and `splice` would
+/// treat any other size as the end of the data.
 #[derive(Debug, Default)]
 pub(super) struct Placeholders(Mutex<HashMap<LimitFile, OwnedFd>>);
 
 impl FileService {
-    /// Returns which cgroup resource limit file an inode is, if it belongs to a cgroup of process `pid` or to
-    /// an ancestor cgroup.
+    /// Recognizes an inode as a cgroup resource limit file, such as `memory.max`. Returns `None` unless the
+    /// file belongs to a cgroup of process `pid` or to an ancestor cgroup.
     pub(super) fn limit_file(&self, node: &Inode, pid: u32) -> Option<LimitFile> {
         let Some(name) = node.name() else {
             // A guest that arrives from another node opens that session's placeholder by an alias.
@@ -42,8 +42,9 @@ impl FileService {
         version_of_own_group(&*directory, pid).map(|_| file)
     }
 
-    /// Substitutes an empty memfd for a cgroup resource limit file that is missing at home. Fails with
-    /// `ENOENT` unless the node's lookup marks the file as required.
+    /// Substitutes an empty memfd for a cgroup resource limit file that is missing at home. The node can then
+    /// supply its own limit as the contents. Fails with `ENOENT` unless the node asked for a substitute in
+    /// its FUSE `LOOKUP`.
     pub(super) fn find_placeholder(
         &self,
         header: &RequestHeader,
@@ -76,9 +77,11 @@ impl FileService {
     }
 }
 
-/// Returns the cgroup version of `directory` if it is a cgroup of the process, or an ancestor of one. Only
-/// these show the node's resource limits; other cgroups keep home's values, for programs that monitor or
-/// manage them.
+/// Returns the cgroup version (1 or 2) if the cgroup `directory` contains process `pid`. Ancestors of the
+/// process's cgroup count too.
+///
+/// A guest sees the node's resource limits only in those cgroups. Other cgroups keep home's values, for
+/// programs that monitor or manage them.
 fn version_of_own_group(directory: impl AsFd, pid: u32) -> Option<u8> {
     let version = match rustix::fs::fstatfs(&directory).ok()?.f_type {
         libc::CGROUP_SUPER_MAGIC => 1,

@@ -37,12 +37,13 @@ use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 use crate::chain::Level;
 
-/// Maximum size of a file of any age that home hashes for the node's content cache while a guest's `open`
-/// waits. Hashing that much costs a few milliseconds, once.
+/// Maximum size for hashing a file during a guest's `open`, whatever the file's age. The hashes let the node
+/// find the data in its cache. Hashing that much costs a few milliseconds, once.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum size of a file that is hashed synchronously because a program is predicted to read it. Hashing
-/// costs tens of milliseconds once, whereas a transfer to the node may take seconds.
+/// Maximum size for synchronously hashing a file that a guest is predicted to read. The hashes let the node
+/// find the data in its cache. Hashing costs tens of milliseconds once, whereas a transfer to the node may
+/// take seconds.
 const NEEDED_BYTES_MAX: u64 = 64 << 20;
 
 /// Capacity of the background hashing queue.
@@ -54,13 +55,13 @@ const HASHES_MAX: usize = 1 << 20;
 /// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Maximum age at which a large file is still hashed for the node's content cache while a guest's `open`
-/// waits. Such a new file is probably in home's page cache, and a node may already have its data from writing
-/// it or an identical earlier file.
+/// Maximum age at which home still hashes a large file during a guest's `open`. A new file is probably in
+/// home's page cache, so hashing is cheap. The hashes may also save a transfer: the node may have cached the
+/// data when it wrote this file or an identical one.
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
-/// Maximum size of a recently changed file that home hashes for the node's content cache while a guest's
-/// `open` waits. The size is limited because the guest may read only a small part of the file.
+/// Maximum size of a recently changed file that home hashes during a guest's `open`. The hashes let the node
+/// find the data in its cache, but the guest must wait for them even if it reads only a small part.
 const NEW_FILE_BYTES_MAX: u64 = 32 << 20;
 
 /// Signatures of large files that programs use on every run: ELF, `ar`, Rust metadata, GCC's and Clang's
@@ -74,21 +75,22 @@ const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
     b"\xda\xda\xfe\xca",
 ];
 
-/// Maximum number of times per [`VERSIONS_PERIOD`] that a changing file is hashed while a guest's `open`
-/// waits. Without a limit, each open of a growing log would hash all of it, even if the guest reads only the
-/// end.
+/// Maximum number of times that guests' opens may rehash one changing file per [`VERSIONS_PERIOD`]. Without a
+/// limit, each `open` of a growing log would wait for the whole log to be hashed, even if the guest reads
+/// only the end.
 const VERSIONS_MAX: usize = 4;
 const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
 
-/// Maximum number of entries in the history of recently hashed files. The history enforces [`VERSIONS_MAX`],
-/// the rate limit on rehashing a changing file.
+/// Maximum number of recently hashed file versions that home remembers. Home counts them to enforce
+/// [`VERSIONS_MAX`], the rate limit on rehashing a changing file.
 const RECENT_MAX: usize = 256;
 
 /// Age that a file's ctime must reach before any further change is certain to alter it, whatever the kernel's
 /// tick rate.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
-/// The directory under which a node may have its own copies of home's files.
+/// The directory in which a node may have the same files installed as home. For files below it, home sends
+/// the path along with the hashes, so that the node can check its own copy.
 const SYSTEM: &[u8] = b"/usr/";
 
 /// Metadata that identifies one version of a file's contents.
@@ -154,8 +156,9 @@ struct Table {
 }
 
 impl Table {
-    /// Returns whether a file may be hashed while a guest's `open` waits, and if so counts this against a
-    /// per-file rate limit. A file that changes too often exceeds the limit.
+    /// Applies the per-file rate limit on hashing during a guest's `open`. Returns true, and counts the
+    /// attempt, if the file may be hashed now. Each change needs a new hash, so a file that changes often
+    /// exceeds the limit.
     fn admit(&mut self, stamp: &Stamp, now: Instant) -> bool {
         self.recent
             .retain(|(at, other)| now - *at < VERSIONS_PERIOD && other != stamp);
@@ -284,8 +287,8 @@ fn current_hashes(stamp: &Stamp, file: BorrowedFd<'_>) -> Option<Hashes> {
     is_same().then(|| hashes.into())
 }
 
-/// Reopens a file with `O_NOATIME`, since the guest has only opened it, not read it. Returns `None` if that
-/// is not permitted.
+/// Reopens a file with `O_NOATIME`, or returns `None` if that is not permitted. Home reads the file for the
+/// node's cache before the guest has read anything, so the atime should not change yet.
 fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
     rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()).ok()
@@ -335,8 +338,8 @@ fn read_whole(file: BorrowedFd<'_>, size: usize) -> io::Result<Vec<u8>> {
     Ok(data)
 }
 
-/// The data attached to an open reply for the node's content cache: none, the file's hashes, or the whole
-/// file.
+/// What home attaches to a FUSE `OPEN` reply: nothing, the file's hashes, or its contents. The hashes let the
+/// node find the data in its cache.
 enum OwnedContentInfo {
     Nothing,
     Hashes(Hashes),
@@ -373,9 +376,9 @@ impl FileService {
         }
     }
 
-    /// Appends a file's hashes or contents to a FUSE `OPEN` reply, if the node has a content cache and may
-    /// cache the file. Does nothing if a guest watches for reads with `inotify`, because that guest would see
-    /// home read the file.
+    /// Appends a file's hashes or contents to a FUSE `OPEN` reply. This requires that the node has a content
+    /// cache and may cache the file. It is skipped while a guest watches for reads with `inotify`, since
+    /// home's own read would raise an event.
     pub(super) fn append_contents(
         &self,
         node: &Inode,

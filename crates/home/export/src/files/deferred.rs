@@ -25,23 +25,26 @@ use super::decode::Request;
 use super::inodes::Identity;
 use super::{FileService, Result, write_behind};
 
-/// Minimum number of free inodes on a file system for a node to tell guests that a file was created before
-/// home has created it. A node has at most 1,024 such creations outstanding.
+/// Minimum number of free inodes that a file system needs for asynchronous file creation. In that mode, a
+/// node reports success to the guest before home has created the file. A node has at most 1,024 such
+/// creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
 
-/// An unexpected result of a file request that the node has already reported to the guest as successful.
-/// Holds a message for the user.
+/// A mismatch between a file operation's result at home and what the guest was told. To save a round trip, a
+/// node reports some operations as successful before home executes them. Holds a message for the user.
 #[derive(Debug)]
 pub enum Misprediction {
-    /// The job can continue: the files are as they would be if the guest had waited for home's reply.
+    /// The node guessed a file operation's result wrongly, but the job can continue. The files are in the
+    /// same state as if the guest had waited for home's reply.
     Harmless(String),
     /// The request failed at home after the guest was told that it had succeeded, so the job must end.
     Fatal(String),
 }
 
 impl FileService {
-    /// Returns whether a directory's file system has far more free blocks and inodes than the nodes'
-    /// outstanding write-behind requests could consume.
+    /// Returns whether a directory's file system has enough free space for asynchronous writes and creations.
+    /// Nodes report success for those before home executes them, so the free blocks and inodes must far
+    /// exceed what they could consume. Always false if prefetching is disabled.
     pub(super) fn has_ample_space(&self, directory: u64) -> bool {
         self.is_prefetch_enabled()
             && self
@@ -53,8 +56,9 @@ impl FileService {
                 })
     }
 
-    /// Returns whether the node may acknowledge creations in a new directory without waiting for home. Every
-    /// guest must be able to create any name there, with a predictable owner and mode.
+    /// Returns whether the node may create files asynchronously in a new directory. The node then reports
+    /// success to the guest before home has created the file. This requires that every guest can create any
+    /// name there, with a predictable owner and mode.
     pub(super) fn allows_deferral(&self, node: u64) -> Result<bool> {
         let (layers, descriptor) = (self.layers(), self.descriptor(node)?);
         let directory = &descriptor.file;
@@ -71,8 +75,8 @@ impl FileService {
             && write_behind::allows_write_behind(layers.open_directory(directory, OFlags::empty())?))
     }
 
-    /// Registers a new file under the inode ID that the node chose, if the node acknowledged the creation
-    /// without waiting for home.
+    /// Registers a new file under the FUSE inode ID that the node chose. The node chooses the ID when it
+    /// reports a creation as successful without waiting for home. Does nothing for other requests.
     pub(super) fn assign_inode(&self, header: &RequestHeader, stat: impl FnOnce() -> Result<Statx>) {
         if header.padding == DEFERRED
             && let Ok(stat) = stat()
@@ -81,9 +85,9 @@ impl FileService {
         }
     }
 
-    /// Gives a newly created file the FUSE file handle that the node chose, both in home's table of open
-    /// files and in `reply`. Applies only to a `CREATE` that the node reported as successful without waiting
-    /// for home.
+    /// Gives a newly created file the FUSE file handle that the node chose. The node chooses the handle when
+    /// it reports a `CREATE` as successful without waiting for home; other requests are left alone. Updates
+    /// both `reply` and home's table of open files.
     pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
         if header.padding == DEFERRED
             && header.opcode == Opcode::Create as u32

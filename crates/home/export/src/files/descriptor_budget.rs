@@ -23,8 +23,8 @@ pub struct DescriptorBudget {
     own_max: usize,
     /// The number of `O_PATH` descriptors that home's daemon may cache for all nodes together.
     shared: usize,
-    /// Whether home's daemon was close to its limit on open files when it last cached an `O_PATH` descriptor
-    /// for this node.
+    /// Whether home's daemon is close to its limit on open files. Updated whenever the daemon caches an
+    /// `O_PATH` descriptor for this node.
     was_near_limit: AtomicBool,
 }
 

@@ -13,7 +13,7 @@ const INDEX_SHIFT: u32 = 48;
 /// Whether a file system reports reliable file sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Class {
-    /// A regular file system with accurate sizes.
+    /// An ordinary file system, such as ext4, whose reported file sizes are accurate.
     Real,
     /// A pseudo file system that generates contents on read; sizes are meaningless.
     Pseudo,
@@ -61,8 +61,9 @@ impl Devices {
         *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    /// Makes guests see home's inode numbers unchanged on the file system `device`. Used for namespace files,
-    /// whose inode numbers identify the namespaces and come from the same range as those of `/proc` files.
+    /// Turns off the remapping of inode numbers for the file system `device`. Used for namespace files,
+    /// because programs identify a namespace by its inode number. These numbers come from the same range as
+    /// those of `/proc` files.
     pub fn preserve_inode_numbers(&self, device: u64) {
         let mut separate = self.separate.write().unwrap_or_else(PoisonError::into_inner);
         if !separate.contains(&device) {

@@ -62,8 +62,8 @@ impl OpenDirectory {
         }
     }
 
-    /// Returns the position in the log of file changes at which the buffered entries were read. Later changes
-    /// may have made them stale.
+    /// Returns when the buffered directory entries were read, as a position in home's change log. A file
+    /// change logged after that position may have made them stale.
     pub fn filled(&self) -> Option<LogPosition> {
         self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
     }
@@ -85,8 +85,8 @@ struct Listing {
     start: usize,
     /// Whether the kernel has reported the end of the directory.
     ended: bool,
-    /// The position in the log of file changes at which `records` was read. Later changes may have made them
-    /// stale.
+    /// The position of home's file change log when `records` was read from the directory. A change logged
+    /// after that position may have made `records` stale.
     filled: Option<LogPosition>,
 }
 
@@ -318,8 +318,9 @@ fn is_recently_changed(stat: &Statx) -> bool {
     age <= RECENT_CHANGE_SECONDS
 }
 
-/// Returns the `readdir` offset of the entry after `name`, for listings that a layer supplies. It is a hash
-/// of the name, so it stays valid when the directory changes.
+/// Returns the `readdir` offset at which a directory listing continues after `name`. Used when the entries
+/// come from a feature such as encryption instead of the kernel. The offset is a hash of the name, so it
+/// stays valid when the directory changes.
 fn cookie_after(name: &CStr) -> u64 {
     match name.to_bytes() {
         b"." => 1,

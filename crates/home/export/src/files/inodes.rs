@@ -132,8 +132,8 @@ pub struct Watch {
     pub mark: Option<Arc<Mark>>,
     /// True if the fanotify mark is on a copy-on-write copy of the file rather than on home's original.
     pub is_on_copy: bool,
-    /// The fanotify mark on home's original directory, if guests see its entries merged with those of a
-    /// copy-on-write copy.
+    /// A second fanotify mark, on the original of a copy-on-write directory. Guests see the entries of both
+    /// the original and the copy, so home watches both.
     pub origin: Option<Arc<Mark>>,
     /// The function that translates the file names in this directory's fanotify events into those that guests
     /// see.
@@ -172,11 +172,11 @@ pub struct Inode {
     reader: Mutex<Weak<OpenFile>>,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
-    /// The errno with which home failed to write back file data that only the node had held. It is 0 if no
-    /// such write has failed, or once the error has been reported.
+    /// The errno from a failed write-back of this temporary file from the node to home. It is 0 if no
+    /// write-back has failed, or once the error has been reported to the node.
     pub spill_error: AtomicI32,
-    /// True if this private temporary file lacks data at home, because the last attempt to write back the
-    /// data held on the node failed.
+    /// True if home's copy of this temporary file lacks data. The node held the data, and the last attempt to
+    /// write it back to home failed.
     pub is_incomplete: AtomicBool,
     /// Whether this file holds intermediate assembly code, which one child of a compiler driver such as `gcc`
     /// writes for another to read.
@@ -213,20 +213,21 @@ impl Inode {
         lock(&self.location).as_ref().map(|place| place.name.clone())
     }
 
-    /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if there is none, or
-    /// if it is on an original that copy-on-write has since replaced with a copy.
+    /// Returns the inode's fanotify mark, if any; the mark may no longer be active. Once copy-on-write has
+    /// copied the file, a mark on the original does not count.
     pub fn mark(&self) -> Option<Arc<Mark>> {
         let is_copy = self.resident().is_some_and(|file| file.copied_from().is_some());
         let watch = self.watch();
         watch.mark.clone().filter(|_| watch.is_on_copy || !is_copy)
     }
 
-    /// Records a read-only open of this inode.
+    /// Remembers `reader` as this inode's latest read-only open file. Home can use it to test for writers
+    /// without opening the file again.
     pub fn set_reader(&self, reader: &Arc<OpenFile>) {
         *lock(&self.reader) = Arc::downgrade(reader);
     }
 
-    /// Locks the inode's fanotify marks. No other lock may be taken meanwhile.
+    /// Locks and returns the inode's fanotify state. Take no other lock while holding the guard.
     pub fn watch(&self) -> MutexGuard<'_, Watch> {
         lock(&self.watch)
     }
@@ -241,14 +242,15 @@ impl Inode {
         self.unwatchable.store(true, Ordering::Relaxed);
     }
 
-    /// Returns true if an open inode is a private temporary file, whose data may be on the node.
+    /// Returns true if this open inode is a temporary file that only one job uses. The node may keep such a
+    /// file's data instead of sending it home.
     pub fn is_private(&self) -> bool {
         self.is_intermediate.load(Ordering::Relaxed)
             || self.resident().is_some_and(|resident| resident.file.is_private())
     }
 
-    /// Fails with `EIO` if this private temporary file lacks data at home, because writing back the data held
-    /// on the node failed.
+    /// Fails with `EIO` if home's copy of this file is incomplete. A node may hold a temporary file's data
+    /// and write it back to home later, and that write-back can fail.
     pub fn check_complete(&self) -> Result<()> {
         match self.is_incomplete.load(Ordering::Relaxed) {
             true => Err(Errno::IO),
@@ -328,7 +330,8 @@ pub struct InodeTable {
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
     clock: AtomicU64,
-    /// The value of `clock` at the last two calls of `trim`, which closes unused descriptors; older first.
+    /// The values of `clock` at the last two calls of `trim`, older first. The next call closes the cached
+    /// descriptors that have been unused since the older one.
     trimmed: Mutex<[u64; 2]>,
 }
 
@@ -410,8 +413,8 @@ impl InodeTable {
         }
     }
 
-    /// Finds or creates the inode with this identity and increments its lookup count. `place` is its parent
-    /// directory and name.
+    /// Finds or adds an inode in the table, and increments its FUSE lookup count. `place` holds the parent
+    /// directory's inode ID and the file's name.
     pub fn enter(&self, identity: Identity, place: Option<(u64, &CStr)>) -> Arc<Inode> {
         let mut shard = self.identities(&identity);
         let entry = match shard.entry(identity) {
@@ -483,8 +486,9 @@ impl InodeTable {
             .collect()
     }
 
-    /// Removes a deleted character device from the identity index when a new one reuses its inode number.
-    /// Without birth times, as on devpts, the two have the same identity. The old inode keeps its ID.
+    /// Keeps a new character device from being mistaken for a deleted one. devpts reuses inode numbers and
+    /// has no birth times, so both devices can have the same `identity`. The deleted one keeps its FUSE inode
+    /// ID, but is no longer found by `identity`.
     pub fn supersede(&self, identity: &Identity) {
         if (identity.birth_seconds, identity.birth_nanoseconds) != (0, 0) || identity.kind != libc::S_IFCHR {
             return;
@@ -634,15 +638,16 @@ impl InodeTable {
         Some(node)
     }
 
-    /// Marks an inode as `nameless` after an unlink, so that its descriptor stays open. The flag was already
-    /// set before the unlink, but a concurrent lookup may have cleared it.
+    /// Keeps an unlinked inode's descriptor open, since reopening it by name may be impossible. The
+    /// `nameless` flag was already set before the unlink; this sets it again, because a concurrent lookup may
+    /// have cleared it.
     pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }
 
-    /// Closes the cached `O_PATH` descriptors that have gone unused for two intervals between calls of this
-    /// method. Call every few seconds, so that an idle node does not keep home's mounts busy or deleted files
-    /// open.
+    /// Closes the cached `O_PATH` descriptors that have not been used recently. A descriptor is closed after
+    /// it has been idle for two full intervals between calls. Call every few seconds, so that an idle node
+    /// does not keep home's mounts busy or deleted files open.
     pub fn trim(&self) {
         let mut trimmed = lock(&self.trimmed);
         let limit = trimmed[0];
@@ -653,7 +658,8 @@ impl InodeTable {
         }
     }
 
-    /// Closes an unpinned inode's descriptor, so that a mere lookup does not prevent unmounting.
+    /// Closes an inode's cached `O_PATH` descriptor, unless the inode is pinned. A descriptor left open by a
+    /// mere lookup would prevent unmounting.
     pub fn release_descriptor(&self, node: &Inode) {
         close(node);
     }

@@ -1,5 +1,5 @@
-//! Connects home's file server to its stack of file-system layers, such as encryption and copy-on-write, and
-//! to the sessions of other nodes that use the same stack.
+//! The file server's access to file-system layers, such as encryption and copy-on-write. Home runs one file
+//! server per node, and this module also coordinates the servers that share the same layers.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, OwnedFd};
@@ -51,8 +51,8 @@ impl FileService {
         let _ = self.inodes.owner.set(session);
     }
 
-    /// Returns true if no other node session that shares this one's file-system layers, such as a job's
-    /// private `/tmp`, currently has guests.
+    /// Returns true if no guest on another node uses this server's file-system layers. A job's nodes share
+    /// layers such as its private `/tmp`.
     pub(super) fn is_alone(&self) -> bool {
         let peers = self.inodes.chain.peers.all();
         let others = peers.iter().filter(|table| !Arc::ptr_eq(table, &self.inodes));
@@ -61,8 +61,9 @@ impl FileService {
             .any(|session| session.has_guests())
     }
 
-    /// Returns an `O_PATH` descriptor of the backing file of a guest's mapping, given the inode number that
-    /// the guest sees and its current or last path. Only files that the node has looked up can be found.
+    /// Finds a file that a guest has mapped, and returns an `O_PATH` descriptor at home. `inode` is the inode
+    /// number as the guest sees it, and `path` is the file's current or last path. Only files that the node
+    /// has looked up can be found.
     pub fn find_mapped(&self, path: &Path, inode: u64) -> Option<OwnedFd> {
         path.ancestors()
             .find_map(|path| {
@@ -93,8 +94,9 @@ impl FileService {
             .resolve(&self.descriptor(ROOT_INODE)?.file, path, follow)
     }
 
-    /// Returns an `O_PATH` descriptor with which the deputy of guest `pid` can access an inode directly.
-    /// Fails if a file-system layer, such as the access rules, forbids the use that `intent` names.
+    /// Returns an `O_PATH` descriptor of an inode, for the deputy of guest `pid`. `intent` says whether the
+    /// deputy will inspect, read or change the file. Fails if a file-system layer, such as the job's access
+    /// rules, forbids that.
     pub fn expose(&self, pid: u32, node: u64, intent: Intent) -> std::result::Result<OwnedFd, i32> {
         let expose = || {
             self.inodes.get(node)?.check_complete()?;
@@ -109,15 +111,16 @@ impl FileService {
         Ok(descriptor)
     }
 
-    /// Returns true if the entry `name` of a directory watched by fanotify may be invisible to guests even if
-    /// it exists at home.
+    /// Returns true if the entry `name` of `directory` may be hidden from guests. The entry need not exist at
+    /// home, but fanotify must be watching the directory.
     pub(super) fn is_hidden(&self, directory: u64, name: &[u8]) -> bool {
         self.inodes
             .name_map(directory)
             .is_some_and(|map| map(name).is_none())
     }
 
-    /// Returns true if the layers hide any entry of a watched directory.
+    /// Returns true if options such as `--hide` conceal any entry of `directory` from guests. The directory
+    /// must be watched by fanotify.
     pub(super) fn hides_entries(&self, directory: u64) -> bool {
         let stored = || Next::HOST.entries(&self.descriptor(directory)?.file);
         self.inodes.chain.has(Level::Visibility)
@@ -128,8 +131,9 @@ impl FileService {
             })
     }
 
-    /// Returns the guest-visible file whose data is in `backing`, which may be its ciphertext or
-    /// copy-on-write copy. Searches only the files in use by sessions that share these file-system layers.
+    /// Maps a file stored at home back to the file that guests see. `backing` may be a ciphertext or a
+    /// copy-on-write copy. A file is found only if it is in use by a node that shares this server's
+    /// file-system layers.
     pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -146,8 +150,9 @@ impl FileService {
         })
     }
 
-    /// Given a backing file at home, such as a ciphertext or copy-on-write copy, returns the path and inode
-    /// number that guests see for it. Returns `None` if no file-system layer maps a file to it.
+    /// Returns the path and inode number under which guests see the file `backing`. `backing` is what home
+    /// really stores, such as a ciphertext or a copy-on-write copy. Returns `None` if no file-system layer
+    /// maps a file to it.
     pub fn shown_as(&self, backing: impl AsFd) -> Option<ShownFile> {
         let (layers, file) = (self.layers(), self.stored_in(backing)?);
         let (path, stat) = (layers.path(&file).ok()?, layers.stat(&file).ok()?);
@@ -161,8 +166,9 @@ impl FileService {
         })
     }
 
-    /// Returns the target that guests should see for `link`, if it is `/proc/PID/cwd`. Returns `None` unless
-    /// a file-system layer, such as copy-on-write, stores that working directory under another path.
+    /// Returns the target of a `/proc/PID/cwd` link as guests should see it. With features such as
+    /// copy-on-write, home stores the directory under another path. Returns `None` for other links, or if no
+    /// such translation applies.
     pub(super) fn shown_working_directory(&self, link: &Inode) -> Option<PathBuf> {
         if !self.inodes.chain.redirects() || link.name()?.as_c_str() != c"cwd" {
             return None;
@@ -180,11 +186,11 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Tells the other nodes that share these file-system layers to drop their cache of an inode's contents,
-    /// or of its directory entry `name`.
+    /// Invalidates a changed file on the job's other nodes. With `name`, invalidates that entry of the
+    /// directory instead. This reaches all nodes that share this server's file-system layers.
     ///
-    /// fanotify alone may not notify those nodes: it may still be watching the original file for them, while
-    /// the change went to a copy-on-write copy.
+    /// fanotify alone is not enough with copy-on-write: the change goes to the copy, while home may still be
+    /// watching the original for those nodes.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -210,8 +216,8 @@ impl FileService {
     }
 }
 
-/// The path and inode number that guests see for a file that home stores under another name, as with
-/// encryption or copy-on-write.
+/// A file's path and inode number as guests see them. With encryption or copy-on-write, home stores the file
+/// under another name.
 #[derive(Debug)]
 pub struct ShownFile {
     /// The file's current or last path.

@@ -167,8 +167,8 @@ pub enum Outcome {
     JobStart {
         /// Home pid of the job's first process.
         pid: u32,
-        /// Keeps the job's initial working directory reachable. Hold it as long as the process stays in that
-        /// directory.
+        /// A guard that keeps the job's initial working directory accessible after a rename or removal. Hold
+        /// the guard as long as the process stays in that directory.
         occupied: WorkingDirectoryPin,
     },
     /// The guest must wait for a file lock, so there is no FUSE reply yet. Call [`LockWait::run`] on a
@@ -206,8 +206,9 @@ pub struct FileService {
     placeholder_count: AtomicU64,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
-    /// True once a guest has removed a file where disk space may be scarce. `RELEASE` and `FORGET` requests
-    /// then run in arrival order, because the next write may need the blocks that they free.
+    /// Whether FUSE `RELEASE` and `FORGET` requests must run in arrival order. Set once a guest removes a
+    /// file where disk space may be scarce. Those requests free the file's blocks, which the next write may
+    /// need.
     frees_in_order: AtomicBool,
 }
 
@@ -292,9 +293,11 @@ impl FileService {
         }
     }
 
-    /// Configures prefetching, in which home sends FUSE replies that the node has not requested yet, up to
-    /// `budget`. With `siblings`, once a guest makes the same query (such as reading an xattr) on several
-    /// files of a directory, home sends the answers for the directory's other files.
+    /// Configures prefetching, in which home sends FUSE replies before the node asks for them. `budget`
+    /// limits the amount.
+    ///
+    /// `siblings` enables prefetching across a directory. For example, after a guest reads the same xattr of
+    /// several files, home sends that xattr for the directory's other files.
     pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
         if self.inodes.chain.has(Level::Observe) {
             return self;

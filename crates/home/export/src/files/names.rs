@@ -85,9 +85,8 @@ impl FileService {
         }
     }
 
-    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is true, the reply lets
-    /// the node cache the dentry until home invalidates it, except for file types whose dentries are never
-    /// cached.
+    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is true and the file
+    /// type allows it, the node may cache the dentry until home invalidates it.
     pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Cacheability, named: bool) -> EntryReply {
         EntryReply {
             node,
@@ -365,11 +364,11 @@ impl FileService {
     }
 }
 
-/// Returns true if the node may cache dentries of this file type. FIFOs and block devices must be looked up
-/// on every use.
+/// Returns true if the node may cache dentries of this file type. FIFOs, sockets and block devices must be
+/// looked up on every use.
 ///
-/// Character devices count as cacheable so that afield can cache the lookup of the controlling terminal,
-/// although the node's kernel does not cache them.
+/// Character devices are a special case. The node's kernel does not cache their dentries, but afield itself
+/// caches the lookup of the controlling terminal.
 fn is_dentry_cacheable(stat: &Statx) -> bool {
     matches!(
         u32::from(stat.stx_mode) & libc::S_IFMT,

@@ -79,9 +79,11 @@ impl AsFd for OpenFile {
 }
 
 impl OpenFile {
-    /// If a file-system layer transforms this file's data, as encryption does, returns the interface for
-    /// reading and writing through that layer. Fails with `EBADF` if the guest's open mode forbids the
-    /// access, since the layer's own descriptor may allow more.
+    /// Returns the interface for I/O through a data-transforming layer, such as encryption. Returns `None` if
+    /// this file's data is not transformed.
+    ///
+    /// Fails with `EBADF` if the guest's open mode forbids the access. The kernel cannot check this, because
+    /// the layer's own descriptor may allow more.
     pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
         let is_allowed = if for_writing { self.writes } else { self.reads };
         match self.handle.contents() {
@@ -121,8 +123,8 @@ impl Open {
         }
     }
 
-    /// Returns true if this open file can be closed until its next use: only the handle table and the caller
-    /// refer to it, and no file lock was ever requested on it.
+    /// Returns true if this file can be closed now and reopened later. The handle table and the caller must
+    /// hold the only references, and no file lock may ever have been requested.
     fn is_idle(&self) -> bool {
         match self {
             Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
@@ -174,7 +176,8 @@ impl Handles {
         }
     }
 
-    /// Looks up a handle. The inner result is `Err` if its file was closed while idle and must be reopened.
+    /// Looks up the open file or directory behind a FUSE handle. Returns `Ok(Err(..))` if home closed the
+    /// file while it was idle; the caller can then reopen it.
     fn find(&self, handle: u64, node: u64) -> Result<std::result::Result<Open, Arc<SuspendedHandle>>> {
         let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
         match table.get(&handle).filter(|slot| slot.node() == node) {
@@ -202,8 +205,8 @@ impl Handles {
         handle
     }
 
-    /// Changes an open file's FUSE handle from `from`, which home assigned, to `to`, which the node's kernel
-    /// already uses for the file.
+    /// Changes an open file's FUSE handle from `from` to `to`. A node may answer a guest's file creation
+    /// before home does, and home must then adopt the node's handle.
     pub fn renumber(&self, from: u64, to: u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = table.remove(&from) {
@@ -216,9 +219,8 @@ impl Handles {
         table.remove(&handle)
     }
 
-    /// Marks an idle FUSE handle so that its next use reopens the file, and returns the open file for the
-    /// caller to close. Fails if another thread is using the file, or if closing it could release a file
-    /// lock.
+    /// Detaches an idle file from its FUSE handle, for the caller to close. The handle's next use reopens the
+    /// file. Fails if another thread is using the file, or if closing it could release a file lock.
     fn suspend(&self, handle: u64, open: &Open, resting: SuspendedHandle) -> Result<Slot> {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         match table.get_mut(&handle) {
@@ -303,9 +305,11 @@ impl FileService {
         }
     }
 
-    /// Closes the file behind an idle FUSE handle, keeping an `O_PATH` descriptor to reopen it on the next
-    /// use. Fails with `EBUSY` if that descriptor could block an unmount, or if the file is open for writing
-    /// or not cacheable.
+    /// Closes the file behind an idle FUSE handle. Home keeps an `O_PATH` descriptor, through which the next
+    /// use reopens the file.
+    ///
+    /// Fails with `EBUSY` if the file is in use, open for writing or not cacheable. Also fails if the
+    /// `O_PATH` descriptor could block an unmount, or if home has no descriptors to spare.
     pub(super) fn suspend(&self, handle: u64, node: u64) -> Result<()> {
         let Ok(open) = self.handles.find(handle, node)? else {
             return Ok(());
@@ -696,9 +700,9 @@ impl FileService {
         }
     }
 
-    /// Returns true if a FUSE release request must run in arrival order, because other processes can observe
-    /// the close. They can if the file is locked or open for writing (which blocks `execve`), or if a guest
-    /// watches for close events.
+    /// Returns true if a FUSE release request must run in arrival order. Order matters when other processes
+    /// can observe the close: it releases a lock, ends a write access that blocks `execve`, or triggers a
+    /// guest's inotify watch.
     fn closes_in_order(&self, request: &mut Request<'_>) -> bool {
         if self.guests_watch(libc::IN_CLOSE_NOWRITE) {
             return true;

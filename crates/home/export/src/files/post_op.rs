@@ -140,8 +140,9 @@ impl FileService {
         self.post_op_attributes(node, flags)
     }
 
-    /// Returns post-operation attributes that let the node cache write permission on a directory. Returns
-    /// `None` if home could not notify the node when that permission changes.
+    /// Returns a directory's attributes, flagged as writable, after a successful access check. The flag lets
+    /// the node cache the write permission. Returns `None` if home would be unable to tell the node when the
+    /// permission changes.
     fn after_write_access(&self, node: u64) -> Option<PostOpAttributes> {
         let directory = self.inodes.get(node).ok().filter(|node| node.is_directory())?;
         let after = self.post_op_attributes(node, WRITABLE)?;
@@ -151,12 +152,12 @@ impl FileService {
             .then_some(after)
     }
 
-    /// Returns the attributes that the node may cache after `mkdir`, including whether the new directory is
-    /// empty. Home watches the directory before reading it, since other processes may already be adding
-    /// entries.
+    /// Returns a new directory's attributes for the node to cache after `mkdir`. They include whether the
+    /// directory is empty. Other processes may already be adding entries, so home watches the directory
+    /// before reading it.
     ///
-    /// Emptiness is not checked for a node on home's machine: its lookups cost less than the check, and
-    /// processes that watch the parent directory would see the read.
+    /// Emptiness is not checked for a node on home's machine. There the check costs more than the lookups it
+    /// saves, and watchers of the parent directory would see the read.
     fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
         if after.flags & ENTRIES_WATCHED != 0
@@ -187,8 +188,8 @@ impl FileService {
             .all(|entry| matches!(entry.name.to_bytes(), b"." | b"..")))
     }
 
-    /// Returns a file's updated attributes for the node to cache, if a FUSE request has just opened the file
-    /// for writing or truncated it. `reply` is the reply to that request, starting at its `OpenReply`.
+    /// Returns a newly opened file's attributes for the node to cache. Returns `None` unless the open was for
+    /// writing or truncated the file. `reply` is home's FUSE reply, starting at the `OpenReply`.
     fn after_open(&self, node: u64, flags: u32, reply: &[u8]) -> Option<PostOpAttributes> {
         let flags = OFlags::from_bits_retain(flags);
         if flags & OFlags::RWMODE == OFlags::RDONLY && !flags.contains(OFlags::TRUNC) {

@@ -68,8 +68,9 @@ impl FileService {
         Ok(Outcome::Reply)
     }
 
-    /// Handles one of a series of FUSE writes that move a private temporary file's data from the node to
-    /// home. Only the final, empty write gets a reply, which reports any error in the series.
+    /// Stores a chunk of a temporary file whose data was kept on the node. The node sends the data as a
+    /// series of FUSE writes. Only the final, empty write gets a reply, which reports any error in the
+    /// series.
     pub(super) fn write_spilled(&self, request: &mut Request<'_>, record: &WriteRequest) -> Result<Outcome> {
         let data = request.data(record.size)?;
         let node = self.inodes.get(request.header.node);

@@ -110,8 +110,8 @@ pub fn unshare_file_context() -> Result<()> {
     check(unsafe { libc::unshare(libc::CLONE_FS) }.into()).map(drop)
 }
 
-/// Calls `ioctl` with a pointer to `memory`, which must have exactly the size that the command reads or
-/// writes. The caller ensures this by taking both from one table.
+/// Calls `ioctl` with a pointer to `memory`. The buffer must have exactly the size that `command` reads or
+/// writes. The caller ensures this by looking up the command and its size in the table of supported ioctls.
 pub fn ioctl(file: impl AsFd, command: u32, memory: &mut [u8]) -> Result<i32> {
     // SAFETY: `memory` is valid for reads and writes of the command's size, as the contract says.
     let result = check(

@@ -19,8 +19,8 @@ use super::{FileService, Result};
 use crate::chain::File;
 use crate::coherence::{self, LogPosition, Mark, Writers};
 
-/// Returns the cache timeout for a FUSE reply, in seconds. It is unlimited if `holds` is true, meaning that
-/// home will invalidate the reply when it becomes stale, and zero otherwise.
+/// Returns the cache timeout for a FUSE reply, in seconds: either unlimited or zero. Set `holds` if home will
+/// invalidate the reply when it becomes stale; the timeout is then unlimited.
 pub(super) fn cache_timeout(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
@@ -34,8 +34,8 @@ pub(super) struct Cacheability {
     pub contents: bool,
 }
 
-/// The state for detecting that files changed while home served a FUSE request. The reply may then be stale,
-/// so cache invalidations are sent to the node right after it.
+/// State for detecting file changes that race with a FUSE request. Such a change may make the reply stale, so
+/// home sends cache invalidations right after the reply.
 #[derive(Debug, Clone, Copy)]
 pub struct Validity {
     begun: LogPosition,
@@ -43,8 +43,8 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the inode ID of the file that this FUSE request has read, if other processes may be changing
-    /// the file without causing change notifications.
+    /// Returns the inode read by this FUSE request, if it could change unnoticed. For example, another
+    /// process may have the file open for writing, and not every write causes a change notification.
     pub fn hot_inode(&self) -> Option<u64> {
         self.hot
     }
@@ -63,9 +63,11 @@ impl FileService {
         Some(Validity { begun, hot: None })
     }
 
-    /// Updates `validity` after a FUSE file or directory read has run, so that the node does not keep a stale
-    /// reply cached. The reply may be stale if the file can change without notifying home, or if an earlier
-    /// request buffered the directory entries.
+    /// Records in `validity` whether the result of a FUSE read may be stale. Call after reading a file or
+    /// directory, so that the node does not keep stale data cached.
+    ///
+    /// There are two causes: a file may change without notifying home, and directory entries may come from an
+    /// earlier request's buffer.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -121,8 +123,8 @@ impl FileService {
         }
     }
 
-    /// Returns true if only this session's guests can have `file` open for writing. It is enough to call this
-    /// after reading the file, because any other writer that has closed it since has triggered a cache
+    /// Returns true if only this session's guests can have `file` open for writing. One check after reading
+    /// the file is enough: if another writer closed the file before the check, that close triggered a cache
     /// invalidation.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
@@ -152,9 +154,9 @@ impl FileService {
         node.mark().is_some_and(|mark| mark.is_alive())
     }
 
-    /// Returns the current sequence number of home's file watches. Call before reading an inode's attributes,
-    /// so that [`watch_and_stat`](Self::watch_and_stat) can tell whether the inode was already watched during
-    /// that read.
+    /// Returns a sequence number that separates existing fanotify watches from later ones. Call before
+    /// reading an inode's attributes. [`watch_and_stat`](Self::watch_and_stat) uses the number to tell
+    /// whether the inode was already watched during the read.
     pub(super) fn stamp(&self) -> u64 {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
@@ -305,9 +307,10 @@ impl FileService {
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Watches an inode for changes, and returns its attributes and what the node may cache. `stamp` is the
-    /// watch sequence number sampled before `stat` was read. If the watch is newer, a change could have been
-    /// missed, so the attributes are read again.
+    /// Watches an inode, and returns its attributes and what the node may cache.
+    ///
+    /// `stat` holds attributes that the caller has read, after first calling the `stamp` method. If the watch
+    /// is newer than that stamp, a change could have been missed, so the attributes are read again.
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
@@ -341,9 +344,9 @@ impl FileService {
         }
     }
 
-    /// Records that guests have mixed credentials if a FUSE request's uid or gid differs from the file
-    /// server's. This matters because the node reuses one guest's opens and lookups for other guests without
-    /// asking home.
+    /// Checks whether a FUSE request's uid and gid are the file server's own. If not, marks the session as
+    /// having guests with different credentials. This matters because the node normally reuses one guest's
+    /// opens and lookups for other guests.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()
@@ -403,8 +406,9 @@ impl FileService {
         self.credentials.overrides()
     }
 
-    /// Calls `open`, and retries if a non-blocking open fails with `EAGAIN`. The cause may be a brief file
-    /// lease with which home's daemon checks for writers, so those checks are suspended during the retry.
+    /// Calls `open`, and retries once if a non-blocking open fails with `EAGAIN`. Home's daemon can cause
+    /// that error itself, because it briefly takes file leases to detect writers. It takes none during the
+    /// retry.
     pub(super) fn open_past_probes<T>(&self, flags: OFlags, open: impl Fn() -> Result<T>) -> Result<T> {
         match (open(), &self.session) {
             (Err(Errno::AGAIN), Some(session)) if flags.contains(OFlags::NONBLOCK) => {

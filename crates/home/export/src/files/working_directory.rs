@@ -36,8 +36,8 @@ struct Step {
     pin: Pin,
 }
 
-/// The last components of the path to a new job's working directory. Home uses them to answer the job's FUSE
-/// lookups during startup, so that the job reaches the directory even if the path no longer resolves.
+/// The last components of the path to a new job's working directory. The real path may no longer resolve, so
+/// home answers the job's initial FUSE lookups from this record.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,
@@ -59,8 +59,8 @@ impl StartPaths {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the inode of `name` in `parent`, if it lies on the path to the working directory of the job
-    /// that is starting as process `pid`.
+    /// Answers a lookup that job `pid` makes to reach its initial working directory. Returns `None` unless
+    /// `name` in `parent` is a recorded component of that directory's path.
     pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
         if !self.any.load(Ordering::Relaxed) {
             return None;
@@ -74,8 +74,8 @@ impl StartPaths {
         Some(Arc::clone(&step.node))
     }
 
-    /// Returns true if `directory` is on the path to a starting job's working directory, and that path does
-    /// not resolve normally. The job may then see different entries there than other processes do.
+    /// Returns true if a starting job may see substitute entries in `directory`. When the path to a job's
+    /// working directory no longer resolves, home simulates that path for this job alone.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed)
@@ -92,8 +92,11 @@ impl StartPaths {
 }
 
 impl FileService {
-    /// Makes FUSE lookups of `path` by the starting job `pid` lead to `directory`, the job's working
-    /// directory. `path` is the directory's current or former path, as reported by the kernel.
+    /// Makes `path` resolve to `directory` while job `pid` is starting. This lets the node enter the job's
+    /// working directory through FUSE lookups. `path` is the directory's current or former path, as reported
+    /// by the kernel.
+    ///
+    /// With file-system layers such as encryption, `path` must resolve normally instead.
     ///
     /// # Errors
     ///
@@ -117,8 +120,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Discards the reconstructed path through which the node reaches a new job's working directory. Call
-    /// once the job has started or failed to start.
+    /// Stops simulating the path to the initial working directory of job `pid`. The node needs that path only
+    /// to enter the directory. Call once the job has started or failed to start.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

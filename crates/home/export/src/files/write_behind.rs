@@ -49,8 +49,8 @@ impl WriteTimer {
 /// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Minimum file system block size, in bytes, for acknowledging a guest's writes before home has made them
-/// (write-behind). With smaller blocks, such a write could exceed the file system's maximum file size.
+/// Minimum file system block size for write-behind, in bytes. Smaller blocks mean a lower maximum file size,
+/// so a write could fail after the guest was told that it succeeded.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.

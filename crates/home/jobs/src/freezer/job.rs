@@ -122,8 +122,8 @@ impl Job<'_> {
         Ok(if to_disk { self.swap_out() } else { self.summary() })
     }
 
-    /// Stops the job's processes that are still running. A parent is stopped before its children are listed
-    /// and stopped, because a parent in `vfork` cannot stop while its child is stopped.
+    /// Stops the job's processes that are still running. Parents are stopped first, because a parent in
+    /// `vfork` cannot stop while its child is stopped.
     fn scan(&mut self) -> Result<(), String> {
         let guests = self.freezer.cluster.guests();
         // The job's orphans are no longer descendants.

@@ -23,12 +23,12 @@ pub const THAWING_SIGNALS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTER
 /// Maximum number of commands queued for the thread of one frozen job.
 const COMMANDS_MAX: usize = 64;
 
-/// A party that keeps a job frozen. The job continues when no holder is left.
+/// The origin of a request to freeze a job. The job continues once all such requests are withdrawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Holder {
-    /// The user, who ran `afield freeze`.
+    /// The user has frozen the job with `afield freeze`.
     User,
-    /// The job queue, which has preempted the job.
+    /// The job queue has frozen the job to preempt it.
     Queue,
 }
 
@@ -64,7 +64,8 @@ pub struct Freezer {
 }
 
 impl Freezer {
-    /// Creates a freezer that stores the memory of processes at home in `directory`.
+    /// Creates a freezer with no frozen jobs. When a process at home is frozen to disk, its memory goes into
+    /// a file in `directory`.
     pub fn new(cluster: Arc<dyn Cluster>, directory: PathBuf) -> Arc<Self> {
         Arc::new(Self {
             cluster,

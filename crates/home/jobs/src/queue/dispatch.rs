@@ -20,8 +20,8 @@ use super::{Dispatcher, JobQueue};
 /// once.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Sleep time per waiting job between scheduling passes. Each pass visits all waiting jobs, so this limits
-/// the CPU time spent on long queues.
+/// Extra delay between scheduling passes, multiplied by the number of waiting jobs. Each pass visits every
+/// waiting job, so the delay limits the CPU cost of a long queue.
 const REST_PER_JOB: Duration = Duration::from_micros(20);
 
 /// Home's load is computed from two samples of CPU time, which must be this far apart.
@@ -30,8 +30,8 @@ const HOME_SAMPLE_SPAN: std::ops::Range<Duration> = Duration::from_millis(125)..
 /// Once a job has been queued this long, home runs queued jobs one at a time even if it has no idle CPU.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long preempted jobs stay frozen on a node that has stopped accepting jobs. They then continue without
-/// waiting for a free CPU, since draining the node will have migrated them elsewhere.
+/// How long preempted jobs stay frozen after their node stops accepting jobs. By then, draining the node will
+/// have migrated them elsewhere, so they continue without waiting for a free CPU.
 const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches jobs to nodes, for the life of the process.

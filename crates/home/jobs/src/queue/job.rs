@@ -14,15 +14,15 @@ use afield_proto::queue::{Position, QueueRequest, QueueStatus};
 use afield_sched::QueueKind;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// A waiting job with N jobs ahead of it is sent its queue position at most once in N times this interval.
-/// The total message rate thus grows only with the logarithm of the queue's length.
+/// Base interval between updates of a waiting job's queue position. With N jobs ahead, updates are at least N
+/// intervals apart. The total message rate thus grows only with the logarithm of the queue's length.
 const REPORT_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) struct Job {
     pub(super) pid: u32,
     pub(super) request: QueueRequest,
-    /// The address and name of each node on which the job may run. Use this list instead of `request.nodes`,
-    /// from which it was moved.
+    /// The address and name of each node on which the job may run. `request.nodes` is empty, because its
+    /// contents were moved here.
     pub(super) nodes: Arc<[(Place, String)]>,
     pub(super) since: SystemTime,
     pub(super) priority: AtomicI32,
@@ -30,8 +30,8 @@ pub(super) struct Job {
     pub(super) ticket: AtomicU64,
     /// The node on which the job has started, or `None` for home. A preempted job continues there.
     pub(super) machine: OnceLock<Option<Place>>,
-    /// The connection to the command that waits for the job's turn. `None` once the job has started or was
-    /// removed.
+    /// The connection to the `afield run --queue` command that submitted the job. `None` once the job has
+    /// started or was removed.
     client: Mutex<Option<Client>>,
 }
 

@@ -35,8 +35,8 @@ const CONTINUED_TIME_MAX: Duration = Duration::from_secs(1);
 /// signal.
 const TERMINATING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Number of preempted jobs per running job at which time slicing stops starting new jobs. Preempted jobs
-/// still occupy memory.
+/// Limit on the ratio of preempted jobs to running jobs. At the limit, an expired time slice no longer lets a
+/// new job start, because preempted jobs still occupy memory.
 const PREEMPTED_PER_CPU_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,8 +45,8 @@ enum State {
     Running(Instant),
     /// A signal has stopped the job, or the user has frozen it.
     Stopped,
-    /// A signal has resumed the job without the job queue assigning it a CPU. Holds the time at which the job
-    /// will be preempted if no CPU has become free.
+    /// The job was resumed by a signal, but has no CPU assigned. If none becomes free by this deadline, the
+    /// job is preempted.
     Continued(Instant),
     /// The job has been frozen to free its CPU, and waits in the job queue for another turn.
     Preempted,
@@ -164,8 +164,8 @@ impl<'a> Machine<'a> {
         });
     }
 
-    /// Assigns `free` idle CPUs, first to jobs resumed by `SIGCONT`, then to waiting jobs whose queue
-    /// sequence number is below `ticket`. Returns true if no CPU is left.
+    /// Assigns `free` idle CPUs to jobs, and returns true if none is left. Jobs resumed by a signal come
+    /// first, then waiting jobs. A waiting job is considered only if its sequence number is below `ticket`.
     pub(super) fn fill(&mut self, mut free: f64, ticket: u64) -> bool {
         for run in &mut self.runs {
             let State::Continued(deadline) = run.state else {

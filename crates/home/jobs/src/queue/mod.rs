@@ -38,9 +38,11 @@ const LISTED_BYTES_MAX: usize = 7 << 20;
 struct Dispatcher {
     /// An eventfd that wakes this scheduling thread of the job queue.
     event: OwnedFd,
-    /// This scheduling thread has already tried to find a CPU for every waiting job whose sequence number is
-    /// below this value. Home's thread and the nodes' thread read each other's value, so that a job is
-    /// offered to the nodes first and then to home.
+    /// This scheduling thread's progress through the job queue, as a sequence number. The thread has tried to
+    /// find a CPU for every waiting job with a lower number.
+    ///
+    /// One thread schedules for home and one for the nodes. Each reads the other's value, so that a job is
+    /// offered to the nodes first.
     passed: AtomicU64,
     /// True while any job that this thread has started from the queue has not yet exited.
     has_jobs: AtomicBool,
@@ -94,7 +96,8 @@ impl JobQueue {
         Ok(queue)
     }
 
-    /// Queues the job of process `pid`, which receives its position and its turn through `socket`.
+    /// Queues the job of process `pid`. Through `socket`, the process learns its queue position and when it
+    /// may start.
     pub fn submit(&self, pid: u32, mut request: QueueRequest, socket: UnixStream) {
         let (nodes, mut latest) = (std::mem::take(&mut request.nodes), lock(&self.latest_nodes));
         if latest[..] != nodes[..] {

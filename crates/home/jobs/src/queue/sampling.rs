@@ -8,15 +8,15 @@ use std::time::Instant;
 
 use afield_proto::place::Place;
 
-/// Maximum number of nodes, among those last seen without a free CPU, that the job queue asks for their load
-/// in one scheduling pass.
+/// Maximum number of busy nodes asked for their load in one scheduling pass. A node counts as busy if its
+/// last report showed no free CPU.
 const SAMPLE_MAX: usize = 16;
 
 /// The nodes that could take no further job when they were last asked.
 #[derive(Default)]
 pub(super) struct FullNodes {
-    /// Maps each node without a free CPU to the time at which it last reported its load, and the number of
-    /// jobs from the job queue that then ran on it.
+    /// The nodes whose last load report showed no free CPU. Each value holds the time of that report, and how
+    /// many of the queue's jobs were then running on the node.
     nodes: HashMap<Place, (Instant, usize)>,
 }
 
@@ -25,9 +25,11 @@ impl FullNodes {
         self.nodes.insert(place, (Instant::now(), running));
     }
 
-    /// Chooses which `wanted` nodes to ask for their load: all that may have a free CPU, and the busy ones
-    /// that were asked longest ago. `running` returns how many jobs from the queue now run on a node, or
-    /// `None` to force a query.
+    /// Chooses which of the `wanted` nodes to ask for their load. Every node that may have a free CPU is
+    /// chosen. Busy nodes take turns, oldest report first.
+    ///
+    /// `running` returns how many of the queue's jobs run on a node. A changed count or `None` forces a
+    /// query.
     pub(super) fn select(
         &mut self,
         wanted: &HashMap<Place, String>,

@@ -72,8 +72,8 @@ pub(super) fn create(next: Next<'_>, stored: &Entry<'_>, mode: Mode) -> Result<(
     })
 }
 
-/// Runs `operation`, which removes or replaces the encrypted directory entry `stored`. If it fails because
-/// `stored` is a directory that contains only `gocryptfs.diriv`, removes that file and retries.
+/// Runs `operation`, which removes or replaces the encrypted directory entry `stored`. A directory that looks
+/// empty to guests still contains `gocryptfs.diriv`. If only that file is in the way, removes it and retries.
 pub(super) fn replace(next: Next<'_>, stored: &Entry<'_>, operation: impl Fn() -> Result<()>) -> Result<()> {
     match operation() {
         Err(Errno::NOTEMPTY | Errno::EXIST) => {}
@@ -119,9 +119,10 @@ impl Inode {
         Ok(stored)
     }
 
-    /// Encrypts `name` and calls `operation`, which may create or remove the resulting directory entry. A
-    /// long name's ciphertext is stored in an extra file, which is created before the entry and removed after
-    /// it, so that it is never missing.
+    /// Encrypts `name` and calls `operation` to create or remove the resulting directory entry.
+    ///
+    /// A long name needs a sidecar file for its ciphertext. The sidecar is created first and removed last, so
+    /// that the entry never exists without it.
     pub(super) fn change<T>(
         &self,
         next: Next<'_>,

@@ -71,8 +71,8 @@ struct Inode {
     /// Keeps reads and writes of a regular file from seeing partly written blocks.
     blocks: RwLock<()>,
     iv: OnceLock<DirectoryIv>,
-    /// For a directory, maps the hashed on-disk form of each long name looked up so far to its plaintext.
-    /// This lets the names in change notifications be decrypted without reading files.
+    /// The plaintext of this directory's long names seen so far, by on-disk name. Long names are hashed on
+    /// disk. This cache lets home decrypt the names in change notifications without reading files.
     long_names: Arc<Mutex<HashMap<Vec<u8>, CString>>>,
     location: Location<Self>,
 }
@@ -131,9 +131,9 @@ impl Encrypt {
         Ok((inode.clone(), Box::new(OpenFile { inode, stored })))
     }
 
-    /// Fails with `EBUSY`, as for a mount point, if `entry` is the root of the encrypted tree or one of its
-    /// ancestors. If those could be removed or renamed, files later written at the tree's path would be
-    /// unencrypted.
+    /// Protects the encrypted tree's root and its ancestors from removal and renaming. Fails with `EBUSY`, as
+    /// for a mount point, if `entry` is one of them. Without this check, files later written at the tree's
+    /// path would be unencrypted.
     fn check_movable(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
         let is_above = self.directory.iter().any(|name| name == component(&entry.name))
             && self.directory.starts_with(next.entry_path(entry)?);

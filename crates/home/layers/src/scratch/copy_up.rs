@@ -15,8 +15,8 @@ use super::Scratch;
 use super::inode::{Found, Inode};
 use crate::tree::{Located, lock};
 
-/// A descriptor of a file's copy-on-write copy, set when the copy is made. A handle that was opened on home's
-/// original then reads from this descriptor instead.
+/// The descriptor to which an open file's reads are redirected after copy-on-write. It is unset while reads
+/// go to home's original, and refers to the copy once one is made.
 pub(super) type Redirection = OnceLock<OwnedFd>;
 
 /// A file that is open read-only under copy-on-write. Reads go to home's original until the file is copied
@@ -25,8 +25,8 @@ pub(super) type Redirection = OnceLock<OwnedFd>;
 struct Reader {
     lower: Box<dyn Handle>,
     upper: Arc<Redirection>,
-    /// True if file locks are taken on the copy-on-write copy, false if on home's original. It is decided on
-    /// first use, so that an unlock reaches the same file as its lock.
+    /// True if file locks go to the copy-on-write copy rather than to home's original. The choice is fixed on
+    /// first use, so that an unlock reaches the file that was locked.
     locks_copy: OnceLock<bool>,
     inode: Arc<Inode>,
     layer: Weak<Scratch>,
@@ -112,8 +112,8 @@ impl Scratch {
         Ok(optional(self.find(next, &parent, &name))?.filter(|found| Arc::ptr_eq(&found.inode, inode)))
     }
 
-    /// Copies a non-directory into the copy-on-write store and switches its open readers to the copy. Does
-    /// not yet link the copy at the original's path.
+    /// Copies a non-directory into the copy-on-write store. Handles that are open on the original read from
+    /// the copy afterwards. The copy is not yet linked at the original's path.
     fn copy_file(&self, inode: &Inode, with_data: bool) -> Result<File> {
         let readers = lock(&inode.readers);
         if let Some(upper) = inode.upper.get() {

@@ -18,9 +18,9 @@ use super::Scratch;
 use super::copy_up::Redirection;
 use crate::tree::{Key, Located, Location, component, lock};
 
-/// The bit set in the inode numbers of files that `--scratch` jobs create, if the copy-on-write store is on
-/// another file system. It avoids collisions with home's inode numbers. The higher bits are reserved for the
-/// file server.
+/// The bit flipped in the inode numbers of files created by `--scratch` jobs. It avoids collisions with
+/// home's inode numbers, and is used only if the copy-on-write store is on another file system. The higher
+/// bits are reserved for the file server.
 const STORE_INODE_BIT: u64 = 1 << 47;
 
 /// A file as jobs see it through the copy-on-write layer: a file at home, a file in the layer's store, or a
@@ -30,19 +30,19 @@ pub(super) struct Inode {
     /// The mount, device and inode number under which jobs see this file.
     pub key: Key,
     pub file_type: FileType,
-    /// True if changes to this file go into the copy-on-write store. False for a directory that only lies on
-    /// the path to a copy-on-write directory tree.
+    /// True if changes to this file go into the copy-on-write store. False for a directory that is merely an
+    /// ancestor of a copy-on-write tree.
     pub is_covered: bool,
     /// The file found when this inode was first looked up: either home's file or one in the copy-on-write
     /// store.
     first: File,
-    /// True if `first` is an original at home rather than a file in the copy-on-write store. Cleared when a
-    /// directory is renamed or removed, so that the original's entries no longer show.
+    /// True if the `first` field is home's original, not a file in the copy-on-write store. Renaming or
+    /// removing a directory clears the flag, which hides the original's entries from jobs.
     pub has_lower: AtomicBool,
     /// This file's version in the copy-on-write store. Unset while only home's original exists.
     pub upper: OnceLock<File>,
-    /// The read-only opens of home's original, which must switch to the copy-on-write copy once it exists.
-    /// Locked while the file is being copied.
+    /// The handles that have home's original file open for reading. When the file is copied on write, they
+    /// must switch to the copy. The mutex is held during the copying.
     pub readers: Mutex<Vec<Weak<Redirection>>>,
     location: Location<Self>,
 }
@@ -154,9 +154,8 @@ impl Scratch {
         Ok(Found { inode, at_home })
     }
 
-    /// Returns the inode through which `--scratch` jobs see `lower`, home's original file at `path`. If
-    /// `lower` is a directory with a copy-on-write copy, pass the copy as `upper`, so that jobs see the
-    /// entries of both.
+    /// Wraps home's original file `lower` in the inode that `--scratch` jobs see at `path`. If `lower` is a
+    /// directory and has been copied on write, pass the copy as `upper`. Jobs then see the entries of both.
     pub(super) fn wrap_lower(
         &self,
         path: &Path,

@@ -43,7 +43,7 @@ use inode::Inode;
 /// cannot be copied.
 const KERNEL_TREES: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// The one directory of ordinary files below `/dev`.
+/// The only directory under `/dev` that copy-on-write covers, since it holds ordinary files.
 const SHARED_MEMORY: &str = "/dev/shm";
 
 pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
@@ -74,9 +74,9 @@ struct Scratch {
     /// that no path lookup sees only one of the two updates.
     names: RwLock<()>,
     inodes: Table<Inode>,
-    /// Maps the inode number of a copy-on-write copy to its original's mount and inode, which jobs must keep
-    /// seeing. Needed only where a lookup cannot derive them: for renamed directories and for files that are
-    /// mount points.
+    /// Maps a copied file's inode number to the mount and inode of home's original. Jobs must see the same
+    /// identity before and after copy-on-write. A lookup can normally derive it, so only renamed directories
+    /// and files that are mount points are listed.
     inherited: Mutex<HashMap<u64, Key>>,
 }
 
@@ -114,8 +114,8 @@ impl Scratch {
                 .any(|tree| tree.starts_with(&path))
     }
 
-    /// Returns the inode of the directory that contains `entry`, or `None` if the entry is neither inside a
-    /// copy-on-write directory tree nor on the path to one.
+    /// Returns the copy-on-write inode of the directory that contains `entry`. Returns `None` unless the
+    /// entry is inside a copy-on-write tree or is an ancestor of one.
     fn parent(&self, entry: &Entry<'_>) -> Option<Arc<Inode>> {
         Inode::of(&entry.directory).filter(|directory| self.serves(directory, &entry.name))
     }
@@ -149,9 +149,10 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Prepares to create a file at `entry`: copies the parent directory into the copy-on-write store, and
-    /// returns the corresponding entry in the copy. The `EntryIntent` argument is ignored, because lookups,
-    /// removals and renames do not use this method.
+    /// Returns where in the copy-on-write store a new file at `entry` must be created. First copies the
+    /// parent directory into the store. Where copy-on-write does not apply, returns home's real entry.
+    ///
+    /// The `EntryIntent` is ignored, because lookups, removals and renames do not use this method.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
         let Some(parent) = self.parent(entry) else {
             return Ok(at_home(entry));
@@ -217,8 +218,8 @@ impl Layer for Scratch {
         next.open(&self.copy_up(next, &inode, !truncates)?, flags)
     }
 
-    /// Opens a directory, preferring home's original to its copy-on-write copy, so that `flock` locks the
-    /// same inode before and after the copy is made.
+    /// Opens a directory, using home's original even if it has been copied on write. That way, `flock` locks
+    /// the same inode before and after the copy is made.
     fn open_directory(&self, next: Next<'_>, directory: &File, flags: OFlags) -> Result<OwnedFd> {
         let open = next.open_directory(&*self.lower(next, directory, Intent::Read)?, flags)?;
         let inode = directory

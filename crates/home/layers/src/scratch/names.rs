@@ -95,11 +95,11 @@ impl Scratch {
         target.map_or(Ok(()), |target| self.after_removal(next, &target))
     }
 
-    /// Fails if removing or replacing home's file `victim` would give `EISDIR`, `ENOTDIR` or `ENOTEMPTY`. The
-    /// kernel cannot check this, because copy-on-write only hides the file.
+    /// Checks that home's file `victim` can be removed or replaced. Copy-on-write only hides the file, so the
+    /// kernel cannot report `EISDIR`, `ENOTDIR` or `ENOTEMPTY` itself.
     ///
-    /// If `victim` is a directory, also copies it into the copy-on-write store, so that the kernel refuses
-    /// new entries once that copy is removed.
+    /// A directory is also copied into the copy-on-write store. Once that copy is removed, the kernel refuses
+    /// new entries in it.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),

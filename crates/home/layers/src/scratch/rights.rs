@@ -41,8 +41,9 @@ impl Scratch {
         self.options.writable.iter().any(|tree| path.starts_with(tree))
     }
 
-    /// Fails if home's original is write-protected in a way that its copy-on-write copy would not be: by a
-    /// read-only mount, the immutable flag, or another user's ownership.
+    /// Checks the write protections that a file would lose when copied on write. Fails if home's original is
+    /// on a read-only mount, is immutable, or is another user's and not writable. The last check is skipped
+    /// in trees that the job's options declare writable.
     pub(super) fn check_change(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         match inode
             .merged()
@@ -64,8 +65,8 @@ impl Scratch {
         mode.contains(Mode::WUSR).then_some(()).ok_or(Errno::ACCESS)
     }
 
-    /// Fails with `EPERM` if the file belongs to another user and is outside the trees that the job may
-    /// change regardless of owner.
+    /// Fails with `EPERM` if the file belongs to another user. Files are exempt if the job's options declare
+    /// their directory tree writable.
     pub(super) fn check_owner(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         match self.is_foreign(next, inode)? && !self.is_granted(inode) {
             true => Err(Errno::PERM),

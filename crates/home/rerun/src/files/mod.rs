@@ -83,7 +83,8 @@ enum Change {
     /// The program set the mode or timestamps of the file at this path. The `Status` holds the previous
     /// values.
     Touched(OsString, Status),
-    /// The program has created, linked or opened this file, and may be changing it.
+    /// The program may be changing this file, so a rollback treats it as the program's. Logged when the
+    /// program creates or links the file, opens it for writing, or sets its attributes.
     Owned(Identity),
     /// The program closed a file, which then had these attributes. Any later change was made by another
     /// process.

@@ -29,7 +29,8 @@ pub struct Recorder {
     owned: Mutex<Owned>,
 }
 
-/// The files that a program may change without further entries in the undo log.
+/// The files that a program has created, truncated or hard-linked. They determine whether a further change
+/// needs an undo-log entry, and whether it can be undone.
 #[derive(Debug, Default)]
 struct Owned {
     /// The directory entries that the program has created.
@@ -43,8 +44,8 @@ struct Owned {
 }
 
 impl Recorder {
-    /// Creates the writer that logs in `journal` how to undo the file changes of a program that is about to
-    /// start or restart.
+    /// Creates a writer for the undo log in `journal`. Each start or restart of the program needs a new
+    /// writer.
     pub fn new(journal: Journal) -> Self {
         Self {
             attempt: journal.reruns(),
@@ -240,8 +241,8 @@ impl<F: Fn(u32) -> Option<Arc<Recorder>>> RecordingLayer<F> {
         self.0(next.pid()).filter(|recorder| recorder.is_recording())
     }
 
-    /// Rules out an automatic restart of the calling program, unless it created `file` itself. Call for
-    /// attribute changes that cannot be undone.
+    /// Rules out an automatic restart, unless the requesting program created `file`. Call for attribute
+    /// changes that cannot be undone. They are harmless on a new file, which a rollback removes anyway.
     fn require_new(&self, next: Next<'_>, file: &File) {
         if let Some(recorder) = self.recorder(next)
             && let Some(path) = recorder.check(next.path(file))

@@ -122,17 +122,17 @@ impl<'a> Location<'a> {
 /// other processes.
 #[derive(Default)]
 struct Rollback {
-    /// The files that the program being rolled back created or changed, each with its attributes when the
-    /// program closed it, if it did.
+    /// The files that the program created or changed. Each value holds the file's attributes when the program
+    /// closed it, or `None` if it did not. The rollback uses them to detect later changes by other processes.
     owned: HashMap<Identity, Option<Status>>,
-    /// Maps each file that the rollback has recreated to the identity that the file had before the program
-    /// removed it.
+    /// Maps each recreated file's identity to that of the removed original. Undoing a removal creates a new
+    /// inode, but the undo log still refers to the old one.
     originals: HashMap<Identity, Identity>,
 }
 
 impl Rollback {
-    /// Returns a file's identity as recorded in the undo log. For a file that the rollback has recreated,
-    /// this is the removed original's.
+    /// Returns the identity by which the undo log knows a file. It differs from the current identity if the
+    /// rollback has recreated the file.
     fn logged(&self, status: &Status) -> Identity {
         *self.originals.get(&status.identity).unwrap_or(&status.identity)
     }
@@ -149,9 +149,10 @@ impl Rollback {
         }
     }
 
-    /// Undoes the creation of a file by removing it, unless another file has taken its place. Set `is_last`
-    /// for the undo log's last entry to skip that check, since home's daemon died before it could log the new
-    /// file's inode.
+    /// Undoes the creation of a file by removing it. Does nothing if another file has taken its place.
+    ///
+    /// Set `is_last` if the creation is the undo log's last entry. Home's daemon then died before logging the
+    /// new inode, so the file is removed without that check.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

@@ -77,8 +77,8 @@ pub trait Deputy: Send + Sync {
     fn parent(&self) -> Option<u32>;
     /// Returns whether a signal or readiness event has yet to be forwarded to the guest.
     fn has_pending_events(&self) -> bool;
-    /// Returns the record of the guest's side effects at home, if its program may be restarted after its node
-    /// is lost.
+    /// Returns the record of the guest's side effects at home. It is needed to restart the program after a
+    /// node failure, and is `None` if restarts are not enabled.
     fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
         None
     }
@@ -88,18 +88,19 @@ pub trait Deputy: Send + Sync {
 /// a cost.
 const TRANSFERS_MIN: u32 = 3;
 
-/// Maximum number of sockets, pipes, terminals and files with read-ahead or write-behind per node. The number
-/// is also capped at the `RLIMIT_NOFILE` of home's daemon divided by `DESCRIPTORS_PART`.
+/// Maximum number of open files per node that get read-ahead or write-behind. Each needs a descriptor in
+/// home's daemon, so the number is also capped at `RLIMIT_NOFILE / DESCRIPTORS_PART`.
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Maximum bytes of socket and pipe read-ahead that home sends to a remote node before any one other message.
-/// Further data is only reported as available. For a node on home's machine, the limit is `AHEAD_BYTES_NEAR`.
+/// Maximum bytes of socket and pipe read-ahead in one update to a remote node. An update may precede any
+/// other message, so this bounds that message's delay. Further data is only reported as available. For a node
+/// on home's machine, the limit is `AHEAD_BYTES_NEAR`.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// Maximum number of messages with read-ahead data, readiness and write credit that a thread sends to a node
-/// in a row. The event loop sends the rest.
+/// Maximum number of consecutive I/O updates that one thread sends to a node. The event loop sends the rest.
+/// An update carries read-ahead data, readiness and write credit.
 const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
@@ -113,7 +114,7 @@ pub enum Holder {
     /// A child that a guest is forking, which will inherit the open file. The value is the ID of the pending
     /// fork request.
     Fork(u64),
-    /// Home's daemon keeps the file open while one guest passes its descriptor to another guest.
+    /// Home's daemon, which holds the file while a descriptor is in transit between guests.
     Agent,
 }
 
@@ -133,8 +134,8 @@ struct Entry {
     transfers: u32,
     /// Number of the node's requests on this socket, pipe, terminal or file that home has not yet answered.
     asked: u32,
-    /// Id of the node's latest I/O request on this socket, pipe, terminal or file. Each update of the file's
-    /// state carries this id, so that the node knows which of its requests the update reflects.
+    /// The ID of the node's latest I/O request on this open file. Home includes it in each state update, so
+    /// that the node knows which requests the update reflects.
     after: u64,
     /// True once a deputy has been asked to pass its descriptor for this socket, pipe, terminal or file to
     /// home's afield daemon.
@@ -155,8 +156,8 @@ impl Entry {
 #[derive(Debug, Default)]
 struct StreamTable {
     entries: HashMap<u64, Entry>,
-    /// Maps the id of each unanswered I/O request from the node to the handle of the socket, pipe, terminal
-    /// or file that the request uses.
+    /// The node's unanswered I/O requests. Maps each request's ID to the handle of its socket, pipe, terminal
+    /// or file.
     asked: HashMap<u64, u64>,
     /// For each local address at home, the number of guest TCP connections that use it.
     locals: HashMap<SocketAddr, u32>,
@@ -167,20 +168,20 @@ struct StreamTable {
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Closed sockets, pipes, terminals and files to which the node may still have permission to write
-    /// without waiting for home. Each item is the file's handle and the id of the node's last request on that
-    /// file.
+    /// Closed sockets, pipes, terminals and files whose write credit must still be revoked. Write credit lets
+    /// the node accept writes without waiting for home. A guest that migrates to the node must not use
+    /// leftover credit.
     ///
-    /// Home must revoke the permission, so that a guest migrating to the node cannot use it. Until then,
-    /// these files count toward `flows`.
+    /// Each item is the file's handle and the id of the node's last request on that file. These files count
+    /// toward `flows` until the credit is revoked.
     withdrawn: Vec<(u64, u64)>,
     /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
     /// was queued behind those writes can now proceed.
     free: VecDeque<u64>,
     /// Guest exits deferred until their output has been written.
     exits: Vec<Exit>,
-    /// The id of the guest I/O request that is being forwarded to a deputy after waiting for buffered writes
-    /// to drain. The flag is true if the guest has since cancelled the request.
+    /// The id of the delayed I/O request now being forwarded to a deputy. The request had been waiting for
+    /// buffered writes to drain. The flag is true if the guest has since cancelled it.
     passing: Option<(u64, bool)>,
     scratch: Vec<u8>,
 }
@@ -197,8 +198,8 @@ pub struct Streams {
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Number of threads that are sending the node read-ahead data, readiness and write credit in
-    /// `send_updates`. While it is nonzero, unsent updates need not wake the event loop.
+    /// Number of threads currently in `send_updates`. They send the node any pending read-ahead data,
+    /// readiness and write credit, so the event loop need not be woken meanwhile.
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
@@ -233,9 +234,9 @@ impl Streams {
         })
     }
 
-    /// Returns two descriptors for the event loop to poll: the epoll instance for guests' sockets, pipes and
-    /// terminals, and an eventfd for wakeups. The eventfd is separate because any thread that sends to the
-    /// node consumes the epoll events.
+    /// Returns an epoll instance and an eventfd for the event loop to poll. The epoll instance watches
+    /// guests' sockets, pipes and terminals. Wakeups need the separate eventfd, because any thread sending to
+    /// the node consumes the epoll events.
     pub fn event_fds(&self) -> [BorrowedFd<'_>; 2] {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
@@ -290,8 +291,8 @@ impl Streams {
         self.entries.store(known.entries.len(), Ordering::Release);
     }
 
-    /// Schedules a recalculation of how much a guest may write to its inherited files without waiting for
-    /// home, because its file size limit may have changed.
+    /// Schedules a recalculation of the write credit for a guest's inherited files. The credit is how much
+    /// the guest may write without waiting for home. Call when the guest's file size limit may have changed.
     pub fn recheck_outputs(&self, pid: u32) {
         if self.is_empty() {
             return;
@@ -329,8 +330,8 @@ impl Streams {
         self.clear(&mut known, handle);
     }
 
-    /// Registers a guest's deputy. Home checks the deputy for pending signals before sending the node data
-    /// from the guest's sockets, pipes or terminals.
+    /// Registers a guest's deputy, so that it can be checked for pending signals. Home makes that check
+    /// before it sends socket, pipe or terminal data to the node.
     pub fn joined(&self, deputy: &Arc<impl Deputy + 'static>) {
         let deputies = &mut lock(&self.table).deputies;
         deputies.insert(deputy.pid(), Arc::downgrade(deputy) as _);
@@ -347,16 +348,15 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Releases the guest output that was held back until deputy `pid` confirmed executing the guest's
-    /// earlier requests. Call when the deputy has exited or been stopped, and so cannot send that
-    /// confirmation.
+    /// Stops holding back guest output for deputy `pid`. Output normally waits until the deputy confirms the
+    /// guest's earlier requests. Call when the deputy has exited or been stopped, and so cannot confirm them.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Releases guest output that was held back until a deputy had executed the guest's earlier requests.
-    /// Output keeps waiting for a request only if `is_left` returns true for the deputy's pid and the
-    /// request's sequence number.
+    /// Stops holding back guest output for the requests that `is_left` rejects. A guest's output normally
+    /// waits until its deputy has executed the guest's earlier requests. `is_left` receives the deputy's pid
+    /// and the request's sequence number.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -376,8 +376,8 @@ impl Streams {
         }
     }
 
-    /// Keeps the sockets, pipes, terminals and files of guest `pid` open for the child that it is forking.
-    /// `id` identifies the node's fork request.
+    /// Keeps the sockets, pipes, terminals and files of guest `pid` open during a fork. The child will
+    /// inherit them. `id` identifies the node's fork request.
     pub fn forking(&self, pid: u32, id: u64) {
         if self.is_empty() {
             return;
@@ -402,9 +402,8 @@ impl Streams {
         }
     }
 
-    /// Gives the newly forked `child` the sockets, pipes, terminals and files that were kept open for it
-    /// during the node's fork request `id`. If the fork failed, `child` is `None` and these files are
-    /// released.
+    /// Gives the newly forked `child` its inherited sockets, pipes, terminals and files. They were kept open
+    /// during the node's fork request `id`. If the fork failed, `child` is `None` and they are released.
     pub fn forked(&self, id: u64, child: Option<u32>) {
         if !self.is_empty() {
             self.replace(Holder::Fork(id), child.map(Holder::Guest));
@@ -425,8 +424,8 @@ impl Streams {
         }
     }
 
-    /// Stops tracking the socket, pipe, terminal or file `handle` if no I/O on it is pending and neither a
-    /// guest nor home's afield daemon has it open.
+    /// Stops tracking the socket, pipe, terminal or file `handle` if it is unused. It is in use while I/O is
+    /// pending, or while a guest or home's afield daemon has it open.
     fn clear(&self, known: &mut StreamTable, handle: u64) {
         let stays = |entry: &Entry| {
             !entry.holders.is_empty() || entry.flow.as_ref().is_some_and(|flow| flow.keeps(u64::MAX))
@@ -478,9 +477,9 @@ impl Streams {
         }
     }
 
-    /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file, using the descriptor
-    /// `file` received from a deputy. `course` is the file's state as the deputy last saw it, used to detect
-    /// events during the handover.
+    /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file. A deputy has handed
+    /// over the descriptor `file`. `course` is the state that the deputy last saw; a difference reveals an
+    /// event during the handover.
     pub fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -570,8 +569,8 @@ impl Streams {
         }
     }
 
-    /// Records which non-guest processes at home could read the pipe `handle`. Home does not read ahead from
-    /// the pipe for guests until these processes are known.
+    /// Records which non-guest processes at home could read the pipe `handle`. Until they are known, home
+    /// does not send the pipe's data to the node in advance.
     pub fn set_other_readers(&self, handle: u64, others: OtherReaders) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -585,9 +584,10 @@ impl Streams {
         }
     }
 
-    /// Records that guest `pid` is migrating off the node, and disables read-ahead on the open files that it
-    /// shares with guests that stay. Returns the handles of the pipes, terminals and files that the guest
-    /// inherited from home.
+    /// Records that guest `pid` is migrating off the node. Read-ahead is disabled on open files shared with
+    /// the remaining guests.
+    ///
+    /// Returns the handles of the guest's pipes, terminals and files that were inherited from home.
     pub fn leaves(&self, pid: u32) -> Vec<u64> {
         if self.is_empty() {
             return Vec::new();
@@ -613,9 +613,9 @@ impl Streams {
         inherited
     }
 
-    /// Discards `count` bytes of input from the open file `handle` at home, because the guest has read the
-    /// copy that was sent to the node in advance. Returns true if the node may need an update on the file's
-    /// state.
+    /// Discards `count` bytes of input from the open file `handle` at home. These bytes were copied to the
+    /// node in advance, and a guest has now read them there. Returns true if the node may need an update on
+    /// the file's state.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
             if count == streams::NOT_DIRECT {
@@ -633,10 +633,10 @@ impl Streams {
         })
     }
 
-    /// Holds back a guest's output to a pipe or terminal until the deputy `writer` has executed the guest's
-    /// earlier requests, since a reader of the output may check their effects. Returns the sequence number of
-    /// the last unconfirmed request, or `None` if the output need not wait.
+    /// Holds back a guest's pipe or terminal output until its earlier requests have been executed. A reader
+    /// of the output may check their effects. `writer` is the pid of the deputy that executes them.
     ///
+    /// Returns the sequence number of the last unconfirmed request, or `None` if the output need not wait.
     /// Writes to regular files are not held back, since other guests may read those files by name.
     pub fn awaits(
         &self,
@@ -665,8 +665,8 @@ impl Streams {
         self.retain_awaited(|&(pid, order)| pid != deputy || Some(order) > last);
     }
 
-    /// Writes or buffers `data` for the open file `handle`; the node has already told the guest `writer` that
-    /// the write succeeded. Returns true if the node may need an update on the file's state.
+    /// Writes `data` to the open file `handle`, or buffers it for later. The node has already told the guest
+    /// `writer` that the write succeeded. Returns true if the node may need an update on the file's state.
     ///
     /// # Errors
     ///
@@ -696,8 +696,8 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Returns true if home has no buffered writes left for any socket, pipe, terminal or file that guest
-    /// `pid` has open.
+    /// Returns true if home has flushed all buffered writes to guest `pid`'s open files. These include
+    /// sockets, pipes and terminals.
     pub fn are_drained(&self, pid: u32) -> bool {
         if self.is_empty() {
             return true;
@@ -736,9 +736,9 @@ impl Streams {
         tells
     }
 
-    /// Appends to `payload` an update for the node about each socket, pipe, terminal or file that has
-    /// changed: its read-ahead data, readiness and write credit. For a closed file, the update revokes the
-    /// write credit.
+    /// Appends the state of each changed socket, pipe, terminal or file to `payload`. This gives the node
+    /// read-ahead data, readiness and write credit (how much guests may write without waiting for home). A
+    /// closed file's write credit is revoked.
     fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
@@ -804,15 +804,15 @@ impl Streams {
         known.dirty = left;
     }
 
-    /// Wakes the event loop that serves this node, so that it sends pending read-ahead data and write credit,
+    /// Wakes home's event loop for this node. The loop then sends pending read-ahead data and write credit,
     /// and forwards requests that waited for buffered writes.
     pub fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Sends the node pending read-ahead data, readiness and write credit by calling `tell` once per batch,
-    /// at most `ROUNDS_MAX` times. `tell` returns `false` if it cannot send now. Returns true if some remain
-    /// for the event loop to send.
+    /// Sends pending read-ahead data, readiness and write credit to the node. `tell` sends one batch, or
+    /// returns `false` if it cannot send now; it is called at most `ROUNDS_MAX` times. Returns true if
+    /// updates remain for the event loop to send.
     pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
@@ -830,8 +830,8 @@ impl Streams {
         Ok(self.is_unfinished())
     }
 
-    /// Drains the epoll events of guests' sockets, pipes and terminals without blocking, and flags each
-    /// affected one so that its new state is sent to the node.
+    /// Collects the epoll events of guests' sockets, pipes and terminals without blocking. Each affected file
+    /// is marked dirty, so that its new state is sent to the node.
     fn poll_events(&self, known: &mut StreamTable) {
         let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
         let now = Timespec {
@@ -854,8 +854,8 @@ impl Streams {
         }
     }
 
-    /// Collects the updates that precede the next frame to the node: the data and readiness of sockets and
-    /// pipes, and the file cache invalidations that `add_changes` supplies.
+    /// Collects the updates to send to the node ahead of the next frame. These are the data and readiness of
+    /// sockets and pipes, plus file cache invalidations from `add_changes`.
     ///
     /// The invalidations are collected last but sent first, because data on a socket or pipe may tell a guest
     /// to read a file that has just changed.

@@ -17,15 +17,15 @@ use rustix::net::Shutdown;
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, Request};
 
-/// The stage at which a guest cancelled a delayed I/O request. Home delays such a request until earlier
-/// writes to the same socket or file have drained.
+/// How far a delayed I/O request had got when the guest cancelled it. Home delays such a request until
+/// earlier writes to the same socket or file have drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancelled {
     /// The guest's I/O request was cancelled while it still waited for buffered writes to drain. It has been
     /// discarded without reaching the deputy.
     Deferred(Kind),
-    /// The guest's I/O request was cancelled while it was being forwarded to the deputy, after it had waited
-    /// for buffered writes to drain.
+    /// The guest's I/O request was cancelled on its way to the deputy. It had finished waiting for buffered
+    /// writes, and the deputy may already have received it.
     Passing,
 }
 
@@ -90,8 +90,8 @@ impl Streams {
         })
     }
 
-    /// Decides whether a guest's request on a descriptor held at home, such as a read or write, goes to the
-    /// deputy now or waits until that descriptor's buffered writes have drained.
+    /// Decides whether a guest's I/O request goes to the deputy now or later. The request may have to wait
+    /// until home has flushed earlier writes to the same file.
     pub fn pass_operation(
         &self,
         op: HandleOp,
@@ -166,8 +166,8 @@ impl Streams {
         Disposition::Forward
     }
 
-    /// Handles a guest's request to close its deputy's last descriptor for the open file `handle`. Returns
-    /// true if the close must wait until the file's buffered writes have drained.
+    /// Handles a guest's request to close the open file `handle`. This closes the deputy's last descriptor
+    /// for the file. Returns true if the close must wait until the file's buffered writes have drained.
     pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -218,8 +218,8 @@ impl Streams {
         Ok(None)
     }
 
-    /// Cancels a guest's I/O request `id` if it is waiting for buffered writes to drain, or is being
-    /// forwarded to the deputy after that wait. Returns `None` otherwise.
+    /// Cancels a guest's I/O request `id` if buffered writes have delayed it. The request may still be
+    /// waiting, or be on its way to the deputy. Returns `None` for any other request.
     pub fn cancel(&self, id: u64) -> Option<Cancelled> {
         if self.is_empty() {
             return None;
@@ -237,9 +237,9 @@ impl Streams {
         Some(Cancelled::Deferred(kept.kind))
     }
 
-    /// Records that the node's request `id` on a socket, pipe, terminal or file is about to be answered. If
-    /// no other request on that file is outstanding, its readiness, read-ahead data and write credit are sent
-    /// before the reply.
+    /// Records that home is about to answer the node's I/O request `id`. If no other request on the same open
+    /// file is outstanding, an update precedes the reply. It carries the file's readiness, read-ahead data
+    /// and write credit.
     pub fn answered(&self, id: u64) {
         if self.is_empty() {
             return;
@@ -258,8 +258,11 @@ impl Streams {
         }
     }
 
-    /// Delays a guest's exit until home has written the guest's buffered output. If the guest's parent is
-    /// also a guest, delays the parent's exit instead. Returns false if this guest's exit may proceed now.
+    /// Delays a guest's exit until home has written the guest's buffered output. Returns false if the exit
+    /// may proceed now.
+    ///
+    /// If the parent is also a guest, the parent's exit waits for the output instead. Death by `SIGKILL`,
+    /// `SIGTERM` or `SIGHUP` is never delayed.
     pub fn defer_exit(&self, exit: Exit) -> bool {
         if self.is_empty() {
             return false;
@@ -342,8 +345,8 @@ impl Streams {
         }
     }
 
-    /// Returns true if a guest cancelled its I/O request `id` while the request, having waited for buffered
-    /// writes, was being forwarded to the deputy.
+    /// Returns true if I/O request `id` was cancelled on its way to the deputy. This covers only a request
+    /// that has just finished waiting for buffered writes to drain.
     pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
     }

@@ -1,5 +1,7 @@
-//! Supports restarting a program whose node is lost ([`afield_rerun`]): records its I/O on inherited pipes,
-//! terminals and files, and discards a lost guest's unwritten output.
+//! Supports restarting a program after its node is lost ([`afield_rerun`]).
+//!
+//! While the program runs, its I/O on inherited pipes, terminals and files is recorded. After the loss, its
+//! unwritten output is discarded.
 
 use std::os::fd::AsFd;
 
@@ -10,8 +12,8 @@ use super::{Holder, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    /// Starts recording the I/O on an inherited pipe, terminal or file, if a guest that has it open may have
-    /// to be restarted after losing its node.
+    /// Starts recording the I/O on an inherited pipe, terminal or file. The record is needed to restart a
+    /// guest after its node is lost. Does nothing unless a restartable guest has the file open.
     pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
         let mut holders = self
             .entries
@@ -41,8 +43,8 @@ impl Streams {
             .is_some_and(|entry| entry.inherited)
     }
 
-    /// Drops a lost guest's unwritten output, which would mix with the output of its next run. Also drops the
-    /// requests and the exit notification that are queued behind that output.
+    /// Discards the buffered output of a guest whose node was lost. It would otherwise mix with the restarted
+    /// program's output. The requests and the exit notification queued behind that output are discarded too.
     pub fn discard(&self, pid: u32) {
         let mut table = lock(&self.table);
         table.exits.retain(|exit| exit.pid != pid);

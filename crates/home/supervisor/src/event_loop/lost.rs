@@ -14,16 +14,15 @@ use crate::rerun::{ANSWER_BYTES, Question};
 use crate::sys::{self, Notification};
 
 impl Supervisor {
-    /// Decodes a deputy's request for a machine on which to restart a program whose node was lost. The
-    /// request is a dummy `execve` with a token as its fourth argument; returns `None` for a real one.
+    /// Decodes `call` as a deputy's request for a new machine. A deputy that has lost its node sends this
+    /// request as a dummy `execve`, with a token as the fourth argument. Returns `None` for a real `execve`.
     pub(super) fn question_in(&self, call: &Notification) -> Option<Question> {
         let is_asked = |question: &Question| call.arguments[3] == !self.bypass_token ^ *question as u64;
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)
     }
 
-    /// Answers a deputy that asks, through the intercepted `call`, where to restart its program after losing
-    /// its node. If another node is chosen, writes the parameters for starting the program there into the
-    /// deputy's memory.
+    /// Chooses where to restart a program whose node was lost. The program's deputy asks for this through the
+    /// intercepted `call`. If a node is chosen, the start parameters are written into the deputy's memory.
     pub(super) fn place_again(
         &mut self,
         call: &Notification,

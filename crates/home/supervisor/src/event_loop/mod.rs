@@ -49,10 +49,11 @@ const AGENT: u64 = 2 << 32;
 pub(crate) const MOVE: u64 = 3 << 32;
 /// Epoll token for the socket on which home's afield daemon reports each process that has migrated home.
 const RETURNED: u64 = 4 << 32;
-/// Epoll token for the sockets on which this process borrows the seccomp listeners of finished jobs, in order
-/// to intercept `execve` in processes that outlived those jobs.
+/// Epoll token for the sockets that deliver finished jobs' seccomp listeners. With such a listener, this
+/// process can intercept `execve` in processes that outlived their job.
 const LOAN: u64 = 5 << 32;
-/// Epoll token for the exits of short-lived programs. It is registered only if a timeline is recorded.
+/// Epoll token for the exits of short-lived programs. These exits wake the event loop only if the user has
+/// asked for a timeline of the job.
 const SHORT_EXITS: u64 = 15 << 32;
 
 /// The set of processes under a supervisor's control. The supervisor chooses a machine for each program that
@@ -80,8 +81,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Closes the seccomp listener. If no process uses the filter any more, also kills the standby process
-    /// that would have taken the listener over.
+    /// Closes this process's copy of the seccomp listener. A standby process is waiting to take the listener
+    /// over; it is killed if no process uses the filter any more.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -89,19 +90,20 @@ impl Listener {
     }
 }
 
-/// The stage that the job's supervisor has reached in using ptrace to send a process to a node.
+/// The state of a process under the supervisor's ptrace control. A job's supervisor traces a process briefly
+/// in order to send it to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The process is in its own `execve` call, which has not yet been redirected to afield. Holds the path
-    /// passed to the call.
+    /// The process is still in its original `execve` of `path`. Once that succeeds, it will be made to
+    /// execute afield instead.
     Executing { path: Vec<u8>, is_compiler: bool },
     /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
     /// The process has been patched to execute afield, which will start its program on a node. Holds the
     /// state to restore if that `execve` fails.
     Redirected(Box<Undo>),
-    /// The supervisor is stopping the process to inject `prctl(PR_SET_PTRACER)`, so that home's afield daemon
-    /// may trace and migrate the process.
+    /// The process is being stopped so that a `prctl(PR_SET_PTRACER)` call can be injected. That call lets
+    /// home's afield daemon trace and migrate the process.
     GrantingPtrace,
 }
 
@@ -112,8 +114,8 @@ pub(crate) struct Traced {
     pub(crate) since: Instant,
 }
 
-/// A node to which the supervisor sends programs: its name, and the encoded parameters for starting a
-/// program there.
+/// A node that can run the job's programs. Holds its name and the encoded parameters for starting a program
+/// there.
 #[derive(Debug)]
 struct Node {
     name: String,
@@ -138,8 +140,8 @@ pub struct Supervisor {
     listeners: Vec<Listener>,
     loans: Vec<Loan>,
     accounting: Accounting,
-    /// Build tools (such as Gradle) already checked for a background server whose compilers cannot be sent to
-    /// nodes, so that the user is warned only once.
+    /// Names of the build tools, such as Gradle, whose background server has been checked. The user is warned
+    /// if such a server's compilers cannot be sent to nodes. This list prevents repeated warnings.
     checked_tools: Vec<&'static str>,
     bypass_token: u64,
     epoll: OwnedFd,
@@ -279,8 +281,8 @@ impl Supervisor {
         });
     }
 
-    /// Whether this supervisor also places the programs of build servers (such as Gradle's daemon) that
-    /// earlier jobs left running. Only `run --spread` does.
+    /// Returns true if this job also distributes the work of existing build servers. Such a server, like
+    /// Gradle's daemon, is left running by an earlier job. Only `run --spread` does this.
     fn shares_servers(&self) -> bool {
         self.child_stays && self.spread.home_start.is_none() && self.spread.jail.is_none()
     }
@@ -559,11 +561,11 @@ impl Supervisor {
         }
     }
 
-    /// Checks whether a job that afield started at home, because it once ran poorly on its node, has turned
-    /// out to be CPU-bound. If so, its next run starts on the node again.
+    /// Makes a job's next run start on its node if the job proves CPU-bound. This applies to a job that was
+    /// started at home because it once ran poorly on the node.
     ///
-    /// The job counts as CPU-bound once `cpu`, the CPU time of its first process, reaches the time that the
-    /// run on the node spent waiting for home.
+    /// That earlier run spent a known time waiting for home. The job counts as CPU-bound once `cpu`, the CPU
+    /// time of its first process, reaches that time.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child
@@ -632,8 +634,8 @@ impl Supervisor {
         (Some(pid) == self.child).then_some(status)
     }
 
-    /// Stops the supervisor along with the job's first process, because the job's parent waits on the
-    /// supervisor.
+    /// Stops this process because the job's first process has stopped. The job's parent, such as a shell,
+    /// waits on this process and would otherwise not see the stop.
     fn stop(&mut self, child: u32, signal: i32) {
         self.report.hide_line(Duration::ZERO);
         process::stop(signal, false);

@@ -9,8 +9,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::{AGENT, Supervisor};
 use crate::agent::Connection;
 
-/// Maximum number of resource usage reports that the supervisor stores for programs on nodes. Each report is
-/// kept until the supervisor sees the program exit.
+/// Maximum number of stored resource usage reports from nodes. A program's report is kept until the job's
+/// supervisor sees the program exit.
 const USED_MAX: usize = 16 << 10;
 
 /// Interval between attempts to connect to home's afield daemon.
@@ -70,7 +70,7 @@ impl Supervisor {
         }
     }
 
-    /// Handles the agent's pending updates on nodes and remote programs.
+    /// Handles pending reports from home's afield daemon about nodes and the programs running there.
     pub(super) fn handle_agent_messages(&mut self) {
         while let Some(agent) = &mut self.agent {
             match agent.next() {

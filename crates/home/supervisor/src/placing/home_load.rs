@@ -1,4 +1,5 @@
-//! Estimates the CPUs and memory that processes outside a job take from it at home.
+//! Estimates how much of home's CPU time and memory is available to a job. Processes outside the job compete
+//! for both.
 
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,8 @@ pub struct HomeLoad {
     /// The bytes that home can give to new programs without coming under pressure.
     pub spare_memory: u64,
     limits_read: Instant,
-    /// The total busy time of the CPUs in the job's affinity mask, as of the last sample of home's load.
-    /// `None` if the mask includes all of home's CPUs.
+    /// The previous reading of the busy time of the job's CPUs at home. These are the CPUs in the job's
+    /// affinity mask. `None` if the mask includes all CPUs.
     own_cpus: Option<CpuTimes>,
 }
 
@@ -38,8 +39,8 @@ impl HomeLoad {
         }
     }
 
-    /// Samples the load that processes outside the job put on home. To exclude the job's own load, `runnable`
-    /// gives its current number of runnable threads, and `peak` the most CPUs that it has used since the
+    /// Samples home's load from processes outside the job. The arguments give the job's own load, which is
+    /// subtracted. `runnable` counts its runnable threads, and `peak` is the most CPUs it has used since the
     /// previous sample.
     pub fn update(&mut self, runnable: usize, peak: f64) {
         if self.limits_read.elapsed() >= LIMITS_INTERVAL {

@@ -92,11 +92,11 @@ pub struct Ledger {
     /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
     pub finished: Option<Vec<Run>>,
     pub moves: u64,
-    /// The first and the latest reading of the byte counters of each connection to a node, by session id.
-    /// Their difference is reported as the job's traffic.
+    /// The byte counters of each connection to a node, by session id. Each pair holds the first and the
+    /// latest reading; the difference is reported as the job's traffic.
     links: HashMap<u64, (Traffic, Traffic)>,
-    /// Total payload bytes of the guests' requests to home. Reported as the job's traffic if it has no
-    /// network links, because its node runs on the home machine.
+    /// Total payload bytes of the guests' requests to home. This is reported as the job's traffic when the
+    /// node runs on the home machine. There is then no network connection to measure.
     pub payload_bytes: u64,
     /// CPU time of the programs that ran at home, keyed by the reason why they were not sent to a node.
     home_cpu: BTreeMap<&'static str, Duration>,
@@ -169,8 +169,8 @@ impl Ledger {
         }
     }
 
-    /// Updates the job's record of which programs ran where with an `event` of guest `pid`, such as a fork,
-    /// migration or exit. Home's afield daemon reports these events.
+    /// Adds a guest's fork, migration, exit or other `event` to the job's history. Home's afield daemon
+    /// reports these events.
     pub fn apply(&mut self, pid: u32, event: GuestEvent, now: Duration) {
         let known = match event {
             GuestEvent::Forked(parent) => parent,
@@ -264,7 +264,8 @@ impl Ledger {
         nodes.fold(Duration::ZERO, Duration::saturating_add)
     }
 
-    /// Explains what kept most work at home, if nodes contributed less than a fifth of the CPU time.
+    /// Returns the main reason why the job's work stayed at home. Returns `None` if nodes contributed at
+    /// least a fifth of the CPU time.
     pub fn diagnosis(&self) -> Option<&'static str> {
         if self.machines.len() == 1 {
             return Some(Reason::NoNodes.diagnosis());

@@ -36,8 +36,8 @@ const STATUS_DELAY: Duration = Duration::from_millis(500);
 /// Interval between updates of the status line.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Programs that take over the screen or set up the terminal. The status line is removed before they start,
-/// which avoids the flicker of removing it once they are found to use raw mode.
+/// Programs that take over the screen or set up the terminal. afield removes its status line before they
+/// start. Waiting until they switch to raw mode would cause flicker.
 const SCREEN_PROGRAMS: [&str; 16] = [
     "clear", "dialog", "editor", "emacs", "less", "more", "nano", "nvim", "pager", "reset", "stty", "tput",
     "tset", "vi", "vim", "whiptail",
@@ -144,8 +144,8 @@ impl Reporter {
             .begin(Run::new(pid, command, machine, reason, self.now()));
     }
 
-    /// Adds a process that has migrated home to the job's list of running programs, unless it is already
-    /// listed. Used for jobs started without `--spread`.
+    /// Adds a process that has migrated home to the job's list of running programs. Does nothing if it is
+    /// already listed. Used for jobs started without `--spread`.
     pub fn adopted(&mut self, pid: u32, command: &str) {
         let run = Run::new(pid, command.to_owned(), 0, Reason::Moved, self.now());
         self.ledger.running.entry(pid).or_insert(run);
@@ -258,11 +258,12 @@ impl Reporter {
         self.line_due.into_iter().chain(self.log_due).min()
     }
 
-    /// Sends buffered event log entries to home's afield daemon and updates the terminal's status line, if
-    /// either is due.
+    /// Flushes the event log and updates the terminal's status line when they are due. Log entries go to
+    /// home's afield daemon.
     ///
-    /// Also polls for the exit of each process that has migrated home, unless `is_watched` says that the
-    /// caller will notice that exit. The caller does not notice the exit of a guest's child.
+    /// Also checks whether processes that migrated home have exited. The caller misses some exits, such as
+    /// that of a guest's child. `is_watched` returns true for processes whose exit the caller will notice;
+    /// these are skipped.
     pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {

@@ -66,7 +66,8 @@ impl fmt::Display for Reason {
 }
 
 impl Reason {
-    /// Explains to the user why a job stayed at home, if this reason applied to most of its work.
+    /// Returns a message for the user about why a job made little use of nodes. `self` is the reason that
+    /// kept most of the work at home.
     pub fn diagnosis(self) -> &'static str {
         match self {
             Self::FirstProcess | Self::BuildClient => {

@@ -21,8 +21,8 @@ const LANES_MAX: usize = 200_000;
 /// idle.
 const CPUS_MAX: u32 = 4096;
 
-/// Time for which a childless program must have run before the timeline may show it as mostly waiting. Until
-/// then, its sampled CPU time is unreliable.
+/// Minimum run time for the job's timeline to show a childless program as mostly waiting. The sampled CPU
+/// time of a shorter run is unreliable.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
 /// The times at which one machine's lanes (rows in the timeline) become free.

@@ -32,8 +32,9 @@ pub fn issue(
     })
 }
 
-/// Reads an invitation secret (from `afield node --invite`) sent by the home that authenticated with `key`.
-/// If it is valid, unused and unexpired, adds `key` to `authorized_homes`.
+/// Lets a home redeem an invitation from `afield node --invite`. The home has authenticated with `key`, and
+/// sends the invitation's secret on `stream`. If the secret is valid, unused and unexpired, `key` is added to
+/// `authorized_homes`.
 pub(crate) fn serve(authorized_homes: &Path, key: Fingerprint, stream: &dyn ByteStream) -> io::Result<()> {
     let request = invitation::receive(stream)?;
     let (secret, remark) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;

@@ -31,8 +31,8 @@ const PAUSE_IDLE: Duration = Duration::from_millis(50);
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
 const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 
-/// Maximum time to wait for the kernel to free the memory of a migrated or killed guest, before another guest
-/// is evicted from the node.
+/// Maximum wait for the kernel to free a migrated or killed guest's memory. No other guest is evicted from
+/// the node during this wait.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// After each check of guests' memory usage, the thread sleeps at least this many times as long as the check
@@ -50,8 +50,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// The largest guest is killed, without waiting for home to migrate it, once the guests use more than twice
-/// their memory limit plus this many bytes. Even paused guests can get that far, because a system call in
+/// How far the guests' memory usage may exceed twice their limit. Beyond that, the largest guest is killed
+/// without waiting for home to migrate it. Even paused guests can get that far, because a system call in
 /// progress or an incoming migration can still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
@@ -223,15 +223,15 @@ impl Watcher<'_> {
     }
 }
 
-/// Returns the time until memory usage is next checked: the minimum time in which guests on `cpus` CPUs could
-/// allocate `left_bytes`.
+/// Returns how long to wait before checking the guests' memory usage again. This is the shortest time in
+/// which `cpus` CPUs could allocate `left_bytes`, clamped between `PAUSE_MIN` and `PAUSE_MAX`.
 fn pause(left_bytes: u64, cpus: u64) -> Duration {
     let seconds = left_bytes as f64 / (ALLOCATION_BYTES_PER_SECOND * cpus) as f64;
     Duration::from_secs_f64(seconds).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
-/// Returns a message that refuses a newly arrived guest if, with it, the home's guests use more than
-/// `most_bytes` of memory.
+/// Returns a refusal message if the home's guests use more than `most_bytes` of memory. Called at the end of
+/// a migration to this node, so the total includes the arriving guest.
 pub fn refusal(guests: &Guests, most_bytes: u64) -> Option<String> {
     let all = sum(&measure(guests, own_bytes));
     (all > most_bytes).then(|| {
@@ -253,8 +253,8 @@ fn sum(usage: &[Usage]) -> u64 {
     usage.iter().map(|guest| guest.bytes).sum()
 }
 
-/// Fields of `/proc/PID/status` whose sum is an upper bound on a process's proportional share (PSS) of
-/// anonymous and shared memory.
+/// The `/proc/PID/status` fields that count a process's anonymous and shared memory. Their sum is an upper
+/// bound on its proportional share (PSS) of that memory.
 const BOUND_FIELDS: [&str; 3] = ["RssAnon:", "RssShmem:", "VmSwap:"];
 
 /// Returns a process's anonymous and shared memory, resident or swapped. Unlike the proportional share, this

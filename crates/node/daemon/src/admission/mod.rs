@@ -40,8 +40,8 @@ const KEY_PREFIX: &str = "SHA256:";
 /// The names of the limits in `authorized_homes`.
 const OPTION_NAMES: [&str; 6] = ["cpus", "memory", "guests", "priority", "hours", "devices"];
 
-/// The smallest `memory=` limit in `authorized_homes` that may be written without a unit such as `M`. No
-/// program runs in less, so a smaller number is taken to be a mistake.
+/// The smallest `memory=` limit accepted in `authorized_homes` without a unit such as `M`. No program runs in
+/// fewer bytes, so a smaller number is taken to be a mistake.
 const BARE_MEMORY_MIN: u64 = 1 << 20;
 
 /// Resource limits for one home on a node. The default is unlimited, but grants no devices.
@@ -248,8 +248,8 @@ fn name_of(option: &str) -> &str {
     option.split('=').next().unwrap_or_default()
 }
 
-/// Returns true if the free text after the key on an `authorized_homes` line contains what looks like a
-/// limit, such as `cpus=4` or `mem=8G`, which has no effect there. Text after `#` is not examined.
+/// Returns true if `remark` seems to contain a limit, such as `cpus=4` or `mem=8G`. `remark` is the free text
+/// after the key in `authorized_homes`, where limits have no effect. Text after `#` is not examined.
 pub fn has_limits(remark: &str) -> bool {
     let options = options_in(remark.split('#').next().unwrap_or_default());
     let mut names = options
@@ -350,8 +350,9 @@ fn format_line(options: &[String], key: Fingerprint, remark: &str) -> String {
     format!("{}\n", line.trim())
 }
 
-/// Changes the limits of the home with the fingerprint or remark `home`, and returns its new entry. Limits
-/// that `changes` does not name are kept. `NAME=none` removes one limit, and `none` all of them.
+/// Changes a home's limits in `authorized_homes`, and returns the new entry. `home` is the key fingerprint or
+/// the comment after it. Limits not named in `changes` are kept. `NAME=none` removes one limit, and `none`
+/// removes all.
 pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, FileError> {
     let invalid = |why| FileError::Content {
         path: path.to_owned(),

@@ -15,8 +15,8 @@ use super::{AuthorizedHomes, Limits, Line};
 /// Editors truncate or rename a file while they save it.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Number of consecutive characters (72 bits) that a line of `authorized_homes` must share with a key
-/// fingerprint to count as that key's line despite a typo.
+/// Number of consecutive characters (72 bits) that must match to recognize a mistyped key fingerprint. A line
+/// of `authorized_homes` with such a match counts as that key's line.
 const RESEMBLANCE_CHARS: usize = 12;
 
 /// A file's change time, size and inode number, or `None` if it is missing.
@@ -94,8 +94,8 @@ impl Admissions {
 }
 
 impl AuthorizedHomes {
-    /// Replaces each `authorized_homes` line that an edit has broken with its valid version from `previous`,
-    /// so that a typo does not revoke a home's key. Deleted lines are not restored.
+    /// Restores the `authorized_homes` entries that an edit has broken, using their versions in `previous`.
+    /// This keeps a typo from revoking a home's key. Deleted lines are not restored.
     pub(super) fn repair(&mut self, previous: &Self) {
         for old in &previous.lines {
             let Ok(entry) = &old.entry else { continue };

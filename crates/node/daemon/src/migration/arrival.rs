@@ -107,8 +107,8 @@ pub(super) fn arrive(
     }
 }
 
-/// Decodes a process checkpoint image, and checks that it lists exactly `mapped` mapped files, not counting
-/// shared memory.
+/// Decodes the checkpoint image of a migrating guest. `mapped` is the expected number of memory-mapped files,
+/// excluding shared memory; an image with a different number is refused.
 pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     let image = Image::decode(image).map_err(|error| Refusal::new(format!("its image: {error}")))?;
     match image.files.iter().filter(|file| !file.memory).count() == mapped {
@@ -117,8 +117,9 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     }
 }
 
-/// Asks the spawner thread to create the process into which a guest is restored, waits for it, and prepares
-/// this thread to write its memory.
+/// Creates the process into which a migrating guest will be restored. Another thread carries out `task`,
+/// while the calling thread waits. The caller then takes on the new process's fsuid and fsgid, which are
+/// needed to write to its memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let supervisor = &moves.supervisor;
     // The copy of an earlier move has been killed, but may still have the pid.
@@ -206,8 +207,9 @@ pub(super) fn note_locks(supervisor: &SupervisorState, pid: u32, locked: &[u32])
     }
 }
 
-/// Records an arriving guest's `SIGCHLD` disposition and whether it has a parent-death signal. Assumes that
-/// it may have timers and duplicated descriptors.
+/// Copies an arriving guest's signal settings into the guest registry. These are its `SIGCHLD` disposition
+/// and whether it has a parent-death signal. To be safe, the guest is also marked as having timers and
+/// duplicate descriptors.
 pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = supervisor.mount.guests.lock().process_mut(pid) {
         process.sigchld = SigchldDisposition {
@@ -220,9 +222,8 @@ pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_s
     }
 }
 
-/// Makes the node's kernel recheck the readiness of a newly arrived guest's descriptors that are held at
-/// home. This is needed because a process that migrates from home has no deputy to report readiness while it
-/// is being restored.
+/// Makes the node's kernel poll a newly arrived guest's descriptors again. This applies to descriptors held
+/// at home. During a migration from home, there is no deputy yet to report their readiness.
 fn poll_again(supervisor: &SupervisorState, pid: u32) {
     for (_, link) in supervisor
         .mount

@@ -1,5 +1,6 @@
-//! Before a guest migrates, turns its shared descriptors, unlinked files and locked files into descriptors
-//! held at home, so that every process that has them open can keep using them from any machine.
+//! Transfers some of a guest's open files to home before the guest migrates. These are the files shared with
+//! other guests, and unlinked or locked files. Once home holds them, all their users can reach them from any
+//! machine.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -25,12 +26,12 @@ use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, paus
 /// The beginning of a memfd's name in `/proc/PID/fd`.
 pub(super) const MEMFD: &[u8] = b"/memfd:";
 
-/// Timeout for transferring the descriptors that a guest shares with other guests to home, before it
-/// migrates.
+/// Timeout for transferring a guest's shared open files to home before a migration.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Recreates at home the open files (such as pipes) that a guest shares with other guests, and points the
-/// descriptors of all these guests at the new ones.
+/// Transfers a guest's shared open files, such as pipes, to home before a migration. Unlinked and locked
+/// files are transferred too. Every guest using one of these files gets a descriptor for home's version
+/// instead.
 pub(super) fn promote_descriptors(
     supervisor: &Arc<SupervisorState>,
     (pid, leader): (u32, i32),
@@ -104,8 +105,8 @@ fn block_in_notification(supervisor: &Arc<SupervisorState>, pid: u32) -> Result<
     waiting
 }
 
-/// Makes a paused guest execute a system call that blocks in a seccomp notification. Returns the blocked
-/// thread, or `None` if no thread can make such a call now.
+/// Injects into a paused guest a system call that seccomp will intercept. Returns the thread blocked in that
+/// call, or `None` if no thread can make the call now.
 fn force(supervisor: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
     let (sender, forced) = channel();
     let then = move |waiting: Vec<BlockedThread>| {
@@ -193,9 +194,9 @@ fn find(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> SharedDescri
     common
 }
 
-/// Returns a predicate that selects the descriptors to omit from a migrating guest's table. Close-on-exec
-/// descriptors are omitted if it migrates in order to call `execve`. Shared memory descriptors are sent
-/// later, once all guests that share the memory are stopped.
+/// Returns a predicate for the descriptors to omit from a migrating guest's descriptor table. Close-on-exec
+/// descriptors are omitted if the guest migrates in order to call `execve`. Shared memory descriptors are
+/// omitted because they are sent later, once all guests sharing the memory are stopped.
 pub(super) fn leaves_behind(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> impl Fn(u32) -> bool {
     let deferred = super::sharing::deferred(supervisor, (pid, leader));
     let executes = {

@@ -28,10 +28,10 @@ pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
-/// Migrates a guest off this node, by stopping it and executing the `steps` that home requests. If most of
-/// its memory was sent while it was still running, `precopy` tracks the pages that it has dirtied since.
+/// Stops a guest and migrates it off this node, following home's commands in `steps`. If the guest's memory
+/// was copied in advance, `precopy` tracks the pages dirtied since.
 ///
-/// Returns a dirty-page tracker if the guest resumes here and tracking continues. The accompanying flag is
+/// Returns a dirty-page tracker and a flag if the guest resumes here with tracking still on. The flag is
 /// `true` if the guest was stopped only for a periodic checkpoint, and `false` if it cannot leave yet.
 pub(super) fn depart(
     moves: &Moves,

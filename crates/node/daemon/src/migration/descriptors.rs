@@ -309,8 +309,8 @@ impl LocalDescriptor {
     }
 }
 
-/// Describes a departing guest's open file in the node's own `/proc` or `/sys`. The target node opens the
-/// same path in its own.
+/// Describes a migrating guest's open file in this node's `/proc` or `/sys`. After the migration, the
+/// descriptor refers to the same path on the target node.
 fn kernel_file(
     pid: u32,
     (number, link): (u32, &[u8]),
@@ -367,8 +367,9 @@ fn device(place: &str, flags: u32) -> Option<Inherited> {
     })
 }
 
-/// Refuses to migrate guest `pid` if another guest shares one of the open file descriptions in `files`. The
-/// shared file offset is maintained on this node, so a migration would split it.
+/// Refuses to migrate guest `pid` if it shares a file offset with another guest. This node maintains the
+/// offset, so the guests could not share it after a migration. `files` lists the descriptors to check, by
+/// inode ID.
 fn check_unshared(
     guests: &Guests,
     pid: u32,

@@ -39,8 +39,8 @@ pub enum Step {
     /// Tells a migration's source node to start another round of copying the guest's memory. If the guest is
     /// stopped for a checkpoint, the node resumes the guest and tracks the pages that it writes from then on.
     Round(Answer<Result<(), String>>),
-    /// Tells a migration's source node to start another round of copying the running guest's memory, but only
-    /// if the number of bytes that the guest has dirtied lies in the given range.
+    /// Tells a migration's source node to start another round of copying the running guest's memory. The
+    /// round is skipped unless the number of dirty bytes is within the given range.
     NextRound(RangeInclusive<u64>, Answer<Result<Option<u64>, String>>),
     /// Tells the node to swap a stopped guest's memory out to home's disk, or back in.
     Swap(SwapStep, Answer<Result<(), String>>),
@@ -61,8 +61,8 @@ pub enum Step {
     Fill(Vec<u8>),
     /// On the migration target: reply once all earlier chunks of guest memory are written.
     Filled(Answer<Result<(), String>>),
-    /// Gives a migration's target node the state of the now stopped guest, to apply to the process that
-    /// received the guest's memory in advance.
+    /// Gives a migration's target node the guest's final state, once the guest has stopped. The node applies
+    /// this state to the process that received the guest's memory in advance.
     Renew(Box<MovedGuest>, Answer<Result<(), String>>),
     /// Tells a migration's target node to finish restoring the guest, all of whose memory has now been sent.
     Complete(Answer<Result<(), String>>),
@@ -147,8 +147,8 @@ impl Moves {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Unregisters a guest's finished migration thread, unless the thread of a newer migration has replaced
-    /// it.
+    /// Unregisters the finished migration thread `number` of guest `pid`. If the guest has begun a newer
+    /// migration, that migration's thread stays registered.
     fn leave(&self, pid: u32, number: u64) {
         let mut state = self.lock();
         state.arriving.remove(&pid);

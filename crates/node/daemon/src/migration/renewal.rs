@@ -18,24 +18,24 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Maximum number of descriptors, counting from 0, that a migration's target process leaves free for the
-/// guest's own use. The files needed to restore the guest's memory mappings are opened at higher numbers.
+/// Maximum count of low descriptor numbers reserved for a migrating guest's own descriptors. While the guest
+/// is being restored, its memory-mapped files are opened above this range.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
 const REOPEN_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The process on the target node that receives a guest's memory while the guest still runs on the source.
+/// A migrating guest's new process on the target node. It receives the guest's memory while the guest still
+/// runs on the source machine.
 pub(super) struct Precopy {
     /// The guest's working directory, IDs, resource limits and other process settings when pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
-    /// The lowest descriptor number that the migration's target process uses for restoring the guest. Numbers
-    /// from here up hold the guest's memory-mapped files and the socket that delivers the guest's own
-    /// descriptors.
+    /// The first descriptor number above the range reserved for the migrating guest's own descriptors. During
+    /// the restore, numbers from here up hold the memory-mapped files and a socket for receiving descriptors.
     first: u32,
-    /// The socket over which the guest's descriptors are sent to the process that holds its pre-copied
-    /// memory. That process has the other end at descriptor `number`.
+    /// The socket for sending a migrating guest's descriptors to its new process. That process has the other
+    /// end at descriptor `number`.
     channel: OwnedFd,
     number: u32,
 }
@@ -102,8 +102,9 @@ pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Prec
 }
 
 impl Precopy {
-    /// Applies the stopped guest's final state, except for the remaining pages, to the process that holds its
-    /// pre-copied memory. After an error that process is unusable.
+    /// Applies a migrating guest's final state to its new process. That process has received most of the
+    /// guest's memory in advance; the remaining pages follow separately. After an error, the process is
+    /// unusable.
     pub(super) fn renew(
         self,
         moves: &Moves,
@@ -178,8 +179,9 @@ impl Precopy {
         renewed.map_err(Refusal::new)
     }
 
-    /// Fails if, since pre-copy began, the guest has changed something that cannot be updated in the target
-    /// process, such as its working directory, user IDs or resource limits.
+    /// Checks that the process prepared for a migrating guest still matches the guest. The guest kept running
+    /// while its memory was copied. Some changes made meanwhile cannot be applied, such as a new working
+    /// directory, user IDs or resource limits.
     fn refuse_changes(&self, now: &Spawn) -> Result<(), Refusal> {
         let then = &self.spawn;
         let changed = |what: &str| Err(Refusal::new(format!("it has changed {what} meanwhile")));

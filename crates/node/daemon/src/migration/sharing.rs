@@ -59,8 +59,8 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
     afield_sharing::check_address_space(leader, others)
 }
 
-/// Returns true if a guest that is migrating away may share memory with other guests, in which case
-/// [`describe`] must list its shared memory for the target node.
+/// Returns true if a departing guest may share memory with other guests. If so, [`describe`] must list that
+/// memory for the target node.
 pub(super) fn is_involved(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
     takes_part(&supervisor.mount.guests, pid) && may_share(leader)
 }
@@ -75,8 +75,8 @@ fn carried<'a>(supervisor: &SupervisorState, survey: &'a Survey, pid: u32) -> Ve
     files
 }
 
-/// Returns a departing guest's shared memory descriptors, which [`describe`] handles later, once all guests
-/// that share the memory are stopped.
+/// Returns the numbers of a departing guest's shared memory descriptors. [`describe`] handles them later than
+/// the other descriptors, because every guest sharing the memory must be stopped first.
 pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
     if !is_involved(supervisor, (pid, leader)) {
         return Vec::new();
@@ -88,9 +88,11 @@ pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) 
         .collect()
 }
 
-/// Describes the shared memory descriptors of a migrating guest for the target machine, and selects the
-/// shared pages to send with this guest. `order` lists the guests that share the memory; they must all be
-/// stopped. `given` lists the guest's other descriptors, which were described earlier.
+/// Describes a migrating guest's shared memory descriptors for the target machine. Also selects which of the
+/// shared pages are sent with this guest.
+///
+/// `order` lists the guests that share the memory; they must all be stopped. `given` lists the guest's other
+/// descriptors, which were described earlier.
 pub(super) fn describe(
     supervisor: &SupervisorState,
     (pid, order): (u32, &[u32]),
@@ -118,8 +120,8 @@ pub(super) fn describe(
     })
 }
 
-/// Describes how the migration target reopens a mapped file: by path, or by handle if it was mapped through a
-/// descriptor held at home.
+/// Describes how a migration's target can reopen one of the guest's memory-mapped files. A file mapped
+/// through a descriptor held at home is identified by its handle, and any other file by its path.
 pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> Inherited {
     let flags = match file.writable {
         true => libc::O_RDWR as u32,
@@ -140,8 +142,8 @@ pub(super) fn mapped_file(supervisor: &SupervisorState, file: &MappedFile) -> In
     })
 }
 
-/// Lists those of an arriving guest's memory-mapped files that are open for writing. Each item is the file's
-/// handle if the deputy holds the file open, or `None` if the file is opened by path.
+/// Lists an arriving guest's writable memory-mapped files. Each item is the file's handle if the deputy holds
+/// the file open, or `None` if the file is opened by path.
 pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     let writes = |flags: u32| flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
     let files = mapped.iter().filter_map(|file| match *file {
@@ -154,17 +156,17 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     files
 }
 
-/// Starts write-back to home for the writable file mappings of a guest that is migrating to this node.
-/// `files` comes from [`writable`], and the files must already be open.
+/// Starts write-back to home for an arriving guest's writable file mappings. `files` comes from [`writable`],
+/// and the files must already be open.
 pub(super) fn note_writable(supervisor: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
         mapped::note(&supervisor.mount, pid, handle);
     }
 }
 
-/// Empties the robust futex lists of a migrating guest's redundant copy before it is killed. Otherwise the
-/// kernel would mark the mutexes that the surviving process holds as abandoned, and that write would reach
-/// mapped files.
+/// Empties the robust futex lists of a process that is about to be killed. A migration makes two copies of a
+/// guest, and only one survives. When the other dies, the kernel must not mark the survivor's mutexes as
+/// abandoned, because that write would reach mapped files.
 pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     let threads = guests.lock().process(pid).map(|process| process.threads.clone());
     for tid in threads.unwrap_or_default() {
@@ -176,13 +178,14 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     }
 }
 
-/// For each guest that is migrating to this node, by pid, the descriptor number of each of its memfds.
+/// The memfds of the guests that are migrating to this node. Maps a guest's pid, and then a memfd's ID, to
+/// the guest's descriptor number.
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {
-    /// Preserves shared memory among guests that migrate to this node together. Points the `descriptors` of
-    /// guest `pid` at the memfds already recreated for the `earlier` guests, and records this guest's memfds
-    /// for the guests that arrive later.
+    /// Reconnects arriving guest `pid` to the memory that it shares with the `earlier` guests. Those guests
+    /// have migrated here first, so `descriptors` are pointed at their memfds. This guest's memfds are
+    /// recorded in turn for later arrivals.
     pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();

@@ -12,8 +12,8 @@ use afield_trace::Session as _;
 
 use super::{Moves, Step, departure, reply, sharing};
 
-/// Serves home's requests to swap a guest's memory out to home's disk and back, until the guest resumes or is
-/// gone. `answer` takes the reply to the initial [`SwapStep::Save`].
+/// Swaps a guest's memory out to home's disk and back, following home's commands. Returns when the guest
+/// resumes or is gone. The reply to the initial [`SwapStep::Save`] is sent through `answer`.
 pub(super) fn serve(
     moves: &Moves,
     (guest, image): (&MovedGuest, &Image),

@@ -14,7 +14,7 @@ use afield_image::Clocks;
 /// The clocks that future children of this process see.
 #[derive(Debug)]
 pub(super) struct ChildClocks {
-    /// `/proc/self/timens_offsets`, which cannot be opened after a change of user id.
+    /// `/proc/self/timens_offsets`, kept open because it cannot be opened after a change of user id.
     file: File,
     own_offsets: Clocks,
     child_offsets: Clocks,

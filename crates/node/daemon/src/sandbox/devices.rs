@@ -18,8 +18,8 @@ use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 
-/// The byte that the sandbox's init process sends to the FUSE server to announce that directory entries for a
-/// job's devices follow.
+/// The byte that starts the transfer of directory entries for a job's devices. The sandbox's init process
+/// sends it to the FUSE server, followed by the entries.
 pub(super) const TAG: u8 = b'G';
 
 impl From<InstallError> for SandboxError {

@@ -22,20 +22,21 @@ use zerocopy::FromBytes;
 
 use super::{SandboxError, Step};
 
-/// Pipes through which the helper process that forked the sandbox's init detects the end of the session, so
-/// that it can fail the remaining FUSE requests.
+/// Two pipes for detecting the end of a session. The helper process that forked the sandbox's init watches
+/// them. It then answers the remaining FUSE requests with errors.
 #[derive(Debug)]
 pub struct SessionEnd {
-    /// The read end of a pipe that reaches EOF when the process that serves the session closes its
-    /// descriptors, as it does on exit.
+    /// The read end of a pipe, for detecting that the session process has exited. That process holds the
+    /// write end, so its exit causes EOF.
     session_alive: OwnedFd,
     /// A pipe that reaches EOF when the thread that sends FUSE cache invalidations has exited.
     notifier_alive: OwnedFd,
 }
 
 impl SessionEnd {
-    /// Creates two pipes whose EOF signals that the session and its FUSE invalidation thread, respectively,
-    /// have ended. Also returns their write ends, in that order.
+    /// Creates two pipes for detecting the end of a session. Returns the read ends as `Self`, followed by the
+    /// two write ends. The session must hold the first write end, and its FUSE invalidation thread the
+    /// second.
     pub fn new() -> Result<(Self, OwnedFd, OwnedFd), SandboxError> {
         let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;

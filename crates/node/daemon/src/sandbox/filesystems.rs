@@ -32,8 +32,8 @@ const KERNEL_MIN: (u32, u32) = (6, 2);
 /// Number of spare FUSE connections, for file systems that home mounts later.
 const SPARE: usize = 4;
 
-/// Maximum time that the sandbox's init process waits to mount those of home's file systems whose file server
-/// may hang.
+/// Timeout for mounting file systems whose server may hang. After this time, the sandbox's init process
+/// continues without them.
 const HUNG_MOUNT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
@@ -54,7 +54,7 @@ pub fn connection_count(hello: &Hello) -> usize {
     (1 + last.unwrap_or(0) as usize + SPARE).min(FILE_SYSTEMS_MAX)
 }
 
-/// Returns whether this kernel release keeps mounts when their FUSE entries expire.
+/// Returns true if kernel `release` can expire FUSE directory entries without detaching their mounts.
 fn can_expire(release: &str) -> bool {
     let mut numbers = release
         .split(|byte: char| !byte.is_ascii_digit())
@@ -63,8 +63,8 @@ fn can_expire(release: &str) -> bool {
     version >= KERNEL_MIN
 }
 
-/// Returns those of home's first `MOUNT_POINTS_MAX` mount points that have a valid absolute path other than
-/// `/` and a file system index in range.
+/// Returns the valid mount points among the first `MOUNT_POINTS_MAX` sent by home. Each needs a well-formed
+/// absolute path other than `/`, and a file system index below `FILE_SYSTEMS_MAX`.
 fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     let is_plain = |point: &&MountPoint| {
         point.path.starts_with(b"/")

@@ -110,7 +110,8 @@ fn first_free(descriptors: &[Descriptor]) -> RawFd {
         .min(1 << 20) as RawFd
 }
 
-/// Renumbers the socket to the session so that it lies above all descriptors that the job inherits.
+/// Moves the socket `answers` to a number above all of the new guest's `descriptors`. Installing those
+/// descriptors then cannot overwrite the socket.
 fn relocate_channel(answers: UnixStream, descriptors: &[Descriptor]) -> Result<UnixStream, UnixStream> {
     // The job's numbers may exceed the soft limit here. The guest's own limit is set later.
     let limit = getrlimit(Resource::Nofile);
@@ -177,8 +178,8 @@ fn prepare(
     process::set_blocked(spawn.blocked)
 }
 
-/// Opens a new guest's descriptors and installs them at their numbers. In a pre-copy migration, `given` is
-/// the socket over which the process receives its final descriptors later.
+/// Opens a new guest's descriptors, each at the number that the guest expects. In a pre-copy migration, the
+/// guest's final descriptors arrive later on the socket `given`.
 fn open_all(
     descriptors: &[Descriptor],
     hidden: &OwnedFd,
@@ -245,8 +246,9 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Opens a migrating guest's descriptors and sends them to the process that holds the guest's pre-copied
-/// memory. The node's session process supplies the socket to send them on, and is told of any failure.
+/// Reopens a migrating guest's descriptors and sends them to the guest's new process. That process has
+/// received the guest's memory in advance. The node's session process supplies the socket to send them on,
+/// and is notified of any failure.
 ///
 /// Descriptors are sent in numerical order, with a dummy descriptor for each unused number.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {

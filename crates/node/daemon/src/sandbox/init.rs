@@ -29,8 +29,9 @@ struct Device {
     mounted: OwnedFd,
 }
 
-/// Forks the sandbox's init process into new namespaces, then waits to clean up after the session with home
-/// ends. Runs in a helper process that is already in the sandbox's user namespace.
+/// Forks the sandbox's init process into new namespaces. Then waits for the session to end, and answers the
+/// remaining FUSE requests with errors. Runs in a helper process that is already in the sandbox's user
+/// namespace.
 pub(super) fn stage(
     hello: &Hello,
     loan: &Loan,
@@ -53,8 +54,8 @@ pub(super) fn stage(
     }
 }
 
-/// Opens `/dev/fuse` for each FUSE connection, creates a time namespace with home's clocks, and forks the
-/// sandbox's init process. Returns the `/dev/fuse` descriptors that init passes to `mount`.
+/// Forks the sandbox's init process. First opens `/dev/fuse` for each FUSE connection, and creates a time
+/// namespace with home's clocks. Returns the `/dev/fuse` descriptors that init passes to `mount`.
 fn enter(
     hello: &Hello,
     loan: &Loan,
@@ -253,15 +254,15 @@ fn serve(
     }
 }
 
-/// A guest whose start is deferred until an exiting guest frees its pid.
+/// A new guest waiting for its pid to become free. An exiting guest still has that pid.
 struct DeferredGuest {
     guest: Box<GuestCommand>,
     answers: UnixStream,
 }
 
-/// Forks a new guest with its home pid, or returns the guest for a later attempt if an unreaped guest still
-/// has that pid. Such a conflict arises when a process at home retries after a failed `execve`, or when home
-/// reuses a killed process's pid.
+/// Forks a new guest with the same pid as at home. If an unreaped guest still has that pid, returns the new
+/// guest for a later attempt. This happens when a process at home retries after a failed `execve`, or when
+/// home reuses a killed process's pid.
 fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<DeferredGuest> {
     let pid = guest.spawn.pid;
     match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
@@ -285,8 +286,8 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Returns true if `pid` is a child of the calling process, the sandbox's init. Returns false if, for
-/// example, a guest's thread has that ID.
+/// Returns true if `pid` is a child of the sandbox's init, which calls this function. An ID can also be in
+/// use otherwise, for example by a guest's thread.
 fn is_child(pid: u32) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())

@@ -107,14 +107,15 @@ pub struct Sandbox {
     pub devices: Vec<OwnedFd>,
     /// Descriptors for sending cache invalidations to the kernel.
     pub notices: Option<NotifierDescriptors>,
-    /// Chooses the IDs of the sandbox's System V shared memory segments.
+    /// The allocator of IDs for guests' System V shared memory segments.
     pub segments: Option<Segments>,
     /// The directory of POSIX message queues.
     pub queues: Option<OwnedFd>,
-    /// A pipe whose closing tells the sandbox's cleanup process that the session has ended.
+    /// The write end of a pipe, held open for as long as the session lasts. When it closes, a helper process
+    /// cleans up the sandbox.
     _life: OwnedFd,
-    /// The request socket for the helper process that makes the kernel refresh the attributes of changed
-    /// files. `None` once the helper has started and taken over the socket.
+    /// The socket on which the revalidation helper will receive requests. That process makes the kernel
+    /// refresh the attributes of changed files. `None` once the socket has been handed over.
     revalidator: Option<UnixStream>,
     /// The socket on which the session sends commands to the sandbox's init process.
     pub commands: UnixStream,
@@ -263,20 +264,20 @@ impl Sandbox {
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }
 
-    /// Asks init to open a migrating guest's descriptors and send them to the process that holds its
-    /// pre-copied memory.
+    /// Asks the sandbox's init process to reopen a migrating guest's descriptors. They are sent to the
+    /// guest's new process, which has received the guest's memory in advance.
     pub fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }
 
-    /// Asks the sandbox's init to start serving requests on `channel` to install descriptors in guests; see
-    /// [`afield_intercept::installer`].
+    /// Asks the sandbox's init process to start the service that installs descriptors in guests. The service
+    /// takes requests on `channel`; see [`afield_intercept::installer`].
     pub fn start_installer(&self, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::StartInstaller, channel)
     }
 
-    /// Asks the sandbox's init process to start the helper process that makes the kernel refresh the
-    /// attributes of changed files.
+    /// Asks the sandbox's init process to start the revalidation helper. That helper makes the kernel refresh
+    /// the attributes of changed files.
     pub fn start_revalidator(&mut self) -> io::Result<()> {
         match self.revalidator.take() {
             Some(channel) => self.command(&Command::StartRevalidator, &channel),
@@ -301,15 +302,16 @@ enum Command {
     /// Tells the sandbox's init process to fork a new guest. The guest reports its startup progress, or an
     /// error, on the socket sent with this command.
     Spawn(Box<GuestCommand>),
-    /// Open a migrating guest's descriptors and pass them to the process that holds its pre-copied memory.
-    /// Failures are reported on the socket sent with this command.
+    /// Tells the sandbox's init process to reopen a migrating guest's descriptors. They are passed to the
+    /// guest's new process, which has received the guest's memory in advance. Failures are reported on the
+    /// socket sent with this command.
     SendDescriptors(Vec<Descriptor>),
     /// Tells the sandbox's init process to start the service that installs descriptors in guests
     /// ([`afield_intercept::installer`]). The service takes requests on the socket sent with this command.
     StartInstaller,
-    /// Tells the sandbox's init process to start the helper that makes the kernel refresh the attributes of
-    /// changed files ([`afield_mount::fs::revalidator`]). The helper takes requests on the socket sent with
-    /// this command.
+    /// Tells the sandbox's init process to start the revalidation helper ([`afield_mount::fs::revalidator`]).
+    /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
+    /// sent with this command.
     StartRevalidator,
     /// Tells the sandbox's init process to recreate these mount points of home in the sandbox. Init replies
     /// with the sandbox's mount IDs on the socket sent with this command.
@@ -350,11 +352,11 @@ fn write_failure(mut channel: &UnixStream, error: &SandboxError) {
     }
 }
 
-/// Writes the user namespace's ID maps.
+/// Writes the uid and gid maps of the sandbox's user namespace.
 ///
-/// A node run as root maps a whole shifted range, so that no guest ID is the node's real root. An
-/// unprivileged node maps its user's subordinate IDs if home's user is unprivileged too (all guests then run
-/// as that user). Otherwise only home's user is mapped.
+/// If the node runs as root, guest IDs map to a high range of host IDs, so that no guest is the node's real
+/// root. If neither the node's user nor home's is root, the node user's subordinate IDs are mapped where
+/// available; all guests then run as home's user. Otherwise only home's user is mapped.
 fn map_ids(stage: u32, hello: &Hello) -> Result<Ids, SandboxError> {
     let proc = format!("/proc/{stage}");
     let (uid, gid) = (

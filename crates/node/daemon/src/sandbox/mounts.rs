@@ -32,13 +32,14 @@ const MESSAGE_QUEUES: &str = "/dev/mqueue";
 /// Maximum number of threads that create the sandbox's mounts.
 const MOUNTERS_MAX: usize = 16;
 
-/// The directory descriptors that the sandbox's init process keeps open, in order to mount home's file
-/// systems and to open guests' files.
+/// The directories that the sandbox's init process keeps open. Init uses them to mount home's file systems
+/// and to open guests' files.
 #[derive(Debug)]
 pub struct SandboxDirectories {
-    /// The directory, hidden from guests, whose files stand in for descriptors held at home.
+    /// The directory of proxy files, which guests cannot reach by path. Each proxy file stands in for a
+    /// descriptor held at home.
     pub hidden: OwnedFd,
-    /// For each FUSE connection, the directory from which its file system is bind-mounted into the sandbox.
+    /// One directory per FUSE connection, from which the sandbox's bind mounts are made.
     pub roots: Vec<OwnedFd>,
     /// The sandbox's root directory, on which home's file tree is mounted.
     root: OwnedFd,
@@ -51,8 +52,8 @@ impl SandboxDirectories {
         self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
     }
 
-    /// Recreates home's mount `points` in the sandbox, then writes the mount IDs and device numbers of all of
-    /// home's file systems in the sandbox to `channel`.
+    /// Recreates home's mount `points` in the sandbox. Then writes the sandbox's mount IDs and device numbers
+    /// to `channel`, covering all of home's file systems.
     pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), SandboxError> {
         filesystems::mount_all(points, &self.root, &self.roots, 1)?;
         self.report(channel)
@@ -195,8 +196,9 @@ fn numbers(list: &[u8]) -> Vec<u64> {
         .collect()
 }
 
-/// Makes the kernel allocate guests' thread IDs from a range that home's pids rarely reach, because a guest
-/// cannot start while a thread has its pid. `proc` is the sandbox's procfs.
+/// Makes the kernel allocate guests' thread IDs from a range that home's pids rarely reach. A new guest needs
+/// the same pid as at home, and cannot start while a thread has that ID. `proc` is the path of the sandbox's
+/// procfs.
 fn keep_pids_apart(proc: &str) {
     let file = |name: &str| format!("{proc}/sys/kernel/{name}");
     // `pid_max` is per namespace since Linux 6.14. If it cannot be raised, the range is smaller.

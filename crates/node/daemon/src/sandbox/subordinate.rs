@@ -83,9 +83,10 @@ fn name_in(passwd: &str, uid: u32) -> Option<String> {
     })
 }
 
-/// Writes the ID map of a process's new user namespace. ID `own` inside it maps to `of_node` outside, and the
-/// other IDs from 0 up map to the subordinate `range`. Returns the bound below which all IDs are mapped, or
-/// `None` on failure.
+/// Writes the uid or gid map for the new user namespace of process `pid`. ID `own` in the namespace maps to
+/// `of_node` on the node. The other IDs, from 0 up, map to the subordinate `range`.
+///
+/// Returns a number such that all lower IDs are mapped, or `None` on failure.
 pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option<u32> {
     let mut words = vec![pid.to_string()];
     for extent in extents(own, of_node, range) {

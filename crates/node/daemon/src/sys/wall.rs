@@ -2,9 +2,11 @@
 
 use crate::admission::Moment;
 
-/// The minute of the week, in the time zone of this process (`TZ`, or the machine's).
+/// Returns the current day of the week and time of day. Uses this process's time zone (`TZ`, or the
+/// machine's).
 ///
 /// # References
+///
 /// localtime(3)
 pub fn moment() -> Moment {
     // SAFETY: `fields` is a plain structure that localtime_r fills, or leaves as zeros.

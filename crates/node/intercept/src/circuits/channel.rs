@@ -75,8 +75,8 @@ struct Head {
 pub(super) struct PeerMessage {
     /// The message's destination: the number that home assigned to a guest's connection to an afield mailbox.
     pub end: u64,
-    /// Sequence number of the last marker that the sending node sent through home before sending this message
-    /// directly. Delivery waits for that marker, so that the receiving guest sees the sender's earlier file
+    /// The sequence number that must arrive through home before this message is delivered. The sending node
+    /// sends the number after its earlier file changes, so the receiving guest is certain to see those
     /// changes.
     pub mark: u64,
     pub packet: Packet,

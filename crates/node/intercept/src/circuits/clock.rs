@@ -1,8 +1,8 @@
-//! Timer thread for mailbox connections that bypass home: expires reads on sockets with `SO_RCVTIMEO`, and
+//! The timer thread for mailbox sockets that the node serves in place of home. It enforces `SO_RCVTIMEO`, and
 //! [reports to home which messages were read](super::traffic).
 //!
-//! Home's kernel times out reads that block there, but counts from when the read reaches it. A read that
-//! first waited on the node is therefore cancelled at home when its original deadline passes.
+//! A read may first wait on the node and later be forwarded to home. Home's kernel would start the timeout
+//! again, so this thread cancels the read at its original deadline.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Weak};

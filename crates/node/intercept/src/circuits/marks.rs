@@ -12,24 +12,28 @@ use afield_coordination::circuits::Full;
 
 use super::channel::PeerMessage;
 
-/// Maximum total size of a peer node's messages that are held until earlier traffic has arrived through home.
-/// It exceeds what flow control lets the peer send.
+/// Maximum total size of the undelivered messages from one peer node. A message is buffered if it has
+/// overtaken the peer's earlier traffic through home. This limit is higher than what flow control lets the
+/// peer send.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
-/// Keeps messages sent directly between two nodes from overtaking file changes that travel through home. The
-/// sender passes a sequence number through home, and the receiver holds later messages until it arrives.
-/// Covers both directions of one connection.
+/// The message-ordering state of one node-to-node connection, for both directions.
+///
+/// A message sent directly must not overtake file changes that travel through home. The sender therefore
+/// sends a sequence number through home after those changes. The receiver delays later messages until that
+/// number arrives.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// The last sequence number that this node asked home to relay to the peer node. `sent_at` is the count
-    /// of frames exchanged with home at that time.
+    /// The last sequence number sent to the peer node through home. These numbers keep node-to-node messages
+    /// from overtaking traffic through home. `sent_at` is the count of frames exchanged with home when this
+    /// number was sent.
     sent: u64,
     sent_at: Option<u64>,
-    /// The highest sequence number that the peer node has passed to this node through home. Its direct
-    /// messages tagged with this number or a lower one can be delivered.
+    /// The highest sequence number that home has relayed from the peer node. A message received directly from
+    /// the peer can be delivered only if its own `mark` is no higher.
     relayed: u64,
-    /// Messages received directly from the peer node, held so that they do not overtake its earlier traffic
-    /// through home.
+    /// Undelivered messages received directly from the peer node. They wait until the peer's earlier traffic
+    /// through home has arrived.
     waiting: VecDeque<PeerMessage>,
     waiting_bytes: usize,
 }
@@ -72,8 +76,8 @@ impl Marks {
         }
     }
 
-    /// Records that the peer node's traffic through home has arrived up to sequence number `mark`, so that
-    /// the direct messages waiting for that traffic can be delivered.
+    /// Records that home has relayed the sequence number `mark` from the peer node. Messages received
+    /// directly from the peer can now be delivered if they carry this number or a lower one.
     pub fn record_relayed(&mut self, mark: u64) {
         self.relayed = self.relayed.max(mark);
     }

@@ -27,8 +27,8 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     Ok(handles.collect())
 }
 
-/// Before a guest migrates, asks home to take over the guest's mailbox sockets from this node, and waits
-/// until it has. On failure, returns the reason why the guest cannot leave yet.
+/// Hands a guest's mailbox sockets back to home before the guest migrates. Blocks until home is serving them
+/// again. On failure, returns the reason why the guest cannot leave yet.
 pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
@@ -59,8 +59,8 @@ pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
     }
 }
 
-/// Lists a stopped guest's connections to mailboxes, for the node to which it is migrating. Omits
-/// those that only home may serve, such as sockets shared with other guests.
+/// Describes a migrating guest's mailbox sockets for the destination node. The guest must be stopped. Sockets
+/// that only home may serve are omitted, such as those shared with other guests.
 pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(Vec::new());

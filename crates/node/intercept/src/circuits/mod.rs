@@ -55,8 +55,8 @@ use crate::{SupervisorState, calls};
 /// are served only by home.
 const SOCKETS_MAX: usize = 4096;
 
-/// Maximum time to wait for home to take back a mailbox connection from this node. Home must do so
-/// before the connection can pass to another process or node.
+/// Maximum time to wait for home to resume serving a mailbox socket. A socket served by the node must be
+/// handed back before it can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// An action on guests' connections to mailboxes, deferred until the connections' state is
@@ -71,8 +71,8 @@ enum Task {
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a guest's forwarded call on a mailbox socket. Holds the call's frame id.
     Cancel(u64),
-    /// Notify home that the node has started serving the mailbox connection with this number, and has
-    /// received all earlier messages on that connection.
+    /// Tell home that the node now serves the mailbox connection with this number. This also confirms that
+    /// all earlier messages on the connection have arrived.
     Lent(u64),
     /// Ask home to take back the mailbox connection with this number, whose reads and writes it had delegated
     /// to the node.
@@ -85,8 +85,9 @@ enum Task {
     /// Forward a guest's call on a mailbox socket to home. Holds the kind, id and payload of the frame
     /// to send.
     Send(Kind, u64, Vec<u8>),
-    /// Ask home to relay a numbered marker to a peer node. The peer delays later node-to-node messages until
-    /// the marker arrives, so that they cannot overtake traffic through home.
+    /// Ask home to relay a sequence number to a peer node. The peer delays later node-to-node messages until
+    /// the number arrives, so that they cannot overtake traffic through home. The fields are the ID of the
+    /// connection to the peer, and the sequence number.
     Mark(u64, u64),
     /// Notify home that a node-to-node channel has closed.
     ChannelClosed(u64),
@@ -147,7 +148,8 @@ impl Circuits {
     }
 }
 
-/// The kind of calling thread, which determines whether it may access guest memory and send to home.
+/// The kind of thread that is handling a mailbox operation. Some threads must not access guest memory or send
+/// to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ThreadKind {
     /// The calling thread may both access guest memory and send to home, so it need not hand such work to
@@ -183,9 +185,10 @@ pub fn track_connect(
     }
 }
 
-/// Takes over a guest's read, write or other file operation on a socket connected to an afield mailbox,
-/// so that the node can answer it where possible. Returns false for any other file; the caller must then send
-/// the operation to home.
+/// Handles a guest's file operation, such as a read, on a mailbox socket. The node answers the operation
+/// itself where possible.
+///
+/// Returns false if the file is not a mailbox socket. The caller must then send the operation to home.
 pub fn intercept_operation(
     supervisor: &Arc<SupervisorState>,
     header: &HandleHeader,
@@ -223,9 +226,10 @@ pub fn intercept_operation(
     true
 }
 
-/// Takes over a system call that is about to be forwarded to home, if its socket is connected to an afield
-/// mailbox, so that the node can answer it where possible. Returns false if the caller must forward it
-/// as usual.
+/// Handles a guest's system call on a mailbox socket, in place of the usual forwarding. The node answers the
+/// call itself where possible.
+///
+/// Returns false if `handle` is not a mailbox socket. The caller must then forward the call to home.
 pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -286,8 +290,8 @@ pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool
     is_own
 }
 
-/// Handles home's offer to let this node answer the reads and writes on a guest's mailbox socket, so that
-/// messages bypass home.
+/// Handles home's offer to delegate a guest's mailbox socket to this node. If the node accepts, it answers
+/// the socket's reads and writes, and messages bypass home.
 pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -311,8 +315,9 @@ pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Handles home's notice that a peer node's traffic through home has arrived up to sequence number `mark`.
-/// Delivers the messages that were waiting for it on `way`, the direct connection to that node.
+/// Handles the sequence number `mark`, which home has relayed from a peer node. Its arrival proves that the
+/// peer's earlier traffic through home has arrived too. Messages waiting for that traffic on the node-to-node
+/// connection `way` are now delivered.
 pub fn pass_mark(supervisor: &Arc<SupervisorState>, way: u64, mark: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -358,8 +363,8 @@ pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     }));
 }
 
-/// Hands the mailbox sockets in `handles` back to home for good, before a guest passes them to a process at
-/// home or on another node. Returns false if home needs longer than `RETURN_TIME_MAX` to take them back.
+/// Hands the mailbox sockets in `handles` back to home permanently. Called before a guest passes them to
+/// another process. Returns false if the handover takes longer than `RETURN_TIME_MAX`.
 ///
 /// Must not be called on the thread that accesses guest memory, because that thread takes part in the
 /// handover.
@@ -398,8 +403,8 @@ fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn
     true
 }
 
-/// Unlocks `state` and runs the tasks queued in it, in order. Work that a thread of kind `thread` must not do
-/// is passed to the thread that accesses guest memory.
+/// Unlocks `state` and runs its queued tasks in order. Depending on `thread`, the caller may be unable to
+/// access guest memory or send to home. Such work is passed to a worker thread.
 fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);

@@ -13,8 +13,8 @@ use zerocopy::IntoBytes;
 /// Maximum size of a message that guests can exchange through an afield mailbox while bypassing home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;
 
-/// The `send` and `recv` flags with which the node can serve a call on a mailbox socket without involving
-/// home.
+/// The `send` and `recv` flags that the node can emulate on a mailbox socket. A call with any other flag goes
+/// to home.
 const PLAIN_SEND: i32 = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
 const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_CMSG_CLOEXEC
@@ -84,8 +84,9 @@ pub(super) enum RequestKind {
     /// An operation on a mailbox socket that only home can execute. If the node is serving the socket,
     /// it first hands it back to home, and may serve it again later.
     NeedsRecall,
-    /// An operation after which only home may ever serve this mailbox socket, because the socket may
-    /// become shared or behave in a way that the node does not emulate. The node hands it back to home first.
+    /// An operation that makes the node hand a mailbox socket back to home permanently. After the operation,
+    /// the socket may be shared, or may behave in a way that the node does not emulate. The handover
+    /// therefore comes first.
     EndsLending,
 }
 

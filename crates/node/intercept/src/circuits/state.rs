@@ -67,12 +67,12 @@ impl PendingRequest {
     }
 }
 
-/// The stage of a guest's connection to a mailbox (an afield message queue) while the node serves it in place
-/// of home.
+/// The stage of a mailbox socket's delegation from home to the node. While a socket is delegated, the node
+/// answers its reads and writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Home has allowed the node to answer calls on this mailbox socket, but earlier calls still await home's
-    /// reply.
+    /// The node is waiting to take over the mailbox socket. Home has given permission, but has yet to answer
+    /// the guest's earlier calls.
     Beginning,
     /// The node serves the connection, and its messages bypass home.
     Open,
@@ -87,8 +87,8 @@ pub(super) struct Loan {
     pub role: Role,
     pub stage: Stage,
     pub end: Endpoint,
-    /// Number of the node-to-node connection that leads to the guest with which this socket exchanges
-    /// messages, or 0 if that guest is in this session.
+    /// The ID of the node-to-node connection that carries this mailbox socket's messages. It is 0 if the
+    /// sending and receiving guests are in the same session.
     pub route: u64,
     /// True once the other end of this mailbox connection has announced that it is ready for messages
     /// that bypass home.
@@ -103,11 +103,10 @@ pub(super) struct Loan {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Guests' sockets that are connected to mailboxes, by the id under which their deputies hold
-    /// them open.
+    /// Guests' mailbox sockets, by handle. A handle is the id under which a deputy holds a socket open.
     pub sockets: HashMap<u64, Socket>,
-    /// For each mailbox connection that this node serves in place of home, maps the number that home
-    /// assigned to it to its key in `sockets`.
+    /// Maps home's mailbox connection numbers to keys in `sockets`. Contains only the connections that home
+    /// has delegated to this node.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
     pub routes: HashMap<u64, PeerRoute>,
@@ -300,9 +299,10 @@ impl State {
         false
     }
 
-    /// Processes home's reply to a guest's request on a mailbox socket. Returns true if the reply must
-    /// not reach the guest, because the node itself cancelled the request, on a timeout or to serve it
-    /// locally.
+    /// Processes home's reply to a guest's call on a mailbox socket.
+    ///
+    /// Returns true if the reply must not reach the guest. That is the case if the node itself cancelled the
+    /// call, either because it timed out or in order to answer it locally.
     pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
         let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
@@ -341,8 +341,9 @@ impl State {
         is_own
     }
 
-    /// Handles home's offer to let this node answer the reads and writes on a guest's mailbox socket,
-    /// so that messages bypass home. Declines the offer unless exactly one socket matches `wanted`.
+    /// Handles home's offer to delegate a guest's mailbox socket to this node. If the node accepts, it
+    /// answers the socket's reads and writes, and messages bypass home. The node declines unless exactly one
+    /// socket matches `wanted`.
     pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
         self.forget_ended(supervisor);
         let Some(role) = wanted.endpoint.rsplit('/').next().and_then(role_of) else {
@@ -382,8 +383,8 @@ impl State {
         self.try_to_begin(supervisor, handle);
     }
 
-    /// Starts answering a guest's calls on mailbox socket `handle` on the node, if home has allowed that and
-    /// has answered all earlier calls on the socket.
+    /// Starts serving mailbox socket `handle` on the node, if the socket is ready. Home must have delegated
+    /// the socket to the node and answered all earlier calls on it.
     fn try_to_begin(&mut self, supervisor: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -414,8 +415,8 @@ impl State {
         self.announce_open(supervisor, number);
     }
 
-    /// Sends an empty packet that tells the other end of mailbox connection `number` that this end is
-    /// ready for messages that bypass home. Once both ends are ready, they exchange their queued messages.
+    /// Tells the other end of mailbox connection `number` that this end is ready. The notification is an
+    /// empty packet. Once both ends are ready, they exchange their queued messages directly, bypassing home.
     fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
@@ -491,8 +492,9 @@ impl State {
         }
     }
 
-    /// Records that a peer node's traffic through home has arrived up to sequence number `mark`. Delivers the
-    /// messages that were waiting for it on the direct connection `number` to that node.
+    /// Handles the sequence number `mark`, which home has relayed from a peer node. Its arrival proves that
+    /// the peer's earlier traffic through home has arrived too. Messages waiting for that traffic on the
+    /// node-to-node connection `number` are now delivered.
     pub fn pass_mark(&mut self, supervisor: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);
@@ -502,16 +504,17 @@ impl State {
         }
     }
 
-    /// Delivers a message from another node to the guest's socket that it addresses. Drops it unless it
-    /// arrived on the node-to-node connection (`way`) that home assigned to that socket.
+    /// Delivers a message from another node to a guest's mailbox socket. `way` is the node-to-node connection
+    /// on which the message arrived. The message is dropped unless home assigned that connection to the
+    /// socket.
     fn accept(&mut self, supervisor: &SupervisorState, way: u64, message: PeerMessage) {
         if self.lent(message.end).is_some_and(|lent| lent.route == way) {
             self.deliver(supervisor, message.end, message.packet);
         }
     }
 
-    /// Closes the direct connection `number` to another node, and asks home to take back the mailbox sockets
-    /// whose messages travelled over it.
+    /// Closes the node-to-node connection `number`. Also asks home to take over the mailbox sockets that were
+    /// using the connection.
     pub fn close_channel(&mut self, number: u64) {
         let Some(way) = self.routes.remove(&number) else {
             return;

@@ -19,13 +19,14 @@ use zerocopy::IntoBytes;
 /// Maximum delay before the node tells home that a guest has read a message from an afield mailbox.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum total size of the buffered reports that tell home what guests have read from afield mailboxes.
-/// Further reports are sent immediately.
+/// Maximum total size of the buffered reports of guests' mailbox reads. Once the buffer is full, each further
+/// report is sent to home immediately.
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// True while this thread sends home frames that only manage mailbox connections. Messages sent
-    /// directly between nodes may overtake such frames, so they are left out of the traffic count.
+    /// True while this thread's frames are excluded from the count of traffic with home. Node-to-node
+    /// messages must wait for all counted frames. They need not wait for frames that only manage mailbox
+    /// connections.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -37,8 +38,8 @@ pub struct Traffic {
     reports: Mutex<PendingReports>,
 }
 
-/// Buffered reports that tell home which messages guests have received directly from other guests, bypassing
-/// home's mailboxes.
+/// Unsent reports of the mailbox messages that guests have read. The messages went directly from guest to
+/// guest, so home learns of them only from these reports.
 #[derive(Debug, Default)]
 struct PendingReports {
     /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
@@ -59,16 +60,18 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Subtracts one frame from the count of traffic with home, which direct node-to-node messages must not
-    /// overtake. Used for frames that only manage mailbox connections and have no effect visible to
-    /// guests.
+    /// Excludes one frame from the count of traffic with home. Node-to-node messages must wait for all
+    /// counted frames. They need not wait for frames that only manage mailbox connections, which guests
+    /// cannot observe.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Queues a report to home that a guest has read a message of size `bytes` on mailbox connection
-    /// `end`. Returns when to call [`flush_reports`](Self::flush_reports), or `None` if no further call needs
-    /// scheduling.
+    /// Queues a report telling home that a guest has read a mailbox message. `end` identifies the guest's
+    /// mailbox connection, and `bytes` is the message's size.
+    ///
+    /// Returns the time at which to call [`flush_reports`](Self::flush_reports). Returns `None` if a flush is
+    /// already scheduled, or if the report was sent at once.
     pub(super) fn record_read(
         &self,
         writer: &Writer,
@@ -118,8 +121,8 @@ impl Traffic {
     }
 }
 
-/// Runs `write` without adding its frames to the count of traffic with home, so that node-to-node messages do
-/// not wait for those frames.
+/// Runs `write`, excluding the frames that it sends from the count of traffic with home. Node-to-node
+/// messages wait only for counted frames.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_UNCOUNTED.set(true);
     let written = write();

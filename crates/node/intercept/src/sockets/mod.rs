@@ -33,8 +33,8 @@ use crate::SupervisorState;
 use crate::forwarded::{Call, Reply, ReplyAction};
 use crate::installer::NewDescriptor;
 
-/// Keeps tests that spawn a program from overlapping with tests that expect a closed socket's peer to see the
-/// close. Until `execve`, a child holds all descriptors of the test process open.
+/// A lock that keeps tests from spawning programs while other tests close sockets. Until `execve`, a child
+/// holds all descriptors of the test process open, so a socket's peer would not see the close.
 #[cfg(test)]
 static STARTING: Mutex<()> = Mutex::new(());
 

@@ -371,9 +371,10 @@ struct InstallOptions {
 }
 
 impl ReceiveTarget {
-    /// Writes the messages in home's reply to guest memory and installs their descriptors. Returns what the
-    /// tracer must still do: take `O_PATH` descriptors out of the temporary sockets that carry them, and
-    /// intercept `lseek`.
+    /// Writes the socket messages in home's reply to guest memory, and installs any passed descriptors.
+    ///
+    /// Returns the work left for the tracer. An `O_PATH` descriptor arrives queued on a temporary socket and
+    /// must be extracted. A seekable file needs `lseek` to be intercepted.
     fn put(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -454,8 +455,8 @@ impl ReceiveTarget {
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// Remaining setup of the received descriptors, which the tracer does: taking `O_PATH` descriptors out of
-    /// the temporary sockets that carry them, and intercepting `lseek`.
+    /// The work left for the tracer after a guest has received descriptors. An `O_PATH` descriptor arrives
+    /// queued on a temporary socket and must be extracted. A seekable file needs `lseek` to be intercepted.
     received: afield_trace::Received,
 }
 
@@ -526,8 +527,8 @@ impl Installed<'_> {
     }
 }
 
-/// Closes a descriptor received with `SCM_RIGHTS` that will not be installed in the guest. One held on the
-/// node stays open if the message was only peeked.
+/// Closes a received `SCM_RIGHTS` descriptor instead of installing it in the guest. With `MSG_PEEK`, a
+/// descriptor held on the node stays open, because the message will be received again.
 fn release(supervisor: &SupervisorState, call: &Call, object: &message::Object, how: InstallOptions) {
     match (object.is_placeholder, how.peek) {
         (false, _) => supervisor.close_object(call.pid, object.handle),

@@ -47,8 +47,8 @@ struct OutgoingMessages {
     vector: Option<u64>,
 }
 
-/// An open file or directory that a guest is passing with `SCM_RIGHTS`, and that belongs to a file system
-/// mounted in the sandbox.
+/// A file or directory that a guest is passing with `SCM_RIGHTS`. Unlike a pipe or socket, it belongs to a
+/// file system mounted in the sandbox.
 #[derive(Debug, Clone, Copy)]
 struct File {
     /// Index of this file among the descriptors that the send call passes with `SCM_RIGHTS`.
@@ -65,8 +65,9 @@ struct File {
     has_offset: bool,
 }
 
-/// Guard for the descriptors held on the node, and the files opened by the deputy, for an outgoing
-/// `SCM_RIGHTS` message. Dropping it releases unsent descriptors, which would otherwise keep pipes open.
+/// A guard for the descriptors attached to an outgoing `SCM_RIGHTS` message. Dropping the guard closes the
+/// files that the deputy opened for the message. If the message was not sent, it also closes the node's
+/// duplicates, which would otherwise keep pipes open.
 struct HeldResources {
     supervisor: Arc<SupervisorState>,
     pid: u32,
@@ -237,8 +238,9 @@ impl SyscallSupervisor {
         Ok(())
     }
 
-    /// Determines how to send descriptor `number`, which a guest is passing with `SCM_RIGHTS`. Unless a
-    /// deputy already holds the descriptor open at home, also records it in `letter`.
+    /// Determines how to send descriptor `number`, which a guest is passing with `SCM_RIGHTS`. If the deputy
+    /// has the file open, its handle is enough. Any other descriptor needs more preparation, and is recorded
+    /// in the outgoing messages, `letter`.
     fn object_of(
         &mut self,
         tid: i32,
@@ -361,8 +363,9 @@ fn uses_offset(flags: u64) -> bool {
 /// Link target prefixes in `/proc/PID/fd` that identify node-local objects.
 const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"];
 
-/// Duplicates a guest's descriptor for a node-local object. Files on the sandbox's FUSE root are rejected: a
-/// session that held one could not exit, since closing it is a request to the session itself.
+/// Duplicates a guest's node-local pipe, socket or similar descriptor into this process. FUSE files are
+/// rejected, because this process is their FUSE server. It would hang on exit, waiting for itself to answer
+/// the close.
 fn copy_of(pid: u32, supervisor: &SupervisorState, number: i32) -> Result<OwnedFd, i32> {
     let leader = supervisor.mount.guests.leader_of(pid);
     let leader = leader.ok_or(libc::ESRCH)?;
@@ -606,8 +609,9 @@ fn send_files_to(
     promotion::begin_files(supervisor, call, &files, Box::new(then));
 }
 
-/// Moves the node-local pipes, sockets and similar objects in an `SCM_RIGHTS` message to home, then sends the
-/// message. Passed files that need a shared offset have been moved already.
+/// Sends an `SCM_RIGHTS` message after moving its pipes, sockets and similar objects to home. Until then,
+/// they exist only in the node's kernel. Regular files that need a shared offset must already have been
+/// moved.
 fn promote_and_send(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -678,8 +682,8 @@ fn open_files(
     })
 }
 
-/// If `outcome` shows that a request could not be sent to home, fails the guest's system call with that
-/// errno.
+/// Fails a guest's system call if it could not be forwarded to home. The error in `outcome` holds the call
+/// and the errno.
 fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply: Reply) {
     if let Err(Unsent {
         errno,
@@ -777,8 +781,8 @@ fn handle_send_reply(
     complete_call(supervisor, call, &reply);
 }
 
-/// Asks home to keep a duplicate of each of its open files that one guest passes to another, then lets the
-/// node's kernel execute the send.
+/// Prepares files open at home to be passed between guests over a node-local socket. Home is asked to keep a
+/// duplicate of each file in `objects` for the receiver's deputy. The node's kernel then executes the send.
 fn share(supervisor: &Arc<SupervisorState>, mut call: Call, mut objects: Vec<u64>) -> Result<(), Unsent> {
     let Some(handle) = objects.pop() else {
         complete_call(

@@ -55,8 +55,8 @@ pub struct CreateLookup {
 }
 
 impl CreateLookup {
-    /// Parses a FUSE lookup. Returns `None` unless the guest is in a system call that creates a file and
-    /// fails if the name exists, such as `mkdir`.
+    /// Recognizes a FUSE lookup made during an exclusive create, such as `mkdir`. Returns `None` for other
+    /// requests, and for names that may lead to a mount point.
     pub fn by(shared: &Shared, request: &Request<'_>) -> Option<Self> {
         if request.opcode != Opcode::Lookup || shared.files.mount_points.is_mounter(request.header.pid) {
             return None;
@@ -77,9 +77,11 @@ impl CreateLookup {
         })
     }
 
-    /// Checks on a worker thread whether a FUSE lookup is for the name that the guest is creating
-    /// exclusively. If so, answers `ENOENT` to save a round trip, since home detects an existing name during
-    /// the create. Otherwise serves the lookup normally.
+    /// Handles a FUSE lookup made during an exclusive create, such as `mkdir`.
+    ///
+    /// A worker thread checks whether the lookup is for the name being created. If so, the answer is
+    /// `ENOENT`, which saves a round trip; home still detects an existing name during the create. Other
+    /// lookups are served normally.
     pub fn resolve(self, shared: &Shared, request: &Request<'_>) -> Outcome {
         deferred::defer(shared, request, move |shared| {
             match self.is_created_name(shared) {

@@ -11,30 +11,30 @@ use std::sync::{Arc, Mutex};
 use super::{Outcome, Request, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// The information about guest processes that a deferred FUSE request was waiting for.
+/// The result of inspecting guest processes on behalf of a FUSE request. The request is postponed until a
+/// worker thread has produced this result.
 #[derive(Debug)]
 pub enum Inspection {
-    /// No guest is executing the file that the postponed FUSE request refers to.
+    /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// The guest is not creating the looked-up name exclusively (as with `O_EXCL` or `mkdir`), so the lookup
-    /// cannot be skipped and must go to home.
+    /// The FUSE lookup must go to home as usual. It could be skipped only if the guest were creating that
+    /// name exclusively, as with `O_EXCL` or `mkdir`.
     OrdinaryLookup,
-    /// The text of a guest's `/proc` file, such as `status`, from the node's kernel, to be merged with the
-    /// deputy's file from home. `None` if the guest has exited.
+    /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
+    /// with home's version, which describes the deputy. `None` if the guest has exited.
     NodeText(Option<String>),
 }
 
-/// The results of inspecting guest processes, by the ID of the FUSE request that needs each. A worker thread
-/// stores them here and then retries the request, because the FUSE server thread could deadlock if it
-/// inspected a process itself.
+/// The results of inspecting guest processes, by FUSE request ID. The FUSE server thread could deadlock if it
+/// inspected a process. A worker thread does so instead, stores the result here and retries the request.
 #[derive(Debug, Default)]
 pub struct InspectionResults {
     found: Mutex<HashMap<u64, Inspection>>,
 }
 
 impl InspectionResults {
-    /// Removes and returns the result of the process inspection for which FUSE request `unique` was
-    /// postponed, such as whether a guest is executing the file.
+    /// Removes and returns a worker thread's findings for the postponed FUSE request `unique`. The worker
+    /// inspects guest processes, for example to see whether one is executing the requested file.
     pub fn take(&self, unique: u64) -> Option<Inspection> {
         lock(&self.found).remove(&unique)
     }

@@ -23,14 +23,15 @@ use super::{Request, SPECIAL, lock};
 use crate::facts::FactQuery;
 use crate::session::Shared;
 
-/// The FUSE inodes that stand in for home's devices and FIFOs while guests open or use them. Each `open` gets
-/// its own inode, which corresponds to one open file description at home.
+/// The table of proxy inodes for home's devices and FIFOs. A proxy looks like a regular file, so the node's
+/// kernel passes its operations to FUSE. Each `open` gets its own proxy, which corresponds to one open file
+/// description at home.
 #[derive(Debug, Default)]
 pub struct SpecialFiles {
     nodes: Mutex<Nodes>,
-    /// The inode ID of the directory, normally `/dev`, in which [`TERMINAL`] names the controlling terminal
-    /// device. Set only if all users may access the device, and cleared when home reports a change to the
-    /// directory.
+    /// The inode ID of the directory holding the controlling terminal device, normally `/dev`. The device's
+    /// name there is [`TERMINAL`]. The ID is set only if all users may access the device, and is cleared when
+    /// home reports a change to the directory.
     terminals: Mutex<Option<u64>>,
 }
 
@@ -68,7 +69,7 @@ impl SpecialFiles {
         own
     }
 
-    /// Returns home's inode ID for the FIFO or device that the regular-file inode `own` stands in for.
+    /// Returns home's inode ID for the FIFO or device behind the proxy inode `own`.
     pub fn node(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own).map(|opened| opened.node)
     }
@@ -120,11 +121,11 @@ pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
 }
 
-/// Rewrites home's FUSE lookup reply for a special file, such as a FIFO or device, so that the kernel does
-/// not cache it. If the guest is opening the file, also presents it as a regular file, so that the `open`
-/// goes through FUSE to home.
+/// Adjusts home's FUSE lookup reply for a special file, such as a FIFO or device.
 ///
-/// `directory` is the parent directory if the name looked up was `tty`.
+/// The reply is made uncacheable. If the guest is opening the file, the type is also changed to a regular
+/// file, so that the `open` goes through FUSE to home. `directory` is the parent directory if the name looked
+/// up was `tty`.
 pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: &mut EntryReply) {
     const FOR_ALL: u32 = 0o666;
     let (major, minor) = TERMINAL_DEVICE;
@@ -175,8 +176,8 @@ pub fn tty_lookup_directory(request: &Request<'_>) -> Option<u64> {
     is_sought.then_some(request.header.node)
 }
 
-/// Returns whether a request looks up `/dev/tty` in order to open it, for a guest known to have no
-/// controlling terminal.
+/// Returns whether a FUSE lookup belongs to an open of `/dev/tty` that must fail. That is the case if home
+/// has already reported that the guest has no controlling terminal.
 pub fn has_no_terminal(shared: &Shared, request: &Request<'_>, caller: Option<(i32, u32)>) -> bool {
     const PLAIN: i32 = libc::O_ACCMODE | libc::O_NONBLOCK | libc::O_NOCTTY | libc::O_CLOEXEC;
     let Some(directory) = tty_lookup_directory(request) else {

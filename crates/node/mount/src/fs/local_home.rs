@@ -26,8 +26,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, TRANSFER_BYTES_MAX, lock};
 
-/// Number of sequential reads after which the node asks a home on the same machine for the file's descriptor,
-/// in order to read it directly.
+/// Number of sequential reads after which the node asks home for a file's descriptor. The node can then read
+/// the file directly. This works only if both are on the same machine.
 const READS: u32 = 8;
 
 /// Minimum size of a read that counts as sequential.
@@ -39,12 +39,12 @@ const FILES_MAX: usize = 64;
 /// Maximum number of open files whose reads are tracked to detect sequential access.
 const FOLLOWED_MAX: usize = 1024;
 
-/// Maximum number of socket descriptors, passed by a home on the same machine, that wait to be matched with
-/// guests' sockets. Further ones are closed.
+/// Maximum number of socket descriptors received from home but not yet matched to guests' sockets. Further
+/// ones are closed. Home passes descriptors only to a node on the same machine.
 const CONNECTIONS_MAX: usize = 4096;
 
-/// A guest socket's handle, and the descriptor for that socket which a home on the same machine has passed to
-/// the node.
+/// The handle of a guest's socket, with a descriptor for that socket. Home passes such descriptors to a node
+/// on the same machine.
 pub type Connection = (u64, OwnedFd);
 
 /// The file and socket descriptors that home has passed to a node on the same machine, so that the node can
@@ -130,8 +130,8 @@ impl LocalHome {
         }
     }
 
-    /// Removes and returns the socket descriptors that a home on the same machine has passed to the node
-    /// since the last call.
+    /// Removes and returns the socket descriptors received from home since the last call. Home can pass
+    /// descriptors only if it is on the same machine as the node.
     pub fn connections(&self) -> Vec<Connection> {
         let Some(state) = &self.state else {
             return Vec::new();
@@ -141,8 +141,9 @@ impl LocalHome {
         std::mem::take(&mut state.connections)
     }
 
-    /// Tracks a file read that is about to be sent to home with a shared memory buffer. If access is
-    /// sequential, flags it so that home also passes the file's descriptor.
+    /// Checks whether a FUSE read continues a sequential scan of a file. After enough such reads, flags
+    /// `request` so that home passes the file's descriptor to the node. Call before sending home a read that
+    /// uses a shared memory buffer.
     pub fn follow(&self, request: &mut Request<'_>) {
         let Some(state) = &self.state else { return };
         let RequestHeader { unique, node, .. } = request.header;
@@ -175,8 +176,9 @@ impl LocalHome {
         state.asked.insert(unique, asked);
     }
 
-    /// Handles the reply to a read that also asked a home on the same machine for the file's descriptor. If
-    /// the descriptor arrived, keeps it for later direct reads. `reply` is `None` if the read failed.
+    /// Handles home's reply to a read that also requested the file's descriptor. Home can pass descriptors if
+    /// it is on the same machine. The node keeps the descriptor in order to read the file directly. `reply`
+    /// is `None` if the read failed.
     pub fn answered(&self, unique: u64, reply: Option<&SharedReadReply>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -202,8 +204,8 @@ impl LocalHome {
         }
     }
 
-    /// Stops tracking reads of a file that home is about to close, and closes any duplicate descriptor that
-    /// home passed to the node for direct reading.
+    /// Drops the direct-read state of a file that home is about to close. If home passed the node a
+    /// descriptor for the file, that descriptor is closed.
     pub fn closed(&self, handle: u64) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -214,8 +216,8 @@ impl LocalHome {
         }
     }
 
-    /// Stops reading inode `node` directly because it has changed, by closing the descriptors for it that a
-    /// home on the same machine has passed. `None` means all inodes.
+    /// Stops direct reads of inode `node`, because the file has changed. The node closes the descriptors that
+    /// home passed to it for that file. `None` means all inodes.
     pub fn changed(&self, node: Option<u64>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -226,17 +228,17 @@ impl LocalHome {
         }
     }
 
-    /// Returns whether a home on the same machine has passed the node any file's descriptor for direct
-    /// reading.
+    /// Returns whether the node has any of home's files open for direct reading. This is possible only if
+    /// both are on the same machine.
     pub fn has_files(&self) -> bool {
         self.state
             .as_ref()
             .is_some_and(|state| !lock(state).files.is_empty())
     }
 
-    /// Serves a read directly from a descriptor that a home on the same machine has passed to the node,
-    /// unless that would block. Passes the complete FUSE reply to `reply`. Returns whether the read was
-    /// served.
+    /// Tries to serve a FUSE read directly from home's file, without blocking. This requires the file's
+    /// descriptor, which home can pass to a node on the same machine. On success, calls `reply` with the
+    /// complete FUSE reply and returns true.
     pub fn read(&self, request: &Request<'_>, reply: impl FnOnce(&[u8])) -> bool {
         let (Some(state), Ok(read)) = (&self.state, request.record::<ReadRequest>()) else {
             return false;

@@ -44,8 +44,8 @@ pub struct MappingBarrier {
 struct Held {
     /// The raw FUSE requests that wait for dirty mapped pages to be sent home, in order of arrival.
     requests: Vec<Vec<u8>>,
-    /// The IDs of the FUSE requests delayed until dirty mapped pages are sent home, including those about to
-    /// be served.
+    /// The IDs of the FUSE requests that wait for writeback of mapped pages. This includes requests already
+    /// taken from `requests` but not yet served.
     uniques: HashSet<u64>,
     /// The thread that flushes dirty mapped pages and then serves the delayed requests is running.
     is_served: bool,
@@ -148,9 +148,9 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     }
 }
 
-/// Starts tracking dirty pages because guest `pid` is creating a writable `MAP_SHARED` mapping. `object`
-/// identifies the open file if the guest got its descriptor from a process at home rather than opening it by
-/// path.
+/// Starts tracking dirty pages for a new writable `MAP_SHARED` mapping of guest `pid`. If the guest got the
+/// descriptor from a process at home, `object` is the open file's handle. If the guest opened the file by
+/// path, `object` is `None`.
 pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     let mapped = &shared.files.mapped;
     if let Some(handle) = object {

@@ -269,11 +269,11 @@ pub struct Files {
     /// The part of the FUSE server that serves descriptors held open at home, such as sockets and inherited
     /// files.
     pub handles: handles::Handles,
-    /// The proxy inodes through which guests open devices and FIFOs at home. They appear as regular files, so
-    /// that the node's kernel does not open the device or FIFO itself.
+    /// The proxy inodes for home's devices and FIFOs. Each looks like a regular file, because the node's
+    /// kernel would open a real device or FIFO locally instead of asking the FUSE server.
     pub special: dev::SpecialFiles,
-    /// Information about guests that deferred FUSE requests need. A worker thread gathers it, because the
-    /// FUSE server's thread could deadlock by inspecting a process that is in `execve`.
+    /// Information about guests, gathered by a worker thread for deferred FUSE requests. The FUSE server's
+    /// thread cannot gather it: inspecting a process that is in `execve` could deadlock.
     pub inspections: deferred::InspectionResults,
     /// The part of the FUSE server that serves process-specific `/proc` entries, such as `/proc/self`.
     pub proc: proc::Proc,
@@ -375,7 +375,8 @@ impl Files {
         }
     }
 
-    /// If inode `node` stands for a socket, pipe or file held open at home, returns the ID of that open file.
+    /// Returns the ID of the open file at home that inode `node` represents. Guests reach home's open
+    /// sockets, pipes and files through proxy inodes; any other inode yields `None`.
     pub fn object_of(&self, node: u64) -> Option<u64> {
         if node & HANDLE != 0 {
             Some(node & !HANDLE)
@@ -384,8 +385,8 @@ impl Files {
         }
     }
 
-    /// Stops tracking the dirty pages of inode `node`, once no open file allows a shared writable mapping of
-    /// it.
+    /// Stops tracking the dirty pages of inode `node`. Called when guests can no longer have a shared
+    /// writable mapping of the file.
     fn unmapped(&self, node: u64) {
         self.handles.mapped.end(node);
         if !self.mapped.is_active() {
@@ -397,8 +398,8 @@ impl Files {
         }
     }
 
-    /// If the pending FUSE request `unique` only reads or writes back pages of a memory-mapped file, returns
-    /// that file's inode ID.
+    /// Returns the inode whose mapped pages the pending FUSE request `unique` reads or writes back. Returns
+    /// `None` for other requests, and for files that are not accessed through a descriptor held at home.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),
@@ -434,8 +435,8 @@ impl Files {
         }
     }
 
-    /// Unblocks guest `pid`, which is being killed, by answering `EINTR` to its pending FUSE requests on
-    /// descriptors held open at home.
+    /// Unblocks guest `pid` so that it can be killed. Answers `EINTR` to the guest's pending FUSE requests on
+    /// descriptors held at home, such as sockets.
     pub fn end_requests_of(&self, pid: u32) {
         let ended: Vec<u64> = {
             let mut pending = lock(&self.pending);
@@ -455,11 +456,11 @@ impl Files {
         }
     }
 
-    /// Handles home's reply to a FUSE request. Returns the file cache invalidations that the caller must
-    /// apply before processing any later message from home.
+    /// Handles home's reply to a FUSE request, and returns the resulting file cache invalidations. The caller
+    /// must apply them before it processes the next message from home.
     ///
-    /// `passing` is true if an earlier cache invalidation is still in progress. In that case, the guest
-    /// thread that made the FUSE request is stopped before it returns to user mode.
+    /// `passing` is true if an earlier invalidation is still in progress. The requesting guest thread could
+    /// then see stale data, so it is stopped before it returns to user mode.
     pub fn home_replied(
         &self,
         shared: &Arc<Shared>,
@@ -551,8 +552,8 @@ impl Files {
         }
     }
 
-    /// Completes the FUSE request `unique` with the result of the deputy's I/O on a socket, pipe or file held
-    /// open at home. Does nothing if the guest that made the request has been killed.
+    /// Completes the FUSE request `unique` with the deputy's result. Used for I/O on a socket, pipe or file
+    /// that is held open at home. Does nothing if the requesting guest has been killed.
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         let lease = shared.take_lease(unique | FILE_ID);
@@ -675,8 +676,8 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Serves a FUSE request that was deferred until a worker thread had gathered information about a guest.
-/// Holds the `reading` lock meanwhile, to keep FUSE requests in order.
+/// Serves a deferred FUSE request. Called after a worker thread has gathered the necessary information about
+/// a guest. Holds the `reading` lock, to keep FUSE requests in order.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);
@@ -727,8 +728,8 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
     }
 }
 
-/// Returns whether a FUSE `copy_file_range` request involves an inode outside home's file tree, such as the
-/// proxy inode for an inherited descriptor.
+/// Returns whether a FUSE `copy_file_range` has its source or destination outside home's file tree. For
+/// example, an inherited descriptor is represented by an inode that exists only on the node.
 fn copies_own(request: &Request<'_>) -> Result<bool, i32> {
     let copy: CopyRangeRequest = request.record()?;
     Ok((request.header.node | copy.node_out) & RESERVED_BITS != 0)

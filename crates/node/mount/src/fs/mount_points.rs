@@ -1,8 +1,11 @@
 //! Helps the sandbox's init process mount home's file systems over separate FUSE connections.
 //!
-//! Init first resolves a mount point's path through the existing mounts, which yields an inode ID. To reach
-//! the same inode over another FUSE connection, init looks that ID up in a directory that only it can see.
-//! This directory is `/.afield` on the first connection, and the root on the others.
+//! Init needs to reach the same directory of home over two connections. It first resolves the directory's
+//! path through the existing mounts, which yields an inode ID `N`. It then looks up the synthetic name
+//! `place-N` over the other connection.
+//!
+//! These names are hidden from guests. They are in `/.afield` on the first connection, and in the root
+//! directory on the others.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -23,18 +26,18 @@ use crate::session::Shared;
 /// The IDs that the node's kernel has assigned to the mounts of home's file systems.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct MountIds {
-    /// The mount IDs of all mounts of home's file systems.
+    /// The mount IDs that home's file systems have in the node's kernel.
     pub mounts: Vec<u64>,
     /// Device numbers (`st_dev`) of the FUSE connections.
     pub devices: Vec<u64>,
 }
 
-/// The pid, inside the sandbox, of the helper that init forks to resolve mount points whose lookup may block
-/// indefinitely.
+/// The pid of the mount helper process inside the sandbox. The sandbox's init forks this helper because
+/// looking up a mount point may block indefinitely.
 pub const MOUNT_HELPER: u32 = 2;
 
-/// Prefix of the synthetic file names by which the sandbox's init process looks up mount points: `place-N`
-/// resolves to the inode with ID `N`.
+/// Prefix of the synthetic file name `place-N`, which resolves to the inode with ID `N`. The sandbox's init
+/// process looks up mount points by these names.
 pub const PLACE_PREFIX: &str = "place-";
 
 /// Maximum number of directory entries recorded while the sandbox's init resolves mount points. No sandbox's
@@ -44,8 +47,8 @@ const PLACES_MAX: usize = 1 << 16;
 /// A directory's inode ID and a name in that directory.
 type Entry = (u64, Box<[u8]>);
 
-/// The mount points of home's file systems that the sandbox's init process has resolved, and the resulting
-/// mounts.
+/// Tracks where home's file systems are mounted in the sandbox. Holds the mount points, the directory entries
+/// that lead to them, and the resulting mount IDs.
 #[derive(Debug, Default)]
 pub struct MountPoints {
     /// The directory entries that the sandbox's init has looked up while resolving mount points, by inode.
@@ -53,8 +56,8 @@ pub struct MountPoints {
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
-    /// Whether the latest attempt to mount home's file systems in the sandbox has finished. If so, the mount
-    /// IDs in `made` are current.
+    /// Whether the sandbox has finished mounting home's file systems, successfully or not. Cleared whenever
+    /// mounting starts again; while it is set, the mount IDs in `made` are current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
@@ -77,7 +80,8 @@ impl MountPoints {
         self.was_made.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether `connections` FUSE connections are enough to give each of home's file systems its own.
+    /// Returns whether each of home's file systems can have its own FUSE connection. `connections` is the
+    /// number of connections available.
     pub fn have_own_connections(&self, connections: usize) -> bool {
         lock(&self.points)
             .iter()
@@ -142,9 +146,10 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox. Such a request
-    /// either looks up a mount point by its synthetic name `place-N`, or targets the root directory of a FUSE
-    /// connection other than the first.
+    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox.
+    ///
+    /// This covers lookups of `place-N`, the synthetic name of a mount point. It also covers requests on the
+    /// root directory of any FUSE connection but the first; those directories exist only for such lookups.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,
@@ -166,15 +171,15 @@ impl MountPoints {
         }
     }
 
-    /// Returns the parent directory and name under which the sandbox's init process looked up inode `node`
-    /// during mount setup. Returns `None` if the kernel served that lookup from its cache.
+    /// Returns the parent directory and name of inode `node`, as recorded during mount setup. Returns `None`
+    /// if the FUSE server saw no lookup of the inode, as when the kernel had the dentry cached.
     fn find(&self, node: u64) -> Option<Entry> {
         lock(&self.found).get(&node).cloned()
     }
 }
 
-/// Rewrites a FUSE lookup of `place-N`, where `N` is a mount point's inode ID, into a lookup of that inode's
-/// real directory and name.
+/// Rewrites a FUSE lookup of `place-N` to use the real parent directory and name. `place-N` is a synthetic
+/// name, unknown to home, for the mount point with inode ID `N`.
 fn rewrite_lookup(shared: &Shared, request: &Request<'_>) -> Result<Vec<u8>, i32> {
     let node: u64 = std::str::from_utf8(request.name()?)
         .ok()

@@ -17,8 +17,8 @@ use super::{Request, lock};
 
 const PAGE_BYTES: usize = 4096;
 
-/// Maximum number of page copies (64 MiB) kept to detect which bytes of mapped files guests have modified.
-/// Pages without a copy are written back whole.
+/// Maximum number of page snapshots (64 MiB in total). Writeback compares a mapped page with its snapshot to
+/// find the modified bytes; a page without a snapshot is written back whole.
 const PAGES_MAX: usize = 16 << 10;
 
 /// Maximum number of separate byte ranges sent home in the writeback of one mapped page. Beyond this, ranges
@@ -57,9 +57,10 @@ pub struct PageSnapshots {
 }
 
 impl PageSnapshots {
-    /// Starts saving copies of the pages of the inodes `nodes`, to detect guests' stores through memory
-    /// mappings. Returns the newly added inodes, whose pages the kernel must read again so that they get
-    /// copied.
+    /// Enables page snapshots for the inodes `nodes`, to detect guests' stores through `mmap`.
+    ///
+    /// Returns the inodes that were not yet enabled. A snapshot is taken when the kernel reads a page, so the
+    /// kernel must reread the pages of these inodes.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);
@@ -68,8 +69,8 @@ impl PageSnapshots {
         new
     }
 
-    /// Frees the page copies kept to detect guests' stores to inode `node`, once the file can no longer be
-    /// memory-mapped for writing.
+    /// Frees the page snapshots of inode `node`. They serve to detect stores through `mmap`, so they are
+    /// useless once the file can no longer be mapped for writing.
     pub fn end(&self, node: u64) {
         let mut state = lock(&self.state);
         if let Some(pages) = state.files.remove(&node) {
@@ -77,15 +78,15 @@ impl PageSnapshots {
         }
     }
 
-    /// Returns whether copies of the pages of inode `node` are kept to detect guests' stores through memory
-    /// mappings.
+    /// Returns whether page snapshots are enabled for inode `node`. Comparing a page with its snapshot
+    /// reveals guests' stores through `mmap`.
     pub fn has(&self, node: u64) -> bool {
         lock(&self.state).files.contains_key(&node)
     }
 
-    /// If a FUSE read fills the page cache of a file that is monitored for stores through `mmap`, returns the
-    /// inode and byte range. The data read must then be copied, so that later stores can be detected by
-    /// comparison.
+    /// Returns the inode and byte range of a FUSE read whose data needs a snapshot. Snapshots are used to
+    /// detect later stores through `mmap`. Returns `None` if the read bypasses the page cache or snapshots
+    /// are not enabled for the file.
     pub fn filling(&self, request: &Request<'_>) -> Option<PageFill> {
         if request.opcode != Opcode::Read || !self.has(request.header.node) {
             return None;
@@ -100,8 +101,9 @@ impl PageSnapshots {
         (read_flags & READ_LOCK_OWNER == 0).then(|| PageFill::new(request.header.node, offset, size as usize))
     }
 
-    /// Saves a copy of the pages that the kernel reads for a mapped file, so that writeback can tell which
-    /// bytes guests have modified. Bytes beyond the end of the file are zero.
+    /// Takes a snapshot of file pages as the kernel reads them into its page cache. Writeback later compares
+    /// each page with its snapshot to find the bytes modified through `mmap`. Bytes beyond the end of the
+    /// file are recorded as zero.
     pub fn filled(&self, PageFill { node, offset, size }: PageFill, data: &[u8]) {
         let state = &mut *lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
@@ -122,8 +124,9 @@ impl PageSnapshots {
         }
     }
 
-    /// Applies a guest's `write` to the page copies that are kept to detect stores through `mmap`. The page
-    /// cache and home both get the written data already, so it must not later be mistaken for such a store.
+    /// Updates a file's page snapshots with the data of a guest's `write`. Otherwise the page cache would
+    /// differ from the snapshots, and writeback would mistake the data for a store through `mmap` and send it
+    /// home again.
     pub fn written(&self, node: u64, offset: u64, data: &[u8]) {
         let mut state = lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {
@@ -136,8 +139,10 @@ impl PageSnapshots {
         }
     }
 
-    /// Compares `data`, which the kernel is writing back from mapped pages, with the saved copies of those
-    /// pages, and updates the copies. Returns the ranges of `data` that differ or have no copy.
+    /// Returns the ranges of `data` that guests have modified through `mmap`.
+    ///
+    /// `data` holds pages that the kernel is writing back. Each page is compared with its earlier snapshot,
+    /// and the snapshot is then updated. A page without a snapshot counts as entirely modified.
     pub fn modified_ranges(&self, node: u64, offset: u64, data: &[u8]) -> Vec<Range<usize>> {
         let mut state = lock(&self.state);
         let mut pages = state.files.get_mut(&node);

@@ -29,7 +29,8 @@ impl GuestPath {
         self.bytes.split_at(slash.map_or(0, |slash| slash + 1))
     }
 
-    /// Returns the inode of the last component's parent directory, if cached entries resolve it.
+    /// Returns the inode of this path's parent directory, using only cached directory entries. Returns `None`
+    /// if only home can resolve the path.
     pub fn directory(&self, shared: &Shared, tid: i32) -> Option<u64> {
         let (way, _) = self.split();
         // Only home can resolve paths for a process with a different root directory.

@@ -1,9 +1,12 @@
-//! Receives prefetched replies from home and uses them to answer the kernel's requests.
+//! Answers FUSE requests with prefetched replies, which home sends before the kernel asks.
 //!
 //! At most 16 Ki replies and 16 MiB are cached, for 30 seconds. They pass through the same code as ordinary
-//! replies, in link order. Prefetched replies that were queued during an invalidation are discarded: ordinary
-//! replies have overtaken them, so a guest may have created a name that they report as missing. Once a guest
-//! writes to a file without waiting for home, prefetched replies about it are rejected until the kernel
+//! replies, in the order sent.
+//!
+//! A prefetched reply is discarded if it was queued during a cache invalidation. Ordinary replies have
+//! overtaken it, so it may report a file as missing that a guest has since created.
+//!
+//! After an asynchronous write to a file, prefetched replies about that file are rejected until the kernel
 //! forgets the inode.
 
 use std::sync::Arc;
@@ -95,8 +98,10 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates and returns a prefetched FUSE reply from home. Also returns the inode reference or open file, if
-/// any, that home holds for this reply and must release if no guest uses the reply.
+/// Validates a FUSE reply that home sent before the kernel asked for it.
+///
+/// Returns the reply and the resource that it pins at home: an inode reference, an open file or nothing. The
+/// resource must be released if no guest uses the reply.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -174,8 +179,10 @@ fn checked(
     }
 }
 
-/// Immediately caches `encoded`, the file data or hashes that home sent with a prefetched FUSE `OPEN` reply.
-/// Appends the accompanying metadata, without the data or hashes, to the reply's `body`.
+/// Caches the file data or hashes that home attached to a prefetched FUSE `OPEN` reply.
+///
+/// `encoded` is the attachment. Only its metadata is appended to the reply's `body`, because the rest goes
+/// into the cache immediately.
 fn register_contents(
     shared: &Shared,
     node: u64,
@@ -196,8 +203,10 @@ fn register_contents(
     Ok(())
 }
 
-/// Asks home to drop the inode references and close the files that it holds for prefetched replies that no
-/// guest used. Must not be called by a thread that is delivering messages from home.
+/// Asks home to release the resources of unused prefetched FUSE replies. Each such reply may pin an inode
+/// reference or an open file at home.
+///
+/// Must not be called by a thread that is delivering messages from home.
 pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     let mut forgets = Vec::new();
     let mut closings = Vec::new();
@@ -226,8 +235,10 @@ pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     home::send_forgets(shared, &forgets);
 }
 
-/// Asks home to release the inode references and file handles that it holds for unused prefetched FUSE
-/// replies. A worker thread does the sending, so this is safe to call while handling a message from home.
+/// Asks home, from a worker thread, to release the resources of unused prefetched FUSE replies. Each such
+/// reply may pin an inode reference or an open file at home.
+///
+/// Safe to call while handling a message from home.
 pub fn release_later(shared: &Shared, back: Vec<HomeResource>) {
     if back.iter().any(|brought| *brought != HomeResource::Nothing) {
         shared.with_memory(Box::new(|shared| release(shared, back)));

@@ -31,7 +31,8 @@ use crate::leases::SharedBuffer;
 /// them.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
 
-/// Home's time-limited permission to use write-behind for a file is renewed when less than this time remains.
+/// Remaining time below which a file's write-behind lease is renewed. The lease is home's permission to let
+/// writes return before home has executed them.
 const LEASE_RENEW_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Maximum number of written bytes that home has not confirmed.
@@ -84,16 +85,16 @@ pub enum CloseMode {
     Settled,
 }
 
-/// Records how many asynchronous file writes were sent to home before a FUSE request such as `FSYNC`. Home's
-/// reply to that request proves that all those writes have been executed.
+/// The position of a synchronous FUSE request, such as `FSYNC`, among the asynchronous file writes. Home's
+/// reply to the request confirms all writes that were sent before it.
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
-    /// Whether this FUSE request also asks home to extend the period in which the node may write to the file
-    /// asynchronously.
+    /// Whether the FUSE request asks home to renew the file's write-behind lease. The lease lets guests'
+    /// writes return without waiting for home.
     asks: bool,
-    /// Number of asynchronous file writes sent to home before this FUSE request, such as an `FSYNC`. Home's
-    /// reply to the request acknowledges all those writes.
+    /// Number of asynchronous file writes sent before this synchronous FUSE request. Home's reply confirms
+    /// them all.
     through: u64,
 }
 
@@ -113,8 +114,7 @@ struct State {
     /// The writes that were reported to guests as complete but that home has not yet acknowledged, in the
     /// order sent.
     sent: VecDeque<UnconfirmedWrite>,
-    /// Maps the FUSE request ID of each asynchronous write that home has not acknowledged to its position in
-    /// the sending order.
+    /// The sequence numbers of unacknowledged asynchronous writes to home, by FUSE request ID.
     sequence_numbers: HashMap<u64, u64>,
     /// Total size in bytes of the asynchronous writes that home has not yet acknowledged.
     sent_bytes: usize,
@@ -137,8 +137,8 @@ struct File {
     /// Home has been asked to extend its permission to use write-behind for this file, and has not replied
     /// yet.
     is_renewing: bool,
-    /// The inode's count of failed writes when a write error was last reported through this open file. A
-    /// higher count means that there is a new error to report.
+    /// Number of the inode's failed writes that this open file no longer needs to report. If the inode's
+    /// failure count is higher, a write error is pending.
     reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
@@ -150,8 +150,8 @@ struct Inode {
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// The total number of asynchronous writes, to any file, that home must have acknowledged for none to be
-    /// outstanding on this inode.
+    /// One more than the sequence number of this inode's latest asynchronous write. Writes are numbered
+    /// across all files. Once home has acknowledged this many, the inode has none outstanding.
     last: u64,
     /// Number of failed writes to the inode.
     failures: u64,
@@ -255,9 +255,11 @@ impl State {
 }
 
 impl WriteBehind {
-    /// Registers a file that a guest has opened for writing. If `may` is true, then for a limited time the
-    /// guest's writes may return before home has executed them. `is_mappable` means that the file is open
-    /// read-write, which allows shared writable mappings.
+    /// Registers a file that a guest has opened for writing.
+    ///
+    /// `may` is true if home permits write-behind: for a limited time, writes can return before home has
+    /// executed them. `is_mappable` is true if the file is open read-write, which allows shared writable
+    /// mappings.
     pub fn opened(&self, handle: u64, node: u64, may: bool, is_mappable: bool, now: Instant) {
         let mut state = lock(&self.state);
         state.mappable += usize::from(is_mappable);
@@ -388,9 +390,10 @@ impl WriteBehind {
         ))))
     }
 
-    /// Makes a FUSE `SETATTR` request asynchronous if home currently permits write-behind for the file. The
-    /// request must be certain to succeed. Returns true if the guest can be answered without waiting for
-    /// home.
+    /// Tries to make a FUSE `SETATTR` asynchronous. Returns true if the guest can be answered without waiting
+    /// for home. This requires that home currently permits write-behind for the file.
+    ///
+    /// Call this only for an attribute change that is certain to succeed.
     pub fn set(&self, request: &mut Request<'_>, now: Instant) -> bool {
         let node = request.header.node;
         let mut state = lock(&self.state);
@@ -417,8 +420,8 @@ impl WriteBehind {
         true
     }
 
-    /// Records how many asynchronous writes have been sent to home, just before a `FLUSH` or `fsync` of the
-    /// file `handle` is sent. The reply will confirm that home has executed them all.
+    /// Returns the current position in the sequence of asynchronous writes to home. Call this just before
+    /// sending a `FLUSH` or `FSYNC` for `handle`; home's reply then confirms all writes up to that position.
     pub fn sync_point(&self, handle: u64) -> SyncPoint {
         SyncPoint {
             handle,
@@ -429,9 +432,9 @@ impl WriteBehind {
 
     /// Decides whether a guest's `close` must wait for home.
     ///
-    /// The `close` can return at once if no write error is pending and home has permitted write-behind for
-    /// the file. Home permits that only on file systems that report nothing on close. If the permission has
-    /// expired, all writes to the file must also have been acknowledged.
+    /// It must wait if a write error is pending, or if the file has no write-behind lease. Home grants these
+    /// leases only on file systems that report nothing on close. With an expired lease, the `close` also
+    /// waits if any write to the file is unacknowledged.
     pub fn closing(&self, handle: u64, now: Instant) -> CloseMode {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
@@ -463,8 +466,9 @@ impl WriteBehind {
         lock(&self.state).sent.iter().any(|sent| sent.node == node)
     }
 
-    /// Handles home's reply to a FUSE `FLUSH` or `FSYNC`. If that request succeeded but an earlier
-    /// asynchronous write to the file failed, returns the write's errno for reporting to the guest.
+    /// Handles home's reply to a FUSE `FLUSH` or `FSYNC`. Returns the errno of an earlier failed write to the
+    /// file, so that the guest learns of the failure. Returns `None` if there is none, or if the reply is
+    /// itself an error.
     pub fn settled(&self, settling: SyncPoint, error: i32) -> Option<i32> {
         let mut state = lock(&self.state);
         state.confirm(settling.through);
@@ -475,8 +479,8 @@ impl WriteBehind {
         }
     }
 
-    /// Handles home's reply to a FUSE `FLUSH` by marking all earlier asynchronous writes as executed. The
-    /// guest's `close` has already returned, so any write error is left for the next system call on the file.
+    /// Handles home's reply to an asynchronous FUSE `FLUSH`, which confirms all earlier writes. The guest's
+    /// `close` has already returned, so any write error is left for the next system call on the file.
     pub fn confirmed(&self, settling: SyncPoint) {
         lock(&self.state).confirm(settling.through);
     }

@@ -285,12 +285,12 @@ pub mod open_reply_flag {
     /// Home has created the file and [taken an exclusive `flock`](super::CREATE_LOCKED) on it, as the node
     /// requested. This afield extension is hidden from the kernel.
     pub const LOCKED: u32 = 1 << 30;
-    /// Home allows the node to [store the new file's data locally](super::write_flag::RETAINED) instead of
-    /// sending it home, because the file is in the job's private `/tmp`. This afield extension is hidden from
-    /// the kernel.
+    /// The node may [store the new file's data locally](super::write_flag::RETAINED) instead of sending it
+    /// home. Home sets this flag for files in the job's private `/tmp`. It is an afield extension, hidden
+    /// from the kernel.
     pub const RETAIN: u32 = 1 << 29;
-    /// Home allows the node to keep the data that this session's guests write in its disk cache of file
-    /// contents. This afield extension is hidden from the kernel.
+    /// The node may copy guests' writes to this file into its disk cache. Home sets this flag, which is an
+    /// afield extension and is hidden from the kernel.
     pub const STORE_WRITES: u32 = 1 << 24;
 }
 
@@ -358,9 +358,11 @@ pub const LOCK_ASYNC: u32 = 1 << 30;
 /// directory, it becomes the caller's working directory.
 pub const ACCESS_CHDIR: u32 = 1 << 31;
 
-/// FUSE `ACCESS` mask bit, set with [`ACCESS_CHDIR`] when a new job enters its initial working directory. The
-/// deputy is already in that directory, so home checks no permissions, as in a native run, and sends no
-/// reply.
+/// FUSE `ACCESS` mask bit that marks a new job's `chdir` into its initial working directory. It is set
+/// together with [`ACCESS_CHDIR`].
+///
+/// The deputy is already in that directory, and a native process would simply inherit it. Home therefore
+/// checks no permissions and sends no reply.
 pub const ACCESS_JOB_START: u32 = 1 << 30;
 
 /// Bits of [`WriteRequest::write_flags`].
@@ -385,8 +387,11 @@ pub mod write_flag {
     /// The node keeps the data of this write to a temporary file on its own disk. Home receives no data, and
     /// only updates the file's size and modification time.
     pub const RETAINED: u32 = 1 << 28;
-    /// The write uploads part of a temporary file that was so far [stored only on the node](RETAINED), and
-    /// has no file handle. An empty write ends the upload; home replies only to that one.
+    /// The write uploads part of a temporary file to home. Until now, the file's data was [stored only on the
+    /// node](RETAINED).
+    ///
+    /// These writes carry no file handle. An empty write ends the upload, and is the only one that home
+    /// answers.
     pub const SPILL: u32 = 1 << 27;
 }
 
@@ -405,8 +410,9 @@ pub const READ_SHARED: u32 = 1 << 31;
 /// to ask for the file's descriptor, so that it can read the file directly. Home may refuse.
 pub const READ_HAND_OVER: u32 = 1 << 30;
 
-/// Bit of [`ReadRequest::read_flags`] that makes a read conditional: the node appends the hash of the data
-/// that it expects. If the file's data has that hash, home replies with [`READ_MATCHES`] instead of the data.
+/// Bit of [`ReadRequest::read_flags`] that asks home for the data only if the node's copy differs. The node
+/// appends the hash of its copy to the request. If the hash matches, home replies with [`READ_MATCHES`]
+/// instead of the data.
 pub const READ_IF_DIFFERENT: u32 = 1 << 29;
 
 /// The error number with which home answers a [`READ_IF_DIFFERENT`] read if the node already has the right
@@ -505,9 +511,9 @@ pub const EXPIRE_ONLY: u32 = 1 << 0;
 /// Flag that `execve` adds to an open file's flags when it opens a program (`__FMODE_EXEC`).
 pub const OPEN_FOR_EXECUTION: u32 = 0x20;
 
-/// Bit of an [`OpenRequest`]'s `open_flags` that the node sets when the guest's `open` has already returned.
-/// Home must open the file before handling any later FUSE request, and attaches no file data or hashes to its
-/// reply.
+/// Bit of an [`OpenRequest`]'s `open_flags`: the node has already reported the `open` as successful. Home
+/// must therefore open the file before handling any later FUSE request. It attaches no file data or hashes to
+/// its reply.
 pub const OPEN_ASYNC: u32 = 1 << 31;
 
 /// Bit of an [`OpenRequest`]'s `open_flags` that the node sets when it already has the hashes of the file's

@@ -317,8 +317,8 @@ records! {
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// If `write_flag::SHARED` is set, where the data to write is in the memory shared by the node and
-        /// home. In the kernel's struct this field is zero padding.
+        /// Offset of the write's data in the memory shared by the node and home. Valid only if
+        /// `write_flag::SHARED` is set. In the kernel's struct, this field is zero padding.
         shared_offset: u32,
     }
 

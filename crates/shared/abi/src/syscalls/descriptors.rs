@@ -8,9 +8,10 @@ use super::Restart::{Fails, NoHandler, Restart};
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, call, nr, rule};
 
-/// `ioctl` commands that afield must intercept with seccomp: the node's kernel would handle them itself
-/// (`FIONREAD`, `FIONBIO`, `FIOASYNC`), the argument does not match the command's encoding (`TIOCSIG`), or
-/// the argument contains a pointer (`SIOCGIFCONF`).
+/// The `ioctl` commands that afield intercepts with seccomp, because they do not work through FUSE.
+///
+/// The node's kernel would handle `FIONREAD`, `FIONBIO` and `FIOASYNC` itself. The argument of `TIOCSIG` does
+/// not match the command's encoding. The argument of `SIOCGIFCONF` contains a pointer.
 const COMMANDS: &[u32] = &[
     libc::FIONREAD as u32,
     libc::FIONBIO as u32,
@@ -40,8 +41,8 @@ const ADDRESS_BUFFER: Len = Pointee { index: 2, max: 128 };
 pub const OPTION_BYTES_MAX: u32 = 256 << 10;
 
 const PRIVATE: &str = "on the node for private sockets";
-/// The note in `docs/syscalls.md` that `bind` and `connect` fail on a socket pair that exists only on the
-/// node. Home would not know of an address given to such a socket.
+/// The note on `bind` and `connect` in `docs/syscalls.md`. Both calls fail on a socket pair that exists only
+/// on the node, because home would not know the socket's address.
 const PAIR: &str = "EOPNOTSUPP on private sockets, which come in pairs";
 const MESSAGES: &str = "by the deputy for home's sockets, on the node for private ones";
 const OPTIONS: &str = "on the node for private sockets; options that contain pointers fail with ENOPROTOOPT, except packet filters";

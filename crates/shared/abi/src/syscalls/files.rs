@@ -28,8 +28,8 @@ const ATTRIBUTE: Len = Argument {
     max: 65536,
 };
 
-/// The note in `docs/syscalls.md` on what `readlink` returns for `/proc/PID/fd/N` when the file is open at
-/// home.
+/// The note on `readlink` in `docs/syscalls.md`. For a descriptor held at home, `/proc/PID/fd/N` shows the
+/// file's name at home.
 const LINKS: &str = "descriptors of home objects show the objects' names";
 
 const FANOTIFY: &str = "its events carry descriptors of home's files; as on a kernel built without it";

@@ -123,8 +123,8 @@ pub enum Arg {
     None,
     /// An integer, passed unchanged.
     Value,
-    /// A descriptor, forwarded as the ID of the open file or socket at home that it refers to. If it refers
-    /// to something local to the node, such as a guest's pipe, the node's kernel executes the call instead.
+    /// A file descriptor. Home receives the ID of the corresponding open file or socket. If the file exists
+    /// only on the node, as a guest's pipe may, the node's kernel executes the call instead.
     Fd,
     /// Memory that the call reads.
     In(Len),
@@ -138,10 +138,9 @@ pub enum Arg {
 }
 
 impl Arg {
-    /// Returns the size of the buffer that system call argument `index` points to, or `None` if the argument
-    /// is a string or not a pointer.
+    /// Returns how many bytes to copy between node and home for system call argument `index`.
     ///
-    /// Returns `Some(0)` if there is nothing to copy between node and home, as for a NULL pointer, which is
+    /// Returns `None` if the argument is a string or is not a pointer. A NULL pointer yields `Some(0)` and is
     /// forwarded as NULL.
     pub fn bytes(self, index: usize, arguments: &[u64; 6]) -> Option<u32> {
         match self {
@@ -181,8 +180,9 @@ pub enum Len {
         /// Maximum number of elements.
         max: u32,
     },
-    /// The length in bytes is in the `int` that system call argument `index` points to, which the call may
-    /// update, as with `addrlen`. It is capped at `max`, and a negative value means zero.
+    /// System call argument `index` points to an `int` that holds the length in bytes. The call may update
+    /// the `int`, as `accept` does with `addrlen`. The length is capped at `max`, and a negative value means
+    /// zero.
     Pointee {
         /// Index of the argument that points to the count.
         index: u8,
@@ -485,8 +485,8 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Returns whether a guest should migrate home to make this system call when a node cannot support it. Other
-/// unsupported calls just fail, because programs already expect that a kernel may lack them.
+/// Returns whether a guest should migrate home if the node cannot support system call `number`. If false, the
+/// unsupported call just fails, because programs already expect that a kernel may lack it.
 pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(

@@ -16,7 +16,8 @@ const REAL_TIME: &[u32] = &[1, 2, 0x4000_0001, 0x4000_0002];
 
 const OWN_THREAD: Rule = rule(0, Equal(0), Node, "pid is 0");
 
-/// The length of a CPU mask or `sched_attr`, given in bytes by argument `index`.
+/// Describes a buffer whose size in bytes is system call argument `index`. Used for CPU masks and `struct
+/// sched_attr`.
 const fn sized_by(index: u8) -> Len {
     Argument {
         index,

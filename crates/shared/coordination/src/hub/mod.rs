@@ -109,8 +109,8 @@ enum RequestKind {
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     pending: HashMap<Ticket, PendingRequest>,
-    /// The IDs of clients' `find` requests that are waiting for a service to be published. Similarly,
-    /// `reading_log` holds the `log` requests that are waiting for an event.
+    /// The IDs of the service lookups (`find`) that are waiting for a matching service. The next field,
+    /// `reading_log`, holds the `log` requests that are waiting for an event.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
     locks: LockTable,
@@ -164,8 +164,8 @@ impl Hub {
         self.flush_outcomes(now);
     }
 
-    /// Registers a new client of the coordination server. If the client connected to a socket dedicated to
-    /// one mailbox, `mailbox` is that mailbox's name.
+    /// Registers a new client of the coordination server. If `mailbox` is given, all the client's sends and
+    /// receives use that mailbox. This is the case when the client connected to the mailbox's own socket.
     pub fn open(&mut self, connection: Connection, pid: u32, mailbox: Option<Arc<str>>) {
         let peer = Peer {
             pid,
@@ -226,9 +226,9 @@ impl Hub {
         time
     }
 
-    /// Returns whether two clients of the mailbox `mailbox` can switch to a direct channel that bypasses this
-    /// server ([`circuits`](crate::circuits)). This requires that the receiver `back` is waiting for a
-    /// message, and that the sender `front` has no request pending at the server.
+    /// Returns whether two clients of `mailbox` can start exchanging messages directly, bypassing this
+    /// server. The receiver `back` must be waiting for a message, and the sender `front` must have no pending
+    /// request. See [`circuits`](crate::circuits).
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)

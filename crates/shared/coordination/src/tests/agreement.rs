@@ -36,8 +36,8 @@ struct Node {
     hub: Hub,
     /// The time at which a restarted node starts granting locks again.
     opens: Option<Time>,
-    /// The first fencing token that this simulated node has not yet reserved for its lock server. It survives
-    /// a crash of the node, as if stored on disk.
+    /// This simulated node's first unreserved fencing token. The value survives a crash of the node, as if
+    /// stored on disk.
     tokens: u64,
 }
 
@@ -49,8 +49,8 @@ impl Node {
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// Passes a client's request to the simulated lock server. If the client asks to `raise` its fencing
-    /// token beyond the server's reserved range, first reserves more tokens, as a real node does.
+    /// Passes a client's request to the simulated lock server. A `raise` request may ask for a fencing token
+    /// beyond the server's reserved range. In that case more tokens are reserved first, as on a real node.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"
@@ -74,7 +74,8 @@ struct Home {
     state: State,
     agreement: Option<Agreement>,
     connections: [Option<u64>; NODES],
-    /// The time at which the simulated command that ran under the lock exits. Set when the lock is lost.
+    /// The time at which this client's simulated command exits after losing the lock. `None` until the lock
+    /// is lost.
     ends: Option<Time>,
     /// The simulated time at which this lock client acts next.
     due: Time,

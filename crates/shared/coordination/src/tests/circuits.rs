@@ -1,8 +1,9 @@
-//! Simulates two mailbox clients that switch at random between relaying through the hub (the mailbox server)
-//! and a circuit (a direct channel), as when a third client arrives or one of them exits.
+//! Simulates two mailbox clients that switch at random between relayed and direct messaging. The mailbox
+//! server (the hub) does the relaying; a direct channel is called a circuit. Real clients switch when, for
+//! example, a third client connects or one of the two exits.
 //!
-//! Each message must arrive exactly once and in order on either path, and each call must get its own reply.
-//! Some reads first poll the connection and sleep until woken.
+//! Each message must arrive exactly once and in order on either path, and each request must get its own
+//! reply. Some reads first poll the connection and sleep until woken.
 
 use std::collections::VecDeque;
 
@@ -33,8 +34,8 @@ struct Simulation {
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// Whether to discard the next message from the `afield mail` server, because the receiving client has
-    /// already read it directly from the sender.
+    /// Whether to discard the mailbox server's next message as a duplicate. The receiving client has already
+    /// read that message over the direct channel from the sender.
     has_next: bool,
     /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
@@ -114,7 +115,7 @@ impl Simulation {
         }
     }
 
-    /// Polls a client's connection, putting the client to sleep if nothing is readable.
+    /// Simulates a mailbox client's call to `poll`. The client goes to sleep if it has no message to read.
     fn poll(&mut self, end: usize) {
         let is_ready = match &self.ends {
             Some(ends) => ends[end].has_next(),
@@ -131,7 +132,7 @@ impl Simulation {
         }
     }
 
-    /// Feeds the messages that the clients have written to the mailbox server.
+    /// Lets the mailbox server process the clients' pending messages and acknowledgements.
     fn hear(&mut self) {
         while !self.is_sending
             && let Some(body) = self.outbox.pop_front()
@@ -287,8 +288,8 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// If one of two directly connected `afield mail` clients fails, the messages in flight between them are
-/// recovered from the surviving client.
+/// Mailbox messages survive the failure of either end of a direct channel. The messages in flight are
+/// recovered from the other end.
 #[test]
 fn messages_survive_a_lost_endpoint() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
@@ -326,8 +327,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// If an `afield mail` client disappears while a server is handling its request, the reply to that request
-/// must not go to the next client.
+/// A reply meant for a lost mailbox client must not go to the next client. In this test, the client
+/// disappears while the server is handling the request.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
@@ -369,8 +370,8 @@ fn endpoint_rejects_impossible_input() {
     assert!(Endpoint::new(Role::Sender).handle_packet(packet(1, 0)).is_err());
 }
 
-/// A new `afield mail` message wakes the endpoint that receives it. An endpoint that serves requests is also
-/// woken after each of its replies, if the next request is already queued.
+/// A mailbox endpoint is woken whenever a message becomes readable. A server reads one request at a time, so
+/// an already queued request wakes it after it replies to the previous one.
 #[test]
 fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

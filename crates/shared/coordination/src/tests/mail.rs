@@ -51,8 +51,8 @@ struct Client {
     last: BTreeMap<u64, u64>,
     /// Whether the client is waiting for a reply.
     waits: bool,
-    /// If this simulated client watches the service registry, the ids of the services that it has learned of.
-    /// If the client is itself a service, only its own id.
+    /// The service ids that this simulated client knows. A watcher learns them from the service registry; a
+    /// service knows only its own.
     services: BTreeSet<String>,
 }
 

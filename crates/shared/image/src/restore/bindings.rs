@@ -15,9 +15,9 @@ use crate::injector::Caller;
 /// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binding {
-    /// A file under its own `/proc/PID` that the restored process must reopen as descriptor `number`. Until
-    /// then, that descriptor refers to `/proc`, and `path` is relative to it. `thread` is the index of the
-    /// thread that must open the file.
+    /// Reopen a file in the restored process's own `/proc/PID` as descriptor `number`. Beforehand, that
+    /// descriptor refers to the `/proc` directory, and `path` is relative to that directory. `thread` is the
+    /// index of the thread that must open the file.
     ProcFile {
         number: u32,
         thread: usize,
@@ -25,17 +25,17 @@ pub enum Binding {
         flags: u32,
         offset: u64,
     },
-    /// Make descriptor `number` a duplicate of descriptor `of`, a `/proc` file that an earlier
-    /// [`Binding::ProcFile`] has reopened.
+    /// Duplicate descriptor `of` onto descriptor `number`. `of` is a `/proc` file, reopened by an earlier
+    /// [`Binding::ProcFile`].
     Duplicate { number: u32, of: u32, flags: u32 },
-    /// A signalfd's registration in an epoll instance. The restored process must add it itself, because epoll
-    /// reports the signals of the process that added the signalfd.
+    /// Add a signalfd to an epoll instance. The restored process must make this call, because epoll reports
+    /// the signals of the process that added the signalfd.
     SignalWatch {
         epoll: u32,
         registration: (u32, u32, u64),
     },
-    /// The signal-driven I/O settings of descriptor `number`. `owner` is `F_OWNER_TID` or `F_OWNER_PID` if
-    /// the signals go to the restored process.
+    /// Restore the signal-driven I/O settings of descriptor `number`. If `owner` is set, the signals are
+    /// directed to the restored process (`F_OWNER_PID`) or to its main thread (`F_OWNER_TID`).
     Signals {
         number: u32,
         owner: Option<i32>,
@@ -66,8 +66,8 @@ impl Image {
         thread.is_some()
     }
 
-    /// Records which of an epoll instance's registrations are for signalfds, so that the restored process
-    /// adds them again itself.
+    /// Records an epoll instance's signalfd registrations in the image. The restored process must add these
+    /// itself, because epoll reports the signals of the process that added the signalfd.
     pub fn bind_signal_watches(&mut self, epoll: u32, registrations: &[(u32, u32, u64)], signalfds: &[u32]) {
         let bound = registrations
             .iter()

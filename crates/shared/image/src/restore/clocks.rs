@@ -49,8 +49,9 @@ impl Restore {
         call(Call::new(libc::SYS_close, [namespace])).map(drop)
     }
 
-    /// Allows the restore to advance the process's clocks by moving it into a new time namespace. Not for
-    /// guests, which cannot make the required system calls.
+    /// Allows the restored process to be put in a new time namespace. This advances its clocks if this
+    /// machine's are behind. Do not call this when restoring a guest, because guests cannot make the required
+    /// system calls.
     pub fn allow_time_namespace(&mut self) {
         self.may_unshare_time = true;
     }

@@ -12,8 +12,9 @@ use crate::sys::memory::Span;
 const STEP: &str = "restoring a removed file";
 
 impl Restore {
-    /// Moves the restored pages of each deleted-file mapping from anonymous memory into a memfd, and maps
-    /// that memfd privately at the same address.
+    /// Backs the restored mappings of deleted files with memfds. Each such mapping is first restored as
+    /// anonymous memory. This copies its pages into a new memfd, and maps the memfd privately at the same
+    /// address.
     pub(super) fn back_copies(&mut self) -> Result<(), Error> {
         let copied = self
             .image

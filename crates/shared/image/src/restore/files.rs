@@ -10,8 +10,8 @@ use crate::restore::Restore;
 const NAME_BYTES_MAX: usize = 249;
 
 impl Restore {
-    /// Creates a memfd in the process being restored for each mapped shared memory object that has no
-    /// descriptor yet.
+    /// Recreates the restored process's shared memory objects as memfds. Objects for which the process
+    /// already has a descriptor are skipped.
     pub(super) fn open_memory(&mut self) -> Result<(), Error> {
         for index in 0..self.files.len() {
             if self.files[index] >= 0 {

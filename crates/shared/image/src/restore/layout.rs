@@ -13,7 +13,8 @@ use crate::sys::memory::{self, Span};
 const RECORDS: usize = 1024;
 const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 
-/// The mappings of the process being restored that do not come from the image.
+/// Locations of the scratch memory and the vDSOs in the process being restored. They are set up separately
+/// from the mappings in the image.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     /// Scratch memory for injected system calls: the code that runs a batch, its list of calls, and their
@@ -21,8 +22,8 @@ pub(super) struct Layout {
     pub(super) scratch: Span,
     /// Location of this kernel's vDSO.
     pub(super) vdso: Span,
-    /// Where to place a copy of the source machine's vDSO: its address range including data pages, and the
-    /// address of its code. `None` if no copy is needed.
+    /// Location for a copy of the source machine's vDSO, if a copy is needed. The range covers both code and
+    /// data pages; the address is where the code starts.
     pub(super) foreign: Option<(Span, u64)>,
 }
 
@@ -157,8 +158,8 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     })
 }
 
-/// The name and address range of the vDSO and of each of its data mappings, followed by the range that covers
-/// them all.
+/// The layout of a vDSO. The slice holds the name and address range of each code or data mapping. The final
+/// `Span` covers them all.
 type Parts<'a> = (&'a [(&'a str, Span)], Span);
 
 const VDSO: &str = "[vdso]";

@@ -157,12 +157,13 @@ pub struct Filler {
 }
 
 impl Filler {
-    /// Writes the pre-copied pages in `piece` into the process being restored, skipping those outside
-    /// `within`. `within` lists, in order, the address ranges that still held pages when the source process
-    /// was last stopped ([`Image::present`]).
+    /// Writes a chunk of pre-copied pages into the process being restored, skipping stale pages.
+    ///
+    /// The source process may have freed pages after they were copied. `within` lists the ranges still
+    /// populated at its final stop, in ascending order ([`Image::present`]). Only pages in those ranges are
+    /// written.
     ///
     /// # Errors
-    ///
     /// Same as [`Filler::fill`].
     pub fn fill_within(&self, piece: &[u8], within: &[Span]) -> io::Result<()> {
         let (spans, mut bytes) = pages::parse(piece).ok_or(io::ErrorKind::InvalidData)?;

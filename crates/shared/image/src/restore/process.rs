@@ -21,8 +21,8 @@ struct MemoryMap {
 
 /// `PR_TIMER_CREATE_RESTORE_IDS`, since Linux 6.16.
 const TIMER_IDS: u64 = 77;
-/// Maximum number of POSIX timers to create and delete until the kernel hands out the wanted timer ID.
-/// Applies to kernels that do not let the caller choose the ID.
+/// Maximum number of attempts to recreate a POSIX timer with its original ID. Older kernels do not let the
+/// caller choose the ID, so timers are created and deleted until it comes up.
 const TIMERS_PASSED_MAX: i32 = 10_000;
 
 const US_PER_SECOND: u64 = 1_000_000;

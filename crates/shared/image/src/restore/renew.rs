@@ -1,4 +1,5 @@
-//! Brings a process that has received pre-copied memory up to date with a newer image of the source process.
+//! Updates a partly restored process to match a newer image. The source process keeps running during
+//! pre-copy, so its mappings may have changed since the restore began.
 
 use std::fs::File;
 
@@ -29,8 +30,8 @@ enum Change {
 }
 
 impl Restore {
-    /// Returns the descriptor with which the process being restored already has `file` open. A read-only
-    /// descriptor does not count if `file` must be writable.
+    /// Returns the partly restored process's descriptor for `file`, if it has one. A read-only descriptor is
+    /// ignored if `file` must be writable.
     pub fn descriptor_of(&self, file: &MappedFile) -> Option<i32> {
         let is_it = |known: &MappedFile| {
             (known.device, known.inode, &known.path) == (file.device, file.inode, &file.path)
@@ -91,8 +92,9 @@ impl Restore {
         self.drop_absent()
     }
 
-    /// Removes from the process being restored the `MADV_GUARD_INSTALL` regions listed in `former`, the image
-    /// used for pre-copying. The current image's guard regions are installed later.
+    /// Removes the guard regions (`MADV_GUARD_INSTALL`) that were installed when the restore began. They come
+    /// from `former`, the image used for pre-copying, and may be out of date. The current image's guard
+    /// regions are installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
         let guards = former.mappings.iter().flat_map(|mapping| &mapping.guards);
         let calls: Vec<Call> = guards
@@ -189,8 +191,8 @@ impl Restore {
     }
 }
 
-/// Returns whether two images have the same vDSO at the same address, which is not the case after an
-/// `execve`.
+/// Returns whether two images of a process have the same vDSO at the same address. They differ if the process
+/// has called `execve` in between.
 fn has_same_kernel(one: &Image, other: &Image) -> bool {
     let parts = |image: &Image| -> Vec<(Span, Content)> {
         let parts = image.mappings.iter().filter(|mapping| mapping.is_kernel());
@@ -201,8 +203,9 @@ fn has_same_kernel(one: &Image, other: &Image) -> bool {
     parts(one) == parts(other) && one.vdso == other.vdso && one.origin.cpu == other.origin.cpu
 }
 
-/// Returns whether a mapping from an earlier image of a process and one from a later image map the same thing
-/// where they overlap: the same kind of anonymous memory, or the same part of a file.
+/// Returns whether two mappings have the same backing where their addresses overlap. They come from an
+/// earlier and a later image of one process. Both must map the same kind of anonymous memory, or the same
+/// part of the same file.
 fn is_same((former, old): (&Image, &Mapping), (later, new): (&Image, &Mapping)) -> bool {
     match (&old.content, &new.content) {
         (Content::Anonymous { .. }, Content::Anonymous { .. }) => {

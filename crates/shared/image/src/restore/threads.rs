@@ -298,12 +298,11 @@ impl Restore {
         })
     }
 
-    /// Makes a restored thread call `poll` and interrupts the call, so that this kernel has the state for
-    /// `restart_syscall`.
+    /// Recreates the `restart_syscall` state of a restored thread's `poll`. To do so, injects a new `poll`
+    /// and interrupts it.
     ///
-    /// The `pollfd` entries are disabled during the call, because descriptors served by home would end it
-    /// with `POLLERR` as long as the thread has not resumed. The kernel reads the real entries when it
-    /// restarts the call.
+    /// The `pollfd` entries are disabled during the injected call, because descriptors served by home report
+    /// `POLLERR` until the thread resumes. The kernel reads the real entries when it restarts the call.
     fn begin_poll(&mut self, caller: &Caller, mut call: Call) -> Result<i64, Error> {
         const STEP: &str = "restarting poll";
         /// Maximum number of `pollfd` entries read from the process: the default of `fs.nr_open`.

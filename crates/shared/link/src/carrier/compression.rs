@@ -1,12 +1,15 @@
-//! Compresses file data and memory pages while that takes less time than sending the bytes that it saves.
+//! Compresses file data and memory pages when that makes their transfer faster.
 //!
-//! The link's rate is measured end to end, because the socket's own statistics end at the first relay, such as
-//! ssh. Now and then a large frame is followed by a [`Kind::Probe`], which the peer echoes. Scheduling delays
-//! only make the link look slower, so the best recent sample counts. The timed frame is never compressed: a
-//! small frame mostly measures those delays, so compression would otherwise keep itself switched on.
+//! The decision depends on the link's bandwidth. This is measured end to end, because the socket's own
+//! statistics cover only the path to the first relay, such as ssh. Occasionally a large frame is followed by
+//! a [`Kind::Probe`], and the peer's echo is timed. Scheduling delays can only make the link look slower, so
+//! the fastest recent sample is used.
+//!
+//! The timed frame is never compressed. Scheduling delays dominate the timing of a small frame, so the link
+//! would look slow and compression would never switch off.
 //!
 //! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
-//! eavesdropper has chosen, and the compressed length would then reveal them.
+//! eavesdropper has chosen, and the compressed length would then reveal the secrets.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -19,11 +22,13 @@ use crate::resume::{Time, Traffic};
 const LEVEL: i32 = 1;
 const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 
-/// The CPU time for compressing and decompressing, relative to that for compressing alone.
+/// Estimated ratio of compression plus decompression time to compression time alone. The sender can measure
+/// only the compression.
 const COST_FACTOR: f64 = 1.4;
 
-/// Maximum backoff after compressing a frame cost more time than it saved. Up to this many times the frame's
-/// size is sent uncompressed before compression is tried again.
+/// Limit on the compression backoff, as a multiple of a frame's size. When compressing a frame costs more
+/// time than it saves, the following data is sent uncompressed. That amount doubles each time this happens in
+/// a row, up to this limit.
 const BACKOFF_MAX: usize = 256;
 
 /// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
@@ -33,13 +38,13 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
 const SAMPLES_MAX: usize = 64;
 
-/// Number of measurements of a new link's bandwidth that are taken without waiting [`PROBE_INTERVAL`] between
-/// them.
+/// Number of bandwidth measurements taken in quick succession on a new link. Later measurements are at least
+/// [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Limits the cost of measuring the link's bandwidth, which requires sending a frame uncompressed. Such
-/// frames account for at most `1 / PROBED_PART` of the compressible bytes, and occupy the link for at most
-/// that fraction of the time.
+/// Limits the overhead of bandwidth measurements. Each measurement sends one frame uncompressed. These frames
+/// make up at most `1 / PROBED_PART` of the compressible bytes, and take at most that fraction of the link's
+/// time.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -62,8 +67,8 @@ pub(super) struct Policy {
     probe_id: u64,
     /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
-    /// Total uncompressed size of the outgoing frames that were eligible for compression since the last
-    /// measurement of the link's bandwidth began.
+    /// Bytes of compressible frames sent since the last bandwidth measurement began, counted before
+    /// compression. The next measurement waits until this is large enough.
     unprobed_bytes: usize,
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,

@@ -44,9 +44,9 @@ use handshake::{run_handshake, timespec};
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
-/// Frame size from which a sending thread first reads the peer's pending acknowledgements, to free space in
-/// the retransmission buffer. The thread reads them only if at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are
-/// unacknowledged.
+/// Minimum size of a frame that triggers a check for acknowledgements. Before sending such a frame, a thread
+/// reads the peer's pending acknowledgements to free space in the retransmission buffer. It does so only if
+/// at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
 const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
@@ -137,13 +137,14 @@ struct Shared {
     /// Epoll instance watching the connection and the `arrived` eventfd; readable when a frame may be
     /// available.
     ready: OwnedFd,
-    /// Eventfd that wakes the link's readers. It is readable while frames that another thread took from the
-    /// socket are queued for them, and after the session has ended.
+    /// Eventfd that wakes the threads waiting to read frames. Polling the socket is not enough, because
+    /// another thread may already have read and queued the frames. The eventfd is readable while such frames
+    /// are queued, and after the session has ended.
     arrived: OwnedFd,
     /// Eventfd that wakes the thread that runs the link's timers and reconnects.
     wake: OwnedFd,
-    /// Eventfd that wakes a sending thread that is polling the connection while it waits for space in the
-    /// send queue.
+    /// Eventfd that wakes a sending thread from `poll`. When the send queue is full, one sender polls the
+    /// connection until there is space.
     wake_writer: OwnedFd,
     /// The instant from which the protocol state machine's timestamps are measured.
     began: Instant,
@@ -163,8 +164,8 @@ struct Inner {
     generation: u64,
     /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
     blocked: bool,
-    /// Whether a thread that waits for space in the send queue is polling the connection, so that the link's
-    /// maintenance thread need not.
+    /// Whether a blocked sending thread is polling the connection. A sender does this while it waits for
+    /// space in the send queue. Meanwhile, the link's maintenance thread need not poll.
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
     /// Whether the `arrived` eventfd is currently signalled. That eventfd tells the link's readers that
@@ -350,9 +351,9 @@ impl Carrier {
         self.write_with_hooks(class, kind, id, parts, around)
     }
 
-    /// Sends a frame like `write_frame`, preceded and followed by any extra frames, such as cache
-    /// invalidations, that the callbacks in `around` supply. The extra frames may exceed the send queue's
-    /// size limit.
+    /// Sends a frame together with pending updates, such as cache invalidations. Otherwise behaves like
+    /// `write_frame`. The callbacks in `around` supply the updates, as extra frames before and after this
+    /// one. The extra frames may exceed the send queue's size limit.
     pub(crate) fn write_with_hooks(
         &self,
         class: Class,
@@ -727,8 +728,9 @@ impl Shared {
         inner
     }
 
-    /// Reads pending acknowledgements if much data is unacknowledged and no other thread is reading. Writers
-    /// of large frames call this to free sent data early, which saves memory and CPU cache.
+    /// Reads the peer's pending acknowledgements, to free data in the retransmission buffer early. Threads
+    /// call this before writing a large frame, which saves memory and CPU cache. Does nothing if little data
+    /// is unacknowledged or another thread is reading.
     fn poll_acknowledgements(&self) {
         if self.lock().core.unacknowledged_bytes() >= UNACKNOWLEDGED_BYTES_HIGH
             && let Ok(turn) = self.read_buffer.try_lock()
@@ -793,8 +795,8 @@ impl Shared {
         true
     }
 
-    /// Resets the eventfd that wakes the link's readers, if no received frame is queued and the session has
-    /// not ended.
+    /// Resets the `arrived` eventfd if the link's readers have nothing left to handle. It stays signalled
+    /// while a received frame is queued, and after the session has ended.
     fn clear_arrived(&self, inner: &mut Inner) {
         if inner.signalled && !inner.core.has_frame() && inner.close_reason.is_none() {
             let _ = rustix::io::read(&self.arrived, &mut [0; 8]);

@@ -87,7 +87,7 @@ fn quick(grace_ms: u64) -> Limits {
     }
 }
 
-/// Returns home's end of a new session, the node's end, and the relay between them.
+/// Connects a new session through a test proxy. Returns home's end, the node's end and the proxy.
 fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let relay = Relay::to(listener.local_addr().unwrap());

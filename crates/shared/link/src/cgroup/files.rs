@@ -49,9 +49,9 @@ const FILES: [(&str, Value); 16] = [
 pub struct LimitFile(usize);
 
 impl LimitFile {
-    /// Flag in the header padding of a FUSE lookup: home must report that a cgroup file, such as `cpu.max`,
-    /// exists even if home's cgroup lacks that controller. A node sets the flag if it enforces the limit that
-    /// the file shows.
+    /// FUSE lookup flag: make this cgroup file appear even if home's cgroup lacks its controller. A node sets
+    /// the flag for a file such as `cpu.max` if the node enforces that limit. The flag is stored in the
+    /// request header's `padding` field.
     pub const LOOKUP_REQUIRED: u16 = 1;
 
     pub fn named(name: &[u8]) -> Option<Self> {
@@ -71,8 +71,9 @@ impl LimitFile {
         (0..FILES.len()).map(Self).find(|file| file.code() == code)
     }
 
-    /// Returns whether this cgroup v2 file must exist so that guests can read the node's CPU quota `cpus` or
-    /// memory limit `memory`. For example, `cpu.max` must exist only if there is a CPU quota.
+    /// Returns whether guests must see this cgroup v2 file even if home lacks it. They need the file if it
+    /// reports a limit that the node has: the CPU quota `cpus` or the memory limit `memory`. For example,
+    /// `cpu.max` is required only if there is a CPU quota.
     pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
         match FILES[self.0].0 {
             "cpu.max" => cpus.is_some(),

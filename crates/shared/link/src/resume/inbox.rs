@@ -30,8 +30,8 @@ pub struct Inbox {
     received: u64,
     /// Number of fragments acknowledged to the peer.
     acknowledged: u64,
-    /// Incoming frames that are being reassembled, keyed by the id that all fragments of a frame carry.
-    /// Frames that are delivered in order use id 0.
+    /// Partly received frames, by reassembly id. All fragments of one frame carry the same id. In-order
+    /// frames use id 0.
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
@@ -113,8 +113,9 @@ impl Inbox {
         !self.ready.is_empty()
     }
 
-    /// Returns true if the peer should be sent an acknowledgement and new flow-control credit. That is due
-    /// once a sixteenth of the window has been received or consumed or, if `idle`, after any progress.
+    /// Returns true if the peer should be sent an acknowledgement and new flow-control credit. Normally an
+    /// update is due after a sixteenth of the receive window has been received or consumed. If `idle` is set,
+    /// any amount is enough.
     pub fn is_update_due(&self, idle: bool) -> bool {
         let taken = self.taken_bytes - self.credited_bytes;
         if idle {
@@ -135,9 +136,11 @@ impl Inbox {
         self.credited_bytes = self.taken_bytes;
     }
 
-    /// Parses bytes from the peer into records (frame fragments and control messages), stopping at the first
-    /// error. For each record, calls `hear` with the number of fragments that it acknowledges and its control
-    /// message, if any. `hear` must reject records that follow [`ControlRecord::Close`].
+    /// Parses bytes from the peer into records: frame fragments and control messages. Stops at the first
+    /// error.
+    ///
+    /// `hear` is called for each record, with the peer's cumulative acknowledgement and the control message,
+    /// if any. `hear` must reject records that follow [`ControlRecord::Close`].
     pub fn receive(
         &mut self,
         mut bytes: &[u8],

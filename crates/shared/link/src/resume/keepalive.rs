@@ -8,8 +8,8 @@ use super::{Limits, Time};
 /// scheduling delay, so finding the minimum round-trip time takes many.
 const FIRST_PINGS: u64 = 50;
 
-/// Delay between a pong and the next ping during the burst of pings that measures a new connection's
-/// round-trip time.
+/// Delay between a pong and the next ping on a new connection. The first pings are sent in quick succession
+/// to measure the round-trip time.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 
 /// Keepalive state of a connection. Any received byte counts as a sign of life; prolonged silence ends the

@@ -288,9 +288,11 @@ impl Core {
             + self.control.len()
     }
 
-    /// Switches the session to a new connection whose handshake is complete. Returns false if the session has
-    /// ended or has already accepted the same or a later connection attempt; the caller must then drop the
-    /// new connection.
+    /// Switches the session to a new connection whose handshake is complete.
+    ///
+    /// Returns false if the session has ended or the connection is outdated; the caller must then drop the
+    /// connection. Home numbers its connection attempts, and each accepted connection must have a higher
+    /// number than the last.
     pub fn up(&mut self, now: Time, agreed: &ConnectionParameters) -> Result<bool, ProtocolError> {
         if self.is_over() || agreed.epoch <= self.epoch {
             return Ok(false);

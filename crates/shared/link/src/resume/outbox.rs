@@ -29,11 +29,11 @@ struct QueuedFrame {
     bytes: Vec<u8>,
     /// Number of this frame's bytes that have already been copied into the send buffer as fragments.
     fragmented_bytes: usize,
-    /// The id by which the peer matches up this frame's fragments for reassembly; 0 for frames that are
-    /// delivered in order.
+    /// The reassembly id that each fragment of this frame carries. It lets the peer separate the fragments of
+    /// interleaved bulk data frames. In-order frames use 0.
     slot: u32,
-    /// Number of in-order frames queued before this frame in the session. If this frame is bulk data, it
-    /// waits until they are all in the send buffer, so that it cannot overtake them.
+    /// Number of in-order frames queued before this frame since the session began. Bulk data must not
+    /// overtake those frames, so it waits until they have all reached the send buffer.
     after: u64,
     /// Whether the frame was queued for in-order delivery rather than as bulk data. Only such frames are
     /// counted in `ordered_in` and `ordered_out`.
@@ -55,7 +55,7 @@ struct Stream {
     deficit: usize,
 }
 
-/// The queue that supplies the next fragment.
+/// The send queue from which the next frame fragment is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Next {
     Ordered,
@@ -93,8 +93,8 @@ pub struct Outbox {
     /// If a frame fragment has been only partly written to the connection, the number of its bytes written so
     /// far.
     sent_part: usize,
-    /// One past the highest sequence number of any frame fragment that has been completely sent, on this or
-    /// an earlier connection.
+    /// Sequence number of the first frame fragment that has never been completely sent. It is not rewound
+    /// after a reconnection. The peer must not acknowledge this or any later fragment.
     sent_end: u64,
     /// Total size of all frames that this end has begun to send in this session. Used to stay within the
     /// peer's receive window.
@@ -321,8 +321,9 @@ impl Outbox {
         }
     }
 
-    /// Rotates the per-process queues of bulk data until the first can send a fragment. Returns false if none
-    /// can. A queue may start a new frame only if `may_begin`.
+    /// Finds the next bulk data queue that can send a fragment. There is one queue per receiving process, and
+    /// the one found is rotated to the front. Returns false if there is none. Unless `may_begin` is set, a
+    /// queue may only continue a partly sent frame.
     fn find_stream(&mut self, may_begin: bool) -> bool {
         for _ in 0..self.streams.len() {
             let ready = self

@@ -113,12 +113,14 @@ impl Head {
         self.slot.get()
     }
 
-    /// Returns a fragment's sequence number or a control record's argument.
+    /// Returns the header's `number` field. For a frame fragment this is the sequence number. For a control
+    /// message it is the argument, such as a ping's number.
     pub fn number(&self) -> u64 {
         self.number.get()
     }
 
-    /// Returns the number of fragments that the sender has received.
+    /// Returns the cumulative acknowledgement in this header. It is the number of frame fragments received so
+    /// far by the side that sent the header.
     pub fn received(&self) -> u64 {
         self.received.get()
     }

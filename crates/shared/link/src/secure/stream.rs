@@ -17,8 +17,8 @@ const SEND_BYTES_MAX: usize = 256 << 10;
 /// Size of the buffer for incoming TLS ciphertext. Without the buffer, rustls makes a system call for every 4
 /// KiB.
 ///
-/// The buffer must be small enough for the link to empty it in one read. The link then polls the socket, and
-/// so would not notice leftover data.
+/// One read from the TLS stream must be able to drain the whole buffer. The reader polls the socket next, and
+/// would not notice data left in the buffer.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.

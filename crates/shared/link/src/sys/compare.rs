@@ -42,8 +42,10 @@ pub fn same_memory(one: i32, other: i32) -> bool {
     unsafe { libc::syscall(libc::SYS_kcmp, one, other, KCMP_VM, 0, 0) == 0 }
 }
 
-/// Returns whether the instance `epoll` watches `file` under descriptor `number`; both are given as `(tid,
-/// descriptor)`. If several files were registered under that number, `which` selects the one to compare.
+/// Returns whether `file` is registered with the epoll instance `epoll` under descriptor `number`.
+///
+/// `file` and `epoll` are each given as `(tid, descriptor)`. Several files can be registered under one
+/// number; `which` is the index of the one to compare.
 pub fn is_watched(file: (i32, u32), epoll: (i32, u32), (number, which): (u32, u32)) -> bool {
     #[repr(C)]
     struct Slot {

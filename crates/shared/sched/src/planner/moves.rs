@@ -25,7 +25,8 @@ pub struct Relocation {
 /// each migration of the program.
 const COOLDOWN: Duration = Duration::from_secs(3);
 
-/// Minimum time before the first migration of a program whose CPU usage is known from earlier runs.
+/// Minimum run time before a known program's first migration. A program is known if its CPU usage was
+/// recorded in earlier runs.
 const COOLDOWN_PROFILED: Duration = Duration::from_millis(500);
 
 /// How long a machine must have had a free CPU before it becomes a migration target. Shorter gaps do not
@@ -38,8 +39,8 @@ const BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum back-off after failed migrations.
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
-/// A program migrates only if its expected remaining time on its current machine is at least this many times
-/// that on the target.
+/// Minimum speedup for which a running program is migrated. The speedup is the expected remaining time on the
+/// current machine, divided by that on the target.
 const GAIN_FACTOR: f64 = 1.2;
 
 /// Minimum number of seconds that a migration must save.
@@ -48,7 +49,7 @@ const GAIN_SECONDS_MIN: f64 = 0.5;
 /// Assumed duration of a migration, in seconds, until one has been measured.
 const MOVE_SECONDS: f64 = 0.5;
 
-/// Minimum CPU demand of a migration candidate, in thousandths of a CPU.
+/// Minimum CPU demand for migrating a program, in thousandths of a CPU.
 const DEMAND_MIN: u32 = 500;
 
 /// The planner's migration state.
@@ -63,9 +64,11 @@ pub(super) struct Moves {
     cost: Option<f64>,
 }
 
-/// Returns whether a program is a compiler, assembler or linker, which never migrates once started at home.
-/// afield does not record side effects at home, so it could not rerun the program if the node were lost, and
-/// the build would fail.
+/// Returns whether a program is a compiler, assembler or linker.
+///
+/// Once started at home, such a program stays there unless the user prefers nodes. afield does not record
+/// side effects at home, so it could not rerun the program after migrating it. Losing the node would then
+/// fail the build.
 fn is_build_step(name: &str) -> bool {
     const STEPS: &str =
         "cc1 cc1plus cc1obj cc1objplus f951 lto1 clang clang++ rustc clippy compile link as ld lld mold";
@@ -219,8 +222,8 @@ impl Planner {
         }
     }
 
-    /// Estimates a program's CPU time so far at home's speed, extrapolating from the last sample if it is
-    /// CPU-bound.
+    /// Estimates how much CPU time a program has used, scaled to home's CPU speed. A CPU-bound program is
+    /// assumed to have kept computing since it was last measured.
     fn computed(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let (used, at) = followed.last_sample;
         match followed.demand < DEMAND_MIN {

@@ -1,7 +1,7 @@
-//! Decides when to start a second copy of a program that is making slow progress on its node.
+//! Decides when to start a second copy of a slow program on another machine.
 //!
-//! A copy starts from the beginning, so it must be expected to do all of the work before the original does the
-//! rest. It uses only a CPU that has been idle for a while, as at the end of a build.
+//! The copy starts from the beginning, and must still be expected to finish before the original. A copy uses
+//! only a CPU that has been idle for a while, as at the end of a build.
 
 use std::time::Duration;
 
@@ -11,42 +11,44 @@ use super::{NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
 /// applying the duplicate's file changes at home.
 const COPY_SECONDS: f64 = 0.5;
 
-/// Assumed number of round trips to home that the duplicate of a slow program makes. It starts with no cached
+/// Assumed number of round trips to home for a second copy of a slow program. The copy starts with no cached
 /// file lookups.
 const COPY_ROUND_TRIPS: f64 = 200.0;
 
-/// A slow program is duplicated on another machine if its expected remaining time is at least this many times
-/// the duplicate's total time.
+/// Minimum speedup for starting a second copy of a slow program on another machine. The speedup is the
+/// original's expected remaining time, divided by the copy's expected total time.
 const GAIN_FACTOR: f64 = 1.2;
 
-/// Minimum time that a program must have run before the planner judges whether it is slow enough to start a
-/// second copy.
+/// Minimum run time before a program can be judged too slow. The planner may then start a second copy of the
+/// program on another machine.
 const AGE_MIN: Duration = Duration::from_secs(1);
 
 /// A proposal to start a second copy of a running program.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SecondCopy {
     pub original: Ticket,
-    /// The id under which a CPU is reserved for the program's second copy. Pass it to [`Planner::forget`] to
-    /// release that CPU.
+    /// Identifies the CPU reservation for the slow program's second copy. Pass it to [`Planner::forget`] to
+    /// release the CPU.
     pub reservation: Ticket,
     /// The machine on which to start the second copy of the slow program.
     pub site: Site,
 }
 
 impl Planner {
-    /// Records a program's progress, for deciding whether to start a duplicate on a faster machine. `cpu` is
-    /// the CPU time of the program and its descendants on their node, or `None` if the program must not run
-    /// twice.
+    /// Records how much CPU time a program and its descendants have used on their node.
+    ///
+    /// If progress is slow, the planner may start a second copy on a faster machine. Pass `None` as `cpu` if
+    /// the program must not run twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>, now: Duration) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
             followed.repeatable = cpu.map(|cpu| (cpu, now.saturating_sub(followed.placed_at)));
         }
     }
 
-    /// Proposes to duplicate the program that is expected to finish last, on a machine that satisfies
-    /// `is_usable`. Try [`relocate`](Self::relocate) first: a migrated program keeps its progress, while a
-    /// duplicate starts over.
+    /// Proposes starting a second copy of the program that is expected to finish last.
+    ///
+    /// Only machines that satisfy `is_usable` are considered for the copy. Try [`relocate`](Self::relocate)
+    /// first: a migrated program keeps its progress, while a copy starts over.
     pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool, now: Duration) -> Option<SecondCopy> {
         let forecasts = self.tickets.iter();
         let (ticket, followed, (seconds_left, whole)) = forecasts
@@ -81,8 +83,8 @@ impl Planner {
         })
     }
 
-    /// Returns two estimates for a program on a node: the seconds until it finishes at its current pace, and
-    /// the CPU time that a complete run would take at home.
+    /// Estimates the remaining time and the total work of a program on a node. The remaining time is in
+    /// seconds, at the program's current pace. The total work is the CPU time of a complete run at home.
     fn forecast(&self, followed: &TrackedProgram, now: Duration) -> Option<(f64, Duration)> {
         let (Site::Node(node), Some((cpu, age)), 0) = (followed.site, followed.repeatable, followed.moves)
         else {

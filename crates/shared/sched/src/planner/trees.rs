@@ -11,36 +11,38 @@ use std::time::Duration;
 use super::{LONG, Placement, PlacementReason, Planner, Site, Ticket, TrackedProgram};
 use crate::{CpuMatch, Program, RunUsage};
 
-/// Maximum number of descendants that a program may have and still be scheduled as one unit with them, as
-/// `cc` is.
+/// Maximum number of descendants in a process tree that is placed as one unit. A small tree, such as `cc` and
+/// its children, runs best on a single machine.
 const DESCENDANTS_MAX: u32 = 8;
 
-/// Number of runs in which a program must behave like `cc`, executing only a few children in sequence, before
-/// the planner schedules it as one unit with its children.
+/// Number of runs needed to learn that a program behaves like `cc`. Such a program runs a few children one
+/// after another, so the planner places it and its children on one machine.
 const RUNS_MIN: u32 = 2;
 
-/// Maximum number of entries in each table of [`Drivers`], which records the programs to place on one machine
-/// with their children.
+/// Maximum number of entries in each table of [`Drivers`]. Those tables record which programs are placed
+/// together with their children.
 const ENTRIES_MAX: usize = 4096;
 
-/// Programs that a compiler driver such as `cc` executes. If the user pins one to home or to nodes (`stay` or
-/// `go`), they are placed individually rather than with the driver.
+/// The programs that a compiler driver such as `cc` executes.
+///
+/// They are normally placed together with the driver. If the user pins one of them to home (`stay`) or to
+/// nodes (`go`), each is placed separately.
 const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld";
 
 /// Build tools, which stay at home even on their first run. If one ran on a node, all programs of its build
 /// would run on that node too.
 const BUILD_TOOLS: &str = "make gmake bmake ninja samu cmake ctest meson scons cargo go xargs parallel";
 
-/// Shells, interpreters and similar programs whose past runs do not predict what they will execute, even with
-/// similar arguments.
+/// Shells, interpreters and other programs that may execute anything. Their past runs do not predict which
+/// children they will start, even with similar arguments.
 const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl python ruby find";
 
-/// Records which of a job's programs run only a few children in sequence, as `cc` does, and can thus be
-/// placed on one machine with them.
+/// Records which of a job's programs behave like the compiler driver `cc`. Such a program runs a few children
+/// one after another, so it and its children can be placed on one machine.
 #[derive(Debug, Default)]
 pub(super) struct Drivers {
-    /// Number of runs in which a command executed only a few children in sequence, as `cc` does. The key is
-    /// `Program::kind`, which similar command lines share.
+    /// Counts, for each command, the runs in which it behaved like `cc`. In such a run, the command executes
+    /// only a few children, one after another. Similar command lines share a key, `Program::kind`.
     runs: HashMap<u64, u32>,
     /// The names of programs that must not be scheduled as one unit with their descendants.
     rejected: HashSet<String>,
@@ -65,13 +67,14 @@ pub(super) struct Family {
     /// The CPU time and peak memory of the program's finished descendants. The CPU time is scaled to the
     /// speed of home's CPU.
     usage: RunUsage,
-    /// True if the program should not be scheduled as one unit with its descendants, because they ran in
-    /// parallel or needed to be placed individually.
+    /// Whether the program's descendants should be placed separately, instead of together with the program.
+    /// This is set, for example, if they ran in parallel or the user pinned one of them.
     is_divided: bool,
 }
 
 impl Planner {
-    /// Chooses a machine for a program that a descendant of `parent` is about to execute.
+    /// Chooses a machine for a new child program, and records it as belonging to `parent`. Call this when a
+    /// descendant of `parent` is about to execute `program`.
     pub fn place_child(&mut self, program: Program, parent: Ticket, now: Duration) -> Placement {
         let Some(followed) = self.tickets.get(&parent.0) else {
             return self.place(program, now);
@@ -102,8 +105,8 @@ impl Planner {
         placement
     }
 
-    /// Records the number and resource usage of the descendants that ran on a node with a program that has
-    /// now ended. `can_rerun` says whether afield could have rerun the program after a node failure.
+    /// Records the number and resource usage of a finished program's descendants on its node. `can_rerun`
+    /// says whether afield could have rerun the program if the node had failed.
     pub fn record_descendants(&mut self, ticket: Ticket, count: u32, usage: &RunUsage, can_rerun: bool) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
             followed.family.descendants = count;
@@ -112,8 +115,8 @@ impl Planner {
         }
     }
 
-    /// Returns whether a program and its descendants are scheduled as one unit, with one machine and one cost
-    /// estimate, as for `cc`.
+    /// Returns whether a program and its descendants are scheduled as one unit. Such a unit, for example `cc`
+    /// and its children, gets one machine and one cost estimate.
     pub(super) fn is_driver(&self, program: &Program) -> bool {
         if program.is_compiler {
             return self.is_pinned(program.name())
@@ -123,10 +126,11 @@ impl Planner {
             && !self.drivers.rejected.contains(program.name())
     }
 
-    /// Adds a finished program's resource usage to the program's averages and to its parent's totals. Also
-    /// decides whether future runs are scheduled as one unit with their descendants.
+    /// Updates the planner's history with a finished program and its descendants.
     ///
-    /// `own` is the program's usage without that of any descendants that were scheduled separately.
+    /// The resource usage is added to the program's averages and to its parent's totals. The run also
+    /// determines whether the program and its descendants will be placed as one unit in future. `own` is the
+    /// program's usage, excluding descendants that were placed separately.
     pub(super) fn learn_tree(&mut self, followed: TrackedProgram, own: &RunUsage) {
         let TrackedProgram {
             mut program, family, ..
@@ -155,8 +159,8 @@ impl Planner {
         }
     }
 
-    /// Removes a program from its parent's count of running children. Takes the program's own `Family` record
-    /// and returns the parent's, if the parent is tracked.
+    /// Decrements the count of running children in a program's parent. `family` belongs to the child. Returns
+    /// the parent's `Family`, or `None` if the planner is not tracking the parent.
     pub(super) fn leave_parent(&mut self, family: &Family) -> Option<&mut Family> {
         let parent = family.parent?;
         let followed = self.tickets.get_mut(&parent.0)?;
@@ -178,8 +182,8 @@ impl Planner {
             .any(|pinned| pinned == name)
     }
 
-    /// Sets the load that a program is assumed to put on home until its CPU use is next measured. `share` is
-    /// in thousandths of a CPU.
+    /// Sets a program's assumed CPU load at home, in thousandths of a CPU. The value applies until the
+    /// program's CPU use is next measured.
     fn set_home_share(&mut self, ticket: Ticket, share: u32) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0)
             && followed.site == Site::Home

@@ -23,7 +23,8 @@ use crate::session::Session;
 /// Maximum number of processes in a checkpoint.
 const MEMBERS_MAX: usize = 4096;
 
-/// Maximum time for which processes stay stopped while another is forking or otherwise cannot stop.
+/// Maximum time to keep retrying when a process cannot yet be stopped for a checkpoint. It may be in `fork`,
+/// for example. The processes already stopped stay stopped meanwhile.
 const STOP_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Maximum time to wait for a process to exit after it could not be stopped for a checkpoint, in case it was
@@ -39,8 +40,8 @@ pub(super) enum Location<'a> {
 /// A process that is being checkpointed, and cannot be migrated meanwhile. It resumes when this is dropped.
 pub(super) struct Member<'a> {
     pub location: Location<'a>,
-    /// The index of the record in the checkpoint file at which this process's memory begins; its earlier
-    /// records are stale. `None` if no memory was copied before the process stopped.
+    /// Index of this process's first valid memory record in the checkpoint file. Earlier records of the
+    /// process are stale. `None` if no memory was copied before the process stopped.
     pub first_record: Option<u64>,
     _reserved: MigrationGuard<'a>,
 }
@@ -71,8 +72,8 @@ pub(super) struct Members<'a> {
     pub agent: &'a Agent,
     pub sessions: &'a [Arc<Session>],
     pub request: &'a SaveRequest,
-    /// The pid of the command that requested the checkpoint. It is not saved, even if it is in the saved
-    /// process tree.
+    /// The pid of the command that requested the checkpoint. That command is left out of the checkpoint, even
+    /// if it belongs to the process tree being saved.
     pub client: u32,
     pub reserved: HashMap<u32, Member<'a>>,
 }
@@ -114,9 +115,9 @@ impl<'a> Members<'a> {
         }
     }
 
-    /// Returns the pids to checkpoint: the requested process, those in `known`, and all that share memory
-    /// with them. A checkpoint of a process tree also includes their descendants and the job's orphans.
-    /// Sorted by depth in the tree, then by pid.
+    /// Returns the pids to checkpoint, sorted by tree depth and then by pid. They include the requested
+    /// process, the processes in `known`, and all that share memory with them. A checkpoint of a process tree
+    /// also includes their descendants and the job's orphans.
     pub fn find(&self, known: &[u32]) -> Result<Vec<u32>, Refusal> {
         let is_wanted = |pid: u32| {
             self.request.tree && pid != self.client && !tree::has_exited(pid) && !self.is_spare(pid)
@@ -203,8 +204,8 @@ impl<'a> Members<'a> {
         Ok(found)
     }
 
-    /// Prefixes the reason for a refused checkpoint with the pid and name of process `pid`, unless it is the
-    /// process that the user named.
+    /// Prefixes a checkpoint error with the pid and name of the process that caused it. Adds nothing if `pid`
+    /// is the process that the user asked to checkpoint.
     pub fn blame(&self, pid: u32, mut refusal: Refusal) -> Refusal {
         if pid != self.request.pid {
             let name = proc::read(&format!("{pid}/comm")).unwrap_or_default();
@@ -218,7 +219,8 @@ impl<'a> Members<'a> {
     }
 }
 
-/// Refuses to checkpoint a node's guests if the node is unreachable, or if they have isolation settings such
+/// Checks that the guests on the node connection `session` can be checkpointed. Fails if the node is
+/// unreachable, or if the guests have access to its devices. Also fails if they have isolation settings such
 /// as `--hide`, which a restore would lose.
 fn check(session: &Arc<Session>) -> Result<&Arc<Session>, Refusal> {
     if let Some(why) = crate::placement::devices::obstacle(session) {

@@ -1,8 +1,8 @@
 //! Takes the checkpoints of `--checkpoint-every`, with one thread per job.
 //!
-//! Recovery is up to the deputy, not this daemon. A deputy that has lost its guest finds the checkpoint
-//! through a file that the daemon has left for it. It cancels the periodic checkpoints, restores the last one
-//! like `afield restore`, and requests them again.
+//! If a guest is lost, its deputy performs the recovery, not this daemon. The daemon writes a file that tells
+//! the deputy where the checkpoint is. The deputy cancels periodic checkpointing, restores the last
+//! checkpoint as `afield restore` would, and turns periodic checkpointing back on.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -42,9 +42,9 @@ impl Schedules {
 pub(super) struct Scheduled {
     pub log: Arc<EffectLog>,
     thread: OnceLock<ThreadId>,
-    /// Tracks whether the job has read standard input since its last checkpoint, and whether its periodic
-    /// checkpoints are cancelled. The mutex is held while a checkpoint is committed, so that no checkpoint
-    /// completes after the cancellation.
+    /// The job's state since its last checkpoint. It records whether standard input was read, and whether
+    /// periodic checkpoints were cancelled. The mutex is held while a checkpoint is committed, so that none
+    /// completes after a cancellation.
     last: Mutex<LastCommit>,
 }
 
@@ -150,8 +150,8 @@ impl Scheduled {
     }
 }
 
-/// Sets the periodic checkpoints of process `pid`, or cancels them if `schedule` is `None`. Returns `true` if
-/// its standard input is a pipe that is known to be unread since the last checkpoint.
+/// Replaces the checkpoint schedule of process `pid`; `None` cancels periodic checkpoints. Returns `true` if
+/// the process's standard input is a pipe and has certainly not been read since the last checkpoint.
 pub(super) fn replace(agent: &Arc<Agent>, pid: u32, schedule: Option<Schedule>) -> Result<bool, Refusal> {
     let former = lock(&agent.schedules.0).remove(&pid);
     let is_input_unread = former.is_some_and(|former| {

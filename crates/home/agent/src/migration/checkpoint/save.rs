@@ -25,21 +25,22 @@ use crate::migration::native::checkpoint::NativeGroup;
 use crate::migration::{RetryPolicy, Watcher};
 use crate::session::Session;
 
-/// A checkpoint file is rewritten from scratch once its incremental checkpoints exceed the size of the first,
-/// full one by this amount.
+/// Slack in the size limit of a checkpoint file. Incremental checkpoints are appended until the file reaches
+/// twice its initial size plus this many bytes. The file is then rewritten from scratch.
 const GROWTH_BYTES_MIN: u64 = 16 << 20;
 
-/// Successive checkpoints of one process or tree in one file.
+/// Writes successive checkpoints of a process or process tree to one file.
 pub(super) struct Series<'a> {
     agent: &'a Agent,
     request: SaveRequest,
     client: u32,
     scheduled: Option<&'a Scheduled>,
-    /// The writer of the current checkpoint file, and the file's size after its first, full checkpoint.
+    /// The current checkpoint file's writer and base size. The base size is that of the initial full
+    /// checkpoint, to which incremental ones are appended.
     file: Option<(Writer, u64)>,
     /// The guests whose dirty pages are tracked for the next incremental checkpoint, by pid. Each value holds
-    /// the connection to the guest's node, and the index of the guest's first memory record in the checkpoint
-    /// file.
+    /// the guest's node connection and a record index. The guest's memory starts at that record of the
+    /// checkpoint file.
     tracked: HashMap<u32, (Weak<Session>, u64)>,
     digests: Digests,
 }

@@ -1,4 +1,4 @@
-//! The steps by which taking a guest's checkpoint differs from moving it.
+//! Checkpoint-specific operations on guests. The other steps of a checkpoint reuse the migration code.
 
 use std::collections::HashMap;
 
@@ -16,14 +16,14 @@ use crate::migration::removed;
 const DRAIN_ATTEMPTS: u32 = 4;
 
 impl Guests<'_> {
-    /// Records that dirty-page tracking for guest `pid` is still active on its node from the previous
-    /// checkpoint. Sends nothing to the node.
+    /// Records that the node already tracks the dirty pages of guest `pid`. The previous checkpoint left the
+    /// tracking on, so nothing is sent to the node.
     pub(in crate::migration) fn assume_tracked(&mut self, pid: u32) {
         self.tracked = Some(pid);
     }
 
-    /// Waits until home has written a stopped guest's buffered output and processed pending exits. The
-    /// readers of the guest's pipes must still be running.
+    /// Flushes a stopped guest's buffered output before a checkpoint. First waits for the deputies of exited
+    /// guests to exit too. The readers of the guest's pipes must still be running.
     pub(in crate::migration) fn settle(&self, pid: u32) -> Result<(), Refusal> {
         let member = self.member(pid)?;
         self.source.guests.exiting.settle();
@@ -75,8 +75,8 @@ impl Guests<'_> {
         Ok((snapshot, Box::new(resolve)))
     }
 
-    /// Resumes a stopped guest whose memory has been read, and keeps tracking the pages that it writes.
-    /// Returns false if that is impossible.
+    /// Resumes a guest after a checkpoint, leaving dirty-page tracking on. The guest's memory must already
+    /// have been read. Returns `false` if the tracking cannot continue.
     pub(in crate::migration) fn resume_tracked(&mut self, pid: u32) -> bool {
         if self.tracked == Some(pid)
             && let Some(member) = self.stopped.remove(&pid)

@@ -16,8 +16,8 @@ use crate::session::Session;
 /// connections.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Number of messages queued from a deputy to its paused guest beyond which further signals are dropped. The
-/// limit is needed because a guest can stay swapped out to disk for days.
+/// Limit on the messages queued from a deputy to its paused guest. At the limit, further signals are dropped.
+/// The limit is needed because a guest can stay swapped out to disk for days.
 const BUFFERED_MAX: usize = 1 << 16;
 
 /// A deputy's messages to its guest, buffered during a migration.
@@ -25,8 +25,8 @@ const BUFFERED_MAX: usize = 1 << 16;
 pub struct BufferedMessages(Vec<FromDeputy>);
 
 impl BufferedMessages {
-    /// Buffers a deputy's message for its migrating guest: a signal, a readiness event or a notice that it
-    /// was continued. Returns any other message to the caller.
+    /// Buffers a message from the deputy until its guest has finished migrating. Only signals, readiness
+    /// events and `Continued` notifications are buffered. Any other message is returned to the caller.
     pub fn keep(&mut self, message: FromDeputy) -> Option<FromDeputy> {
         match message {
             FromDeputy::Signal(_) if self.0.len() >= BUFFERED_MAX => None,
@@ -86,9 +86,9 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Routes the deputy's messages to the node `target`, so that the deputy can serve that node while the
-    /// guest is restored there. If `target` is `None`, the thread that performs the migration reads the
-    /// messages instead.
+    /// Redirects the deputy's messages to the migration's target node. That node needs the deputy while it
+    /// restores the guest. If `target` is `None`, the thread that runs the migration reads the messages
+    /// itself.
     pub(super) fn hand_over(&self, target: Option<&Arc<Session>>) -> std::io::Result<()> {
         let _heard = lock(&self.deputy.incoming);
         self.source.poller.remove(&self.deputy);
@@ -142,8 +142,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Removes a guest from its former node and session, after it has been restored into its deputy's process
-    /// at home.
+    /// Removes a guest from its former node after the guest has migrated home. Also unregisters the deputy,
+    /// whose process now runs the guest's program.
     pub(super) fn retire(&self) {
         // The locks now belong to the program. Closing the leftover files on the node must not release them,
         // and no deputy would reply.
@@ -157,8 +157,8 @@ impl Migration<'_> {
         self.notify_parent();
     }
 
-    /// Notifies the deputy of the guest's parent that the guest has migrated home, and must now be waited for
-    /// as an ordinary child.
+    /// Notifies the parent process's deputy that this guest has migrated home. From now on, that deputy must
+    /// wait for the process as an ordinary child.
     fn notify_parent(&self) {
         let agent = self.source.agent.get().and_then(Weak::upgrade);
         let (Some(parent), Some(agent)) = (self.deputy.parent, agent) else {
@@ -171,8 +171,8 @@ impl Migration<'_> {
         }
     }
 
-    /// After a failed migration, gives the deputy's channel back to the session with the guest's original
-    /// node. The deputy's buffered messages are delivered there.
+    /// Reattaches the deputy to its guest's original node after a failed migration. Then delivers the
+    /// deputy's buffered messages to the guest, unless the guest is swapped out to disk.
     pub(in crate::migration) fn take_back(&self, target: Option<&Arc<Session>>) {
         let deputy = &self.deputy;
         let _heard = lock(&deputy.incoming);

@@ -1,8 +1,8 @@
-//! File locks of migrating guests.
+//! Preserves a guest's file locks across a migration.
 //!
-//! Record locks belong to the deputy process, which does not move. Locks on an open file description are held
-//! by the per-session file service. Before the guest leaves, such a file is handed to the deputy together
-//! with its lock (`transfer_locked_file` in the file service).
+//! POSIX record locks belong to the deputy, which stays at home. `flock` and OFD locks belong to home's file
+//! server for the guest's current node. Before the guest leaves that node, the server passes each locked file
+//! to the deputy (see `transfer_locked_file`).
 
 use afield_abi::state::descriptors::DIRECTORY_LOCK;
 use afield_home_sys::thread::lock;
@@ -49,8 +49,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Updates the list of files on which the deputy holds record locks, replacing the source node's FUSE
-    /// inode numbers with the target node's.
+    /// Translates the deputy's record-locked files to the target node's FUSE inode numbers. The same file has
+    /// a different number on each node.
     pub(super) fn renumber_locks(&self, target: &Session) {
         let former = std::mem::take(&mut lock(&self.deputy.status).source_lock_files);
         if former.is_empty() {

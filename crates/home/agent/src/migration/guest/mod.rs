@@ -58,8 +58,8 @@ impl<'a> Guests<'a> {
         })
     }
 
-    /// Completes the guest state sent by a node with what only home knows, such as its record locks and how
-    /// the target can reach its files.
+    /// Builds a migrating guest's snapshot from the state that its node has sent. Adds what only home knows,
+    /// such as the guest's record locks and the file paths to use on the target machine.
     fn snapshot(&self, deputy: &Arc<DeputyEntry>, mut guest: MovedGuest) -> Result<Snapshot, String> {
         if guest.spawn.pid != deputy.pid {
             return Err(format!("node {} replied about a different process", self.name()));
@@ -82,8 +82,9 @@ impl<'a> Guests<'a> {
         Ok(Snapshot { guest, image })
     }
 
-    /// Keeps an open or mapped file usable after the guest leaves its node. Either sends the deputy a
-    /// descriptor for the file, or finds a path by which the target node can open it.
+    /// Ensures that a guest can still use an open or mapped file after migrating. For a descriptor held at
+    /// home, gives the deputy a copy if it has none. For a file opened through FUSE, stores a path in
+    /// `object` that the target node can open.
     fn expose(&self, deputy: &Arc<DeputyEntry>, object: &mut Inherited) -> Result<(), String> {
         match (object, &self.aliases) {
             // The guest may have received it from another guest, and not used it yet.

@@ -14,12 +14,12 @@ use crate::migration::ReturnReason;
 /// Mask of the capabilities needed to set up a time namespace: `CAP_SYS_ADMIN` and `CAP_SYS_TIME`.
 const TIME_NAMESPACE_CAPABILITIES: u64 = 1 << 21 | 1 << 25;
 
-/// Interval between checks of whether a process was killed while it waits for home's clocks to catch up with
-/// its own.
+/// Interval between checks of whether a paused process has been killed. After migrating home, a process may
+/// be paused until home's monotonic clocks catch up with its own.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A delay before a process resumes at home, until home's monotonic clocks reach the values that it had on
-/// its node.
+/// A delay before a migrated process resumes at home. It lasts until home's monotonic clocks reach the values
+/// that the process saw on its node, so that time does not go backwards.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pause {
     pid: u32,
@@ -27,8 +27,9 @@ pub(super) struct Pause {
 }
 
 impl Pause {
-    /// Returns how long a process migrating home for the reason `why` may be paused for home's clocks to
-    /// catch up. If it needs longer, it stays on its node.
+    /// Returns the longest acceptable wait for home's clocks, given the reason for migrating. A process that
+    /// migrates home is paused until home's monotonic clocks catch up with its own. If the wait would exceed
+    /// this limit, the process stays on its node.
     pub(super) fn limit(why: ReturnReason<'_>) -> Duration {
         match why {
             ReturnReason::Waits(..) => Clocks::TOLERANCE,

@@ -1,5 +1,5 @@
-//! The message exchange with a deputy whose guest migrates home and is about to be restored into the deputy's
-//! process.
+//! Exchanges messages with a deputy while its guest migrates home. At the end, the guest is restored into the
+//! deputy's own process.
 
 use std::collections::VecDeque;
 use std::path::Path;
@@ -36,8 +36,8 @@ const PREPARE_TIME_MAX: Duration = Duration::from_secs(30);
 /// `CAP_SYS_ADMIN` and `CAP_CHECKPOINT_RESTORE`, either of which lets a process choose its thread ids.
 const CHOOSES_IDS: u64 = 1 << 21 | 1 << 40;
 
-/// A guest's migration to home: its deputy, and the connection to the node that the guest leaves. During the
-/// migration, the thread that performs it reads the deputy's messages.
+/// One guest's migration from a node to home. Meanwhile, the thread that runs the migration reads the
+/// deputy's messages in place of the event loop.
 pub(super) struct InboundMigration<'a> {
     pub(super) source: &'a Arc<Session>,
     pub(super) deputy: Arc<DeputyEntry>,
@@ -49,8 +49,8 @@ pub(super) struct Guest {
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
     pub(super) image: Image,
-    /// The descriptor number that each mapped file of `image` has in the process being restored. The number
-    /// is -1 for a memory object used by this guest alone; the restore recreates such an object.
+    /// The descriptor number of each mapped file of `image`, in the process being restored. An entry of -1
+    /// stands for a memory object that only this guest uses. The restore recreates such objects.
     files: Vec<i32>,
     /// The descriptors in `files` that stay open after the restore, because closing them would release the
     /// process's record locks.
@@ -180,8 +180,8 @@ impl InboundMigration<'_> {
         Ok(())
     }
 
-    /// Returns whether all the guest's threads can keep their thread ids at home. Fails if the ids must
-    /// change but their copies in the guest's memory cannot be patched.
+    /// Returns whether all the guest's threads can keep their thread ids at home. If not, the ids stored in
+    /// the guest's memory must be patched. Fails if that is impossible too.
     fn check_ids(&self, guest: &Guest) -> Result<bool, Refusal> {
         let others: Vec<_> = guest.image.threads.iter().skip(1).collect();
         let rights = Rights::of(self.deputy.pid).ok_or("it has ended")?;

@@ -38,8 +38,9 @@ use crate::stats::explain;
 /// they resume.
 pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
-/// A system call that must fail with `errno`, although the guest migrated home in order to make it. For
-/// example, `ptrace` fails if tracer and tracee could not both migrate home.
+/// A system call to fail with `errno` when a process resumes at home. Normally the call that triggered the
+/// migration is restarted. But `ptrace`, for example, must fail unless both tracer and tracee could migrate
+/// home.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCall {
     pub(crate) call: u32,

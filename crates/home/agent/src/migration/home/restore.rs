@@ -15,13 +15,14 @@ use afield_image::sys::ptrace;
 use afield_image::{Credentials, Image, Restore, ThreadId};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-/// Maximum time to wait until the deputy's child, in which a restore is tried out first, is ready.
+/// Maximum time to wait for the dry-run process to become ready. Before restoring a guest at home, afield
+/// tests the restore in a child of the deputy.
 const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The file descriptor numbers needed to restore a guest.
 pub(super) struct RestoreDescriptors<'a> {
-    /// The descriptor number to pass to `mmap` for each mapped file of the guest being restored. The number
-    /// is -1 for a memory object that the restore creates itself.
+    /// The descriptor to pass to `mmap` for each of the guest's mapped files. An entry of -1 means that the
+    /// restore must create a memory object instead.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
     /// The descriptors of mapped files (from `files`) that must stay open after the guest is restored at
@@ -55,7 +56,7 @@ pub(super) fn restore_image(
 /// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
 pub(super) struct DryRun {
-    /// Pid of the deputy's child in which the restore is tried out; zero until the child has reported it.
+    /// Pid of the dry-run process, a child of the deputy. Zero until that process has reported its pid.
     pid: i32,
     /// The deputy's credentials. The guest must have the same ones after being restored at home.
     pub(super) credentials: Credentials,
@@ -148,7 +149,8 @@ impl DryRun {
         restore_image(id, image, parts, fill).map(drop)
     }
 
-    /// Kills the deputy's child in which the restore was tried out, and reaps all of that child's threads.
+    /// Kills the dry-run process and reaps all its threads. This process is a child of the deputy, used to
+    /// test the guest's restore.
     fn end(&self) {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
         let threads = threads.into_iter().flatten().flatten();

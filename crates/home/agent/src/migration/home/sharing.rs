@@ -1,4 +1,4 @@
-//! Recreates the open file descriptions that processes share, when those processes migrate home together.
+//! Recreates shared open file descriptions for processes that migrate home together.
 //!
 //! Home's daemon opens the files, because several deputies need the same description.
 
@@ -20,16 +20,16 @@ type Slot = (u32, u32);
 #[derive(Default)]
 pub(super) struct SharedFiles {
     memory: MemoryFiles,
-    /// The pid and number of each descriptor that must be duplicated for a process restored later, because
-    /// the two share its open file description.
+    /// The descriptors to duplicate for processes restored later, as pid and descriptor number. Duplicating
+    /// them keeps the open file descriptions shared between the processes.
     wanted: HashSet<Slot>,
     opened: HashMap<Slot, OwnedFd>,
     attributes: HashMap<u32, Vec<(u32, Attributes)>>,
 }
 
 impl SharedFiles {
-    /// Records a migrating process's memfd attributes and which open files it shares with other processes.
-    /// Called before any file is opened.
+    /// Records the memfd attributes and shared open files of a process migrating home. Call this for all
+    /// migrating processes before opening any of their files.
     pub(super) fn announce(&mut self, MovedGuest { spawn, .. }: &MovedGuest) {
         self.attributes
             .insert(spawn.pid, afield_sharing::pending_attributes(&spawn.descriptors));
@@ -50,8 +50,9 @@ impl SharedFiles {
         }
     }
 
-    /// Opens or duplicates a file that several processes share, for one descriptor of a process migrating
-    /// home. Returns `None` if the process's deputy provides the file itself.
+    /// Provides the shared open file for one descriptor of a process migrating home. The file is opened for
+    /// the first process that needs it, and duplicated for later ones. Returns `None` if the process's deputy
+    /// provides the file itself.
     pub(super) fn open(
         &mut self,
         source: &Session,

@@ -8,9 +8,9 @@ use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_image::Image;
 use afield_link::wire::{Inherited, Spawn};
 
-/// Refuses to migrate a guest home if it seems to be walking a directory tree, since `st_dev` would change
-/// during the walk. A walk is assumed if the guest's memory holds a device number seen on the node, followed
-/// by the inode number of a directory that the guest has open.
+/// Refuses to migrate a guest home if it seems to be walking a directory tree. The migration would change
+/// `st_dev` in the middle of the walk. To detect a walk, searches the guest's memory for the `st_dev` and
+/// `st_ino` pair of any open directory.
 pub(super) fn refuse_walk<'a>(
     spawn: &Spawn,
     image: &Image,

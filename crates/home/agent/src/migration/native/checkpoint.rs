@@ -1,4 +1,4 @@
-//! Native processes as the source of a checkpoint. Unlike a move, this needs neither a node nor deputies.
+//! Checkpoints processes that run at home. Unlike a migration, this needs neither a node nor deputies.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -22,8 +22,8 @@ use crate::migration::driver::{Sink, Snapshot};
 use crate::migration::group::all_pids;
 use crate::migration::removed::{as_path, carry_removed_code, open_path};
 
-/// Files of checkpointed processes that may have no path, such as unlinked libraries. Each is kept open under
-/// a generated name, which the process image uses as its path.
+/// Open files with generated names, for use during a checkpoint. A process image refers to files by path, but
+/// some files have none, such as unlinked libraries. The image uses the generated name instead.
 #[derive(Default)]
 struct Pinned(RefCell<Vec<(Vec<u8>, OwnedFd)>>);
 
@@ -44,7 +44,7 @@ impl Pinned {
     }
 }
 
-/// The memory and mapped files that the stopped native processes of a checkpoint share.
+/// The memory and mapped files shared among a checkpoint's stopped processes at home.
 pub(in crate::migration) struct NativeGroup(SharedObjects, Pinned);
 
 impl NativeGroup {
@@ -84,11 +84,11 @@ impl Native {
         })
     }
 
-    /// Starts a round of copying a running process's memory to a checkpoint, and returns how long the process
-    /// was paused. The next `read` supplies all pages in the first round, and only dirty pages in later ones.
+    /// Starts a pre-copy round for a checkpoint, and returns how long the process was paused. The next `read`
+    /// supplies all pages in the first round, and only dirty pages in later ones.
     ///
-    /// Skips a later round and returns `None` if the size of the dirty pages lies outside the range
-    /// `dirty_bytes`.
+    /// A later round starts only if the amount of dirty memory is within `dirty_bytes`. Otherwise this
+    /// returns `None`.
     pub fn round(&mut self, dirty_bytes: RangeInclusive<u64>) -> Result<Option<Duration>, Refusal> {
         if let Some(tracking) = &self.tracking
             && !dirty_bytes.contains(&tracking.dirty_bytes()?)
@@ -167,8 +167,8 @@ impl Native {
         Ok((Snapshot { guest, image }, Box::new(resolve)))
     }
 
-    /// Passes the process's memory to `sink` in chunks: the pages of the current pre-copy round or, after
-    /// `describe`, all that remain to be copied.
+    /// Passes the process's memory to `sink` in chunks. During pre-copy, this covers the pages of the current
+    /// round. After `describe`, it covers all pages that remain to be copied.
     pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), String> {
         let (pages, mut chunk) = (self.pages.as_mut().ok_or("it is not stopped")?, Vec::new());
         while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(read_error)? {

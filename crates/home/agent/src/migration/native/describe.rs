@@ -16,12 +16,12 @@ use afield_link::wire::{Descriptor, Inherited, Spawn};
 use super::open_files::Open;
 use crate::migration::removed::{as_path, is_alias};
 
-/// Maximum number of additional files that a migrating process may open and keep open while its memory is
-/// pre-copied. With more, it migrates by stop-and-copy.
+/// Number of descriptors reserved for files that a migrating process opens during pre-copy. If the process
+/// keeps more new files open, the migration falls back to stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
-/// A placeholder in the descriptor list sent to the node. It reserves a number for a file that the process
-/// may open while it keeps running during the memory copy.
+/// A placeholder that reserves a descriptor number on a migration's target node. The process keeps running
+/// during pre-copy, and may open more files.
 const FILE: Inherited = Inherited::Handle {
     handle: 0,
     flags: 0,
@@ -42,9 +42,9 @@ pub(super) struct Captured {
 }
 
 impl Captured {
-    /// Builds the description from which a node recreates the process. State that stays in home's kernel,
-    /// such as user ids and the working directory, is filled in later. Descriptors that stay with the deputy
-    /// get ids from `handle_first` up.
+    /// Builds the description from which a node recreates the process. The user ids, working directory and
+    /// other state in home's kernel are filled in later. Open files that stay with the deputy get handles
+    /// starting at `handle_first`.
     pub(super) fn describe(&self, handle_first: u64) -> Result<MovedGuest, String> {
         let Self {
             pid,
@@ -130,9 +130,9 @@ impl Captured {
         Ok(guest)
     }
 
-    /// Like [`describe`](Self::describe), for a process that keeps running while its memory is copied. Lists
-    /// only the descriptors whose file offset stays at home, since the node needs their numbers to build the
-    /// guest's seccomp filter.
+    /// Like [`describe`](Self::describe), but for the pre-copy phase, while the process still runs. The
+    /// result lists only descriptors whose file offset is kept at home. The node needs their numbers early,
+    /// to build the guest's seccomp filter.
     pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
         let mut guest = self.describe(0)?;
         if guest

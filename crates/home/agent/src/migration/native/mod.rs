@@ -52,8 +52,8 @@ pub(super) struct Natives<'a> {
     /// The address and name of the migration's target node, and the environment variables for running ssh to
     /// reach it.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The result of the latest search for processes at home that share memory with the migrating processes.
-    /// Used to build `shared`, the list of their shared memory objects.
+    /// The latest scan for processes that share memory with the migrating ones. The `shared` field is built
+    /// from this scan.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,
@@ -130,9 +130,9 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Returns the job that process `pid` will belong to after migrating from home to a node. The process
-    /// joins its parent's job if the parent is a guest or is becoming one, and neither process runs under a
-    /// `--spread` supervisor. Otherwise a new job is created.
+    /// Chooses the job for process `pid`, which is migrating from home to a node. The process joins its
+    /// parent's job if the parent is a guest or migrates with it. Otherwise, or if either process runs under
+    /// `--spread`, a new job is created.
     fn job_of(&self, pid: u32) -> Arc<Job> {
         let supervisor = self.agent.supervisor_above(pid);
         let job = |parent| match self.described.get(&parent) {
@@ -145,8 +145,8 @@ impl<'a> Natives<'a> {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Copies a process's migration history to its new deputy after the process has left home. If the process
-    /// belongs to a `--spread` job, also starts monitoring whether the process would run faster back at home.
+    /// Transfers a process's migration history to its deputy's record after the process leaves home. For a
+    /// process of a `--spread` job, also starts monitoring whether it would run faster back at home.
     fn follow(&self, deputy: &DeputyEntry) {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);
@@ -373,8 +373,9 @@ fn read_error(error: std::io::Error) -> String {
     format!("reading its memory: {error}")
 }
 
-/// Answers a node's I/O request on a descriptor held at home, for a process that is leaving home and has no
-/// deputy yet. A poll reports the descriptor as ready; any other request fails with `EIO`.
+/// Answers a node's I/O request in place of a deputy that does not exist yet. This happens while a process
+/// migrates from home to the node. A poll reports the descriptor as ready; any other request fails with
+/// `EIO`.
 ///
 /// The node's kernel polls a descriptor when it is added to an `epoll` instance. False readiness is harmless,
 /// because the kernel polls again when the guest waits.

@@ -17,8 +17,8 @@ use rustix::process::{PidfdGetfdFlags, pidfd_getfd};
 use super::open_files;
 use crate::process::deputies::DeputyEntry;
 
-/// Refuses to migrate a process unless it has the agent's namespaces and root directory, and no seccomp
-/// filter. A `--spread` process may have the filter that afield installed.
+/// Refuses to migrate a sandboxed process. The process must have the same namespaces and root directory as
+/// home's daemon. It must have no seccomp filter, except the one that afield installs for `--spread`.
 pub(crate) fn refuse_foreign(pid: u32, is_spread: bool) -> Result<(), Refusal> {
     let link = |pid: &str, name: &str| fs::read_link(format!("/proc/{pid}/{name}"));
     let threads =

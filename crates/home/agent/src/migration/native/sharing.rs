@@ -16,8 +16,9 @@ use crate::migration::removed::{as_path, directory_above, open_path};
 use crate::process::placeholders::has_unreceived_descriptors;
 use crate::session::Session;
 
-/// Opens the file behind a shared mapping, by its path or by another hard link in the same directory. The
-/// latter is needed because `sem_open` maps a temporary name and then links the real one.
+/// Opens the file behind a shared mapping. If the mapping's path is stale, searches the same directory for
+/// another hard link. This is needed because `sem_open` maps a file under a temporary name and then links it
+/// to the real name.
 pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
     let (path, inode) = (as_path(&object.path), object.id.1);
     if fs::symlink_metadata(path).is_ok_and(|found| found.ino() == inode) {
@@ -71,8 +72,8 @@ impl SharedObjects {
         Ok(Self { survey, order, paths })
     }
 
-    /// Updates each shared file in a process image with a path that the target can open, or marks it to be
-    /// copied as memory.
+    /// Gives each shared file mapping in `image` a path that the target machine can open. A file with no such
+    /// path is marked to be copied as memory instead.
     pub(super) fn locate(&self, image: &mut Image) {
         for file in &mut image.files {
             match self.paths.get(&(file.device, file.inode)) {

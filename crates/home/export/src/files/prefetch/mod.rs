@@ -85,8 +85,8 @@ const DEPTH_MAX: usize = 64;
 /// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The `open` flags that do not prevent guests from sharing one FUSE file handle. An open with any other flag
-/// is not recorded for prefetching.
+/// The flags that an `open` may have and still be recorded for prefetching. Any other flag would prevent
+/// guests from sharing one FUSE file handle.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -113,9 +113,11 @@ pub fn load_traces(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Saves each program's recorded file requests to `path`, for prefetching after home's daemon restarts.
-/// Returns the number of requests ever recorded. Pass that number as `known` next time, to skip the write if
-/// none were added.
+/// Saves each program's recorded file requests to `path`. Home's daemon uses them for prefetching after a
+/// restart.
+///
+/// Returns the number of requests ever recorded. Pass the previous result as `known`: if it is still current,
+/// nothing is written.
 ///
 /// # Errors
 ///
@@ -150,8 +152,9 @@ impl PrefetchBudget {
 #[derive(Debug)]
 pub struct PrefetchState {
     budget: PrefetchBudget,
-    /// Whether repeating a query (such as reading an xattr) on several files of a directory prefetches the
-    /// answers for its other files. Applies even if other prefetching is disabled.
+    /// Whether metadata is prefetched for a queried file's siblings. For example, once a guest has read an
+    /// xattr of several files, home answers for the rest of the directory. Applies even if other prefetching
+    /// is disabled.
     siblings: bool,
     /// Time of the last prefetch for each program.
     recent_programs: Mutex<HashMap<Program, Instant>>,
@@ -185,8 +188,7 @@ impl PrefetchState {
         self.budget.answers_max == 0
     }
 
-    /// Records that a directory's listing is being prefetched to the node. Returns true if that was already
-    /// recorded.
+    /// Marks a directory's listing as prefetched to the node. Returns true if it was already marked.
     fn is_listed(&self, directory: u64) -> bool {
         let mut listed = lock(&self.listed);
         if listed.contains_key(&directory) {
@@ -537,8 +539,8 @@ impl FileService {
         round.finish(send)
     }
 
-    /// Appends to `payload` cache invalidations for the files that changed while a batch of prefetched
-    /// replies was being built. The node must receive the invalidations directly after the batch.
+    /// Appends to `payload` the cache invalidations for a batch of prefetched replies. Files may have changed
+    /// while the batch was being built, so the node must receive the invalidations directly after it.
     pub fn prefetch_trailer(&self, answers: &PrefetchBatch, payload: &mut Vec<u8>) {
         if let (Some(session), Some(begun)) = (&self.session, answers.begun) {
             session.trailer(begun, None, payload);

@@ -22,17 +22,19 @@ use crate::files::{FileService, Outcome};
 /// Maximum number of entries in a listing sent with attributes. Larger directories are sent as names only.
 const ATTRIBUTES_MAX: usize = 192;
 
-/// Maximum number of entries for which a prefetched directory listing includes attributes while a guest walks
-/// a directory tree.
+/// Maximum number of entries in a directory listing prefetched with attributes. Applies when a guest is
+/// expected to list the whole directory, as in a tree walk.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Number of bytes requested by each FUSE directory read while prefetching a listing. `ENTRY_BYTES_MAX`, the
-/// allowance per directory entry, is derived from it. A listing larger than the allowance for the maximum
-/// number of entries is not prefetched.
+/// Number of bytes per FUSE directory read when prefetching a listing.
+///
+/// It also determines `ENTRY_BYTES_MAX`, the assumed size of one entry. That size times the entry limit gives
+/// the size of the largest listing that is prefetched.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
-/// Maximum length of a followed symlink chain, and maximum number of symlink targets sent per listing.
+/// Limit on the symlinks prefetched at once. It applies both to a chain of symlinks and to the symlinks in
+/// one directory listing.
 const LINKS_MAX: usize = 16;
 
 /// One prefetch pass. It executes file requests that the node is expected to make, and collects the replies
@@ -53,8 +55,8 @@ pub(super) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// Starts collecting FUSE replies to prefetch to the node. Returns `None` if the node may not cache
-    /// files, or if one of its FUSE requests is currently modifying files.
+    /// Starts collecting prefetched FUSE replies for the node. Returns `None` if caching is disabled, or
+    /// while a request from this node is modifying files.
     pub(super) fn new(files: &'a FileService) -> Option<Self> {
         files.session.as_ref()?;
         Some(Self {
@@ -122,8 +124,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Resolves `path` to an inode ID. The result of looking up each component, found or not, is added to the
-    /// FUSE replies being prefetched for the node.
+    /// Resolves `path` to an inode ID, prefetching the lookup of each component. The node is also sent the
+    /// lookups that find nothing.
     pub(super) fn node(&mut self, path: &[u8], depth: usize) -> Option<u64> {
         if path == b"/" {
             return Some(ROOT_INODE);
@@ -254,7 +256,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Sends the final batch unless it is empty.
+    /// Passes the remaining prefetched replies, if any, to `send`.
     pub(super) fn finish<E>(mut self, mut send: impl FnMut(PrefetchBatch) -> Result<(), E>) -> Result<(), E> {
         match self.answers.payload.is_empty() {
             true => Ok(()),
@@ -322,8 +324,9 @@ impl<'a> Round<'a> {
         self.list_with(node, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Prefetches a directory listing. If the number of entries is in the range `attributes`, their
-    /// attributes are included. A larger directory is sent as names only, and a smaller one is not sent.
+    /// Prefetches a directory listing, with or without the entries' attributes. `attributes` is the range of
+    /// entry counts for which they are included. A directory with more entries is sent as names only, up to a
+    /// size limit; one with fewer is not sent.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.inodes.get(node) else { return };

@@ -45,8 +45,9 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// Once this many files are prefetched per batch, merely opening a directory prefetches its first files.
-/// Batches grow to this size if a guest keeps reading files in directory order.
+/// The prefetch window, in files, at which home assumes that sequential reading will continue. From then on,
+/// merely opening a directory prefetches its first files. The window grows while a guest reads files in
+/// order.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -78,17 +79,17 @@ pub(super) struct SequentialState {
     /// Number of files to prefetch ahead of a guest that opens a directory's files in order.
     window: usize,
     order: Order,
-    /// The pid of the guest that last opened a directory, and whether that guest seems to read the files:
-    /// opening a file sets the flag, and unlinking one clears it. This avoids prefetching file data for
-    /// programs such as `find` and `rm`.
+    /// The pid of the last guest to open a directory, and whether it reads files. The flag is a guess:
+    /// opening a file sets it, and unlinking one clears it. This avoids prefetching file data for programs
+    /// such as `find` and `rm`.
     walker: (u32, bool),
     /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and when that
     /// happened.
     directories: HashMap<u64, (u64, Instant)>,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
-    /// Inode IDs of the directories in which the node has opened files at least twice. The second open in a
-    /// small directory prefetches all its files, and this set keeps later opens from doing so again.
+    /// Inode IDs of the directories in which the node has opened files more than once. The second open in a
+    /// small directory prefetches all of its files. This set keeps later opens from repeating that prefetch.
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, PrefetchedFile>,
@@ -101,16 +102,16 @@ pub(super) struct SequentialState {
 /// of `program` prefetch it at startup.
 #[derive(Debug)]
 struct PrefetchedFile {
-    /// The program for which this file was prefetched, after the program opened a nearby file or directory.
+    /// The program whose open of a nearby file or directory triggered this prefetch.
     program: Program,
     path: Program,
     pieces: u32,
 }
 
 impl SequentialState {
-    /// Returns the inode ID of the last file opened or prefetched in `directory`, to test whether opening
-    /// `file` continues a sequential scan. Returns `None` if that was too long ago, or if prefetching
-    /// deliberately skipped `file`.
+    /// Returns the inode ID of the file last opened or prefetched in `directory`. The caller compares it with
+    /// the newly opened `file` to detect a sequential scan. Returns `None` if the directory was not used
+    /// recently, or if prefetching deliberately skipped `file`.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
@@ -123,9 +124,10 @@ impl SequentialState {
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records that the node is opening `file`, and returns how many of the next files in `directory` to
-    /// prefetch. `follows` is `Some` if `file` comes shortly after the [last](Self::last) file opened there,
-    /// and says whether in `readdir` order or in name order.
+    /// Records an open of `file`, and returns how many following files to prefetch.
+    ///
+    /// `follows` is `Some` if the open looks sequential: `file` comes shortly after the [last](Self::last)
+    /// file used in `directory`. The value says whether that holds in `readdir` order or in name order.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -162,8 +164,9 @@ impl SequentialState {
         self.directories.contains_key(&directory) && self.several.insert(directory)
     }
 
-    /// Uses a FUSE request from guest `pid` to guess whether the guest that last opened a directory reads the
-    /// files in it. Opening a file suggests that it does, and unlinking one that it does not.
+    /// Updates the guess of whether a guest reads the files in directories that it opens. Opening a file
+    /// suggests that it does; unlinking one suggests that it does not. Only the last guest to open a
+    /// directory is tracked.
     fn note_request(&mut self, pid: u32, opcode: Option<Opcode>) {
         match (opcode, self.walker.0 == pid) {
             (Some(Opcode::OpenDirectory), false) | (Some(Opcode::Unlink), true) => self.walker = (pid, false),
@@ -279,9 +282,11 @@ impl FileService {
         }
     }
 
-    /// Prefetches up to `count` files that follow inode `after` in `directory`, continuing into the next
-    /// directories. If `after` is 0, starts at the first file, and also prefetches the directory's listing
-    /// unless it was sent recently.
+    /// Prefetches up to `count` files that follow inode `after` in `directory`. At the end of the directory,
+    /// continues in the one that the guest is expected to visit next.
+    ///
+    /// An `after` of 0 means the start of the directory. The listing is then prefetched too, unless it was
+    /// sent recently.
     fn send_following<E>(
         &self,
         program: Option<&Program>,
@@ -368,8 +373,9 @@ impl FileService {
             && files(before).last().is_some_and(|(node, _)| *node == last)
     }
 
-    /// Returns the next sibling of `directory`, whose files are to be prefetched next. Returns `None` unless
-    /// guests seem to read the siblings in order, having recently read files in the previous one.
+    /// Returns the next sibling of `directory`, so that prefetching can continue there. Returns `None` unless
+    /// guests have recently read files in the previous sibling, which suggests that they visit the
+    /// directories in order.
     fn next_directory(&self, directory: u64) -> Option<u64> {
         let parent = self.inodes.get(directory).ok()?.parent()?;
         let all = self.ordered_children(parent, libc::S_IFDIR);
@@ -429,8 +435,8 @@ impl Order {
     }
 }
 
-/// Returns the sort order (as listed, or by name) in which `file` closely follows `last`, if any. Tries the
-/// order `used` first.
+/// Finds a sort order in which `file` comes shortly after `last`. The candidates are `readdir` order and name
+/// order; `used` is tried first.
 fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> Option<Order> {
     let find = |wanted| files.iter().find(|(node, _)| *node == wanted);
     let (last, file) = (find(last)?, find(file)?);
@@ -446,9 +452,10 @@ fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> O
 }
 
 impl Round<'_> {
-    /// Prefetches the reply to opening a file, and tells the node to fetch the data beyond the first chunk.
-    /// Returns the file's path and its size in chunks, or `None` if it is empty, too large or cannot be
-    /// opened.
+    /// Prefetches the reply to opening a file, and tells the node to fetch the data.
+    ///
+    /// Returns the file's path and its size in chunks. Returns `None` if the file is empty, too large or
+    /// cannot be opened.
     fn prefetch_file(&mut self, node: u64) -> Option<(Program, u32)> {
         let size = self.files.descriptor(node).and_then(|way| stat_descriptor(&*way));
         let Ok(size @ 1..=FILE_BYTES_MAX) = size.map(|stat| stat.stx_size) else {

@@ -32,8 +32,8 @@ const FILES_MAX: usize = 4096;
 /// Maximum bytes of replies prefetched at once for a file's siblings. The last reply may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// If a directory scan finds fewer than this many new files whose metadata to prefetch, later scans of that
-/// directory become less frequent.
+/// Minimum number of new files that makes a directory scan worthwhile. Home scans directories to prefetch
+/// their files' metadata, and backs off when a scan finds fewer.
 const USEFUL_SCAN_MIN: usize = 8;
 
 /// Name of the xattr that stores a file's ACL. `DEFAULT_ACL` names a directory's default ACL.
@@ -66,19 +66,19 @@ pub(super) type QueryHistory = HashMap<(u64, Query), Series>;
 #[derive(Debug, Default)]
 pub(super) struct Series {
     since: Option<Instant>,
-    /// The directory's inodes for which the answer to this type of metadata query has already been
-    /// prefetched.
+    /// Inode IDs of the files whose metadata has already been prefetched. The set covers one directory and
+    /// one type of query, such as `readlink`.
     sent: HashSet<u64>,
-    /// Number of the node's metadata queries to answer before home next scans the directory for metadata to
-    /// prefetch. It is raised when a scan finds too few new files.
+    /// Number of metadata queries left before home next prefetches this directory's metadata. Home raises it
+    /// to back off when a prefetch finds too few new files.
     skips_left: u32,
     backoff: u32,
 }
 
 impl Series {
-    /// Records a metadata query on inode `node`, and returns true if the same query should now be prefetched
-    /// for the directory's other files. Prefetching starts at the second query, or at the first if `alone` is
-    /// set.
+    /// Counts a metadata query on inode `node`, and returns whether to prefetch now. Home then answers the
+    /// same query for the directory's other files. Prefetching starts at the second query, or at the first if
+    /// `alone` is set.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self
             .since
@@ -98,10 +98,10 @@ impl Series {
         is_due
     }
 
-    /// Records that a directory scan found `count` new files whose metadata can be prefetched. Scans are
-    /// repeated, because each covers only the files that the node knows so far. A low count doubles the
-    /// number of metadata queries that home waits for before the next scan; any other count resets it to
-    /// zero.
+    /// Adjusts the backoff after a metadata prefetch has found `count` new files.
+    ///
+    /// A prefetch covers only the files that the node knows so far, so home repeats it after some number of
+    /// queries. A low `count` doubles that number; any other resets it to zero.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -36,12 +36,13 @@ pub enum Operation {
     Listing,
     /// Prefetch the result of an `access` check with this mask (read or execute).
     Access(u32),
-    /// Prefetch the query for an extended attribute that was absent in the recorded run.
+    /// Prefetch the reply that the file lacks this extended attribute. Queries for existing attributes are
+    /// not recorded.
     Extended(Box<[u8]>),
     /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Prefetch the directory's listing. Recorded when the program looked up a name in the directory and home
-    /// sent the listing along with the reply.
+    /// Prefetch the directory's listing, so that the node can answer lookups in it. Recorded when one of the
+    /// program's lookups made home send that listing.
     Names,
 }
 

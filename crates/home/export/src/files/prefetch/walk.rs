@@ -29,8 +29,8 @@ const BYTES_MAX: usize = 512 << 10;
 enum Step {
     /// The opened directory is the next one in a pre-order walk of the tree.
     Next,
-    /// The opened directory is not the predicted one, but is a child of the previous directory or of one of
-    /// its ancestors.
+    /// The opened directory is close to the previous one, but was not predicted. Its parent is the previous
+    /// directory or an ancestor of that directory.
     Near,
     Away,
 }
@@ -150,8 +150,8 @@ impl FileService {
         self.next_in_tree(directory, top, &mut Directories::new())
     }
 
-    /// Returns whether `directory` directly follows `last` in a walk of the tree under `top`, is only near
-    /// `last`, or is unrelated.
+    /// Classifies the step from directory `last` to `directory`, to detect a tree walk. `directory` may be
+    /// the next one in pre-order, a nearby one, or unrelated. `top` is the root of the walk.
     fn step(&self, (last, top): (u64, u64), directory: u64) -> Step {
         if self.next_in_tree(last, top, &mut Directories::new()) == Some(directory) {
             return Step::Next;

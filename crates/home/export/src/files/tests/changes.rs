@@ -16,8 +16,8 @@ use super::coherence::{caching_client, invalidations, prefetching_client};
 use super::{Client, record, z};
 use crate::test_support;
 
-/// Executes a modifying request. Returns the inode ID and flags of each record of updated attributes that
-/// accompanies the reply, and checks that those attributes match `GETATTR`.
+/// Executes a modifying request, and checks the returned attributes against `GETATTR`. Home attaches one
+/// attribute record per affected inode to its reply. Returns each record's inode ID and flags.
 fn post_op_of(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
     let (_, result, after) = client.change(opcode, node, parts);
     result.unwrap();

@@ -7,8 +7,8 @@ use afield_link::wire::Usage;
 
 use super::*;
 
-/// Registers `file` as inherited by the test's guest. Home pushes the state of such a file to the node from
-/// the first time the file is used.
+/// Registers `file` as inherited by the test's guest, and simulates the guest's first write. From that first
+/// use on, home sends the file's state to the node.
 fn begin(streams: &Streams, file: OwnedFd) {
     streams.inherited(PID, HANDLE);
     assert_eq!(ask(streams, HandleOp::Write, 1), Disposition::Begin);
@@ -102,9 +102,8 @@ fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     assert_eq!(streams.free_exits().len(), 1);
 }
 
-/// Home holds back a guest's output to a pipe until the deputy has executed the guest's earlier requests or
-/// has exited. If the output stayed buffered after the exit, the pipe would stay open and its reader would
-/// never see EOF.
+/// A guest's pipe output waits until the deputy has executed the guest's earlier requests. An exit must also
+/// end the wait. Otherwise the buffered output would keep the pipe open, and its reader would never see EOF.
 #[test]
 fn output_waits_for_pending_deputy_operations() {
     let streams = Streams::new(None).unwrap();

@@ -544,8 +544,8 @@ fn urgent_data_disables_updates() {
     assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
-/// Socket data that arrives while file cache invalidations are being collected must wait for the next batch
-/// to the node, since its sender may just have changed a file.
+/// Socket data must not reach the node ahead of an earlier file change. Data that arrives while home collects
+/// cache invalidations therefore waits for the next batch: its sender may just have changed a file.
 #[test]
 fn update_precedes_change_notification() {
     let (guest, peer) = pair();

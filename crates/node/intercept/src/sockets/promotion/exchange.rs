@@ -20,8 +20,8 @@ use crate::installer::{NewDescriptor, Target};
 pub(super) type Notifications = HashMap<u32, (Arc<Listener>, u64)>;
 
 impl DescriptorRef {
-    /// Returns the arguments with which seccomp can replace this descriptor in its guest. Returns `None` if
-    /// `ways` has no pending seccomp notification for that guest.
+    /// Returns the parameters for replacing this guest descriptor through seccomp. The replacement needs a
+    /// pending seccomp notification from the guest. Returns `None` if `ways` has none.
     pub(super) fn target(&self, ways: &Notifications) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
@@ -35,9 +35,11 @@ impl DescriptorRef {
 }
 
 impl Promotion {
-    /// Injects a blocking system call into each guest that holds a pipe, socket or file being moved to home,
-    /// so that seccomp can install the new descriptors. The sending guest is skipped, since it is already
-    /// blocked.
+    /// Blocks guests in an injected system call so that their descriptors can be replaced. Seccomp can
+    /// install descriptors only during an intercepted call.
+    ///
+    /// This affects every guest that holds a pipe, socket or file being moved to home. The sending guest is
+    /// skipped, since it is already blocked.
     pub(super) fn inject_waits(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
@@ -207,11 +209,11 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Injects system calls into guests to redo their epoll registrations and memory mappings for the pipes,
-    /// sockets and files just moved to home.
+    /// Recreates guests' epoll registrations and memory mappings after their files have moved to home. This
+    /// is done by injecting system calls into the guests.
     ///
-    /// The guest that is passing the descriptors may need such calls too, so its send is interrupted. When
-    /// restarted, the send finds nothing left to move.
+    /// The move was triggered by a guest's `SCM_RIGHTS` send. That guest may need injected calls too, so its
+    /// send is interrupted. When restarted, the send finds nothing left to move.
     fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();

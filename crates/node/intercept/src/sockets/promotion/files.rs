@@ -13,9 +13,11 @@ use crate::SupervisorState;
 use crate::forwarded::{Call, Reply};
 use crate::sockets::send::REOPEN_FLAGS;
 
-/// An open file that a guest passes with `SCM_RIGHTS`, and whose offset the receiver must share with guests.
-/// Holds the descriptor's index in the message, its number in the sender, and the file's FUSE inode id in
-/// home's tree.
+/// An open file that a guest passes to a process at home with `SCM_RIGHTS`. The sender and receiver must
+/// share the file offset.
+///
+/// `index` is the descriptor's position in the message, and `number` is its number in the sender. `inode` is
+/// the file's FUSE inode id.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) index: usize,
@@ -58,8 +60,8 @@ pub(in crate::sockets) fn begin_files(
     enter(supervisor, call, what, (moved, Vec::new()), then);
 }
 
-/// Asks the ptrace thread to intercept `lseek` in the guest thread that made `call`, starting when that call
-/// returns. Calls `then` once the ptrace thread has processed this and all earlier commands.
+/// Asks the tracer to intercept `lseek` in the thread that made `call`. Interception starts when that call
+/// returns. `then` runs once the tracer has processed this command and all earlier ones.
 pub(super) fn when_watched(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -118,9 +120,11 @@ impl Promotion {
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Asks the tracer to intercept `lseek` in every guest that shares the open file `end`, because home now
-    /// keeps its offset. The tracer is given each guest's main thread or, for the guest that made `call`, the
-    /// calling thread.
+    /// Starts intercepting `lseek` in every guest that shares the open file `end`. The file has moved to
+    /// home, so seeks must now change the offset there.
+    ///
+    /// The tracer sets this up through each guest's main thread. In the guest that made `call`, it uses the
+    /// calling thread instead.
     pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

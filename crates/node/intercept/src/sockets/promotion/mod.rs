@@ -81,9 +81,10 @@ use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
-/// A descriptor that a guest is passing with `SCM_RIGHTS`, for a pipe, socket or similar object in the node's
-/// kernel. Holds the descriptor's index in the message, its number in the sender, and the id of the duplicate
-/// kept for the receiver.
+/// A node-local pipe, socket or similar object that a guest is passing with `SCM_RIGHTS`.
+///
+/// `index` is the descriptor's position in the message, and `number` is its number in the sender.
+/// `placeholder` identifies the duplicate that the node keeps for the receiver.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalObject {
     pub(super) index: usize,
@@ -97,8 +98,8 @@ pub(super) struct Promoted {
     /// For each object that was moved to home: its index in the `SCM_RIGHTS` message, and the handle of its
     /// replacement.
     pub(super) handles: Vec<(usize, u64)>,
-    /// Handles of the copies made at home of passed objects such as sealed memfds and timerfds. Guests keep
-    /// the originals, so only the outgoing message refers to the copies.
+    /// The handles of the objects that were copied to home rather than moved. Examples are sealed memfds and
+    /// timerfds. Guests keep the originals, so only the outgoing `SCM_RIGHTS` message refers to the copies.
     pub(super) copies: Vec<u64>,
 }
 
@@ -169,8 +170,8 @@ pub(super) fn begin(
     );
 }
 
-/// Queues the work of recreating at home the pipes, sockets or files that a guest is sending with
-/// `SCM_RIGHTS`: those in `things`, and the socket pairs that `sockets` belong to.
+/// Queues the move to home of the objects that a guest is sending with `SCM_RIGHTS`. These are the pipes and
+/// files in `things`, and the socket pairs that `sockets` belong to.
 ///
 /// `passed` gives each descriptor's index in the message and its number in the sender. `promises` lists the
 /// ids of the duplicates that the node holds for the receiver.
@@ -212,9 +213,11 @@ fn enter(
     supervisor.promotions.enter(supervisor, call, begin);
 }
 
-/// Copies to home, one at a time, the passed objects that need not stay shared with the sender, such as
-/// sealed memfds and timerfds. Each entry has the index in the `SCM_RIGHTS` message, the sender's descriptor
-/// number and the `/proc/PID/fd` link target.
+/// Copies objects such as sealed memfds and timerfds to home, one at a time. A guest is passing them with
+/// `SCM_RIGHTS`, and they need not stay shared with that guest.
+///
+/// Each entry in `copies` holds the index in the message, the sender's descriptor number and the
+/// `/proc/PID/fd` link target.
 fn copy_all(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -404,9 +407,9 @@ impl Promotion {
         });
     }
 
-    /// Restarts a move of pipes, sockets or files to home because some guest was not ready, closing the
-    /// replacements created there so far. No descriptor has been replaced yet. Fails once the deadline has
-    /// passed.
+    /// Restarts a move of pipes, sockets or files to home. Called when a guest was not ready, before any
+    /// descriptor has been replaced. The replacements already created at home are closed. If the deadline has
+    /// passed, the move fails instead.
     fn retry(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         if Instant::now() > self.deadline {
             return self.fail(supervisor, call, Refusal::Busy);
@@ -503,8 +506,9 @@ impl Promotion {
         memory::copy(supervisor, call, (number, &link), Box::new(then));
     }
 
-    /// Records that home has opened `handle` to replace the guests' file at index `thing` of `self.objects`,
-    /// then goes on to recreate the next object at home.
+    /// Records that home has opened a replacement for a file that guests have open. `thing` is the original's
+    /// index in `self.objects`, and `handle` identifies the replacement. Then starts recreating the next
+    /// object at home.
     fn made_file(
         mut self,
         supervisor: &Arc<SupervisorState>,
@@ -599,8 +603,8 @@ impl Promotion {
         Ok(request)
     }
 
-    /// Returns whether this end of the pipe, socket pair or similar object is open in a guest other than the
-    /// one that is passing it to home.
+    /// Returns whether any guest other than the sender has `end` open. `end` is a file, or one end of a pipe
+    /// or socket pair, that the sender is passing to home.
     fn is_shared(&self, end: &End) -> bool {
         self.holdings_of(end).any(|holding| holding.pid != self.turn.pid)
     }
@@ -612,9 +616,9 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Makes the pipes, sockets and files just recreated at home available to the deputies of the other
-    /// guests that use them, by asking home to keep duplicate descriptors. Starts at entry `index` of
-    /// `self.ends`.
+    /// Asks home to keep a duplicate of each recreated file that other guests also use. So far, only the
+    /// sending guest's deputy has these files open. The other deputies obtain them from the duplicates.
+    /// Starts at entry `index` of `self.ends`.
     fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(supervisor, call);

@@ -13,17 +13,18 @@ use crate::forwarded::{Call, Reply};
 
 const F_SETSIG: u64 = 10;
 
-/// An `fcntl` operation that sets up signal-driven I/O on a file moved to home: its kind, the file's handle
-/// and the arguments.
+/// An `fcntl` operation that sets up signal-driven I/O on a file moved to home. The fields are the operation,
+/// the file's handle and the arguments.
 pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 
-/// Callback that continues moving a guest's pipes, sockets or files to home, once `O_ASYNC` has been set on
-/// their replacements there.
+/// Callback that runs once home has set up signal-driven I/O (`O_ASYNC`). It performs the next step of moving
+/// a guest's pipes, sockets or files to home.
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
 impl Promotion {
-    /// Returns the `fcntl` operations that copy the `O_ASYNC` flag, signal owner and signal number of a
-    /// guest's pipe, socket pair or file to its replacement at home. `thing` is its index in `self.objects`.
+    /// Returns the `fcntl` operations needed to keep signal-driven I/O working after a move to home. They
+    /// copy the `O_ASYNC` flag, signal owner and signal number. `thing` is the index in `self.objects` of the
+    /// pipe, socket pair or file being moved.
     pub(super) fn async_ends(
         &self,
         supervisor: &SupervisorState,

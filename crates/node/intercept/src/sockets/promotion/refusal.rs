@@ -17,10 +17,11 @@ pub(in crate::sockets) enum Refusal {
     /// The pipe, socket or file cannot be moved to home, because a descriptor still in transit (`SCM_RIGHTS`)
     /// may refer to it.
     InFlight,
-    /// The object, or one end of it if it is a pipe, has several open file descriptions.
+    /// A pipe or other object cannot be moved to home because it has been reopened. Each end must have a
+    /// single open file description, and reopening through `/proc` creates another.
     Reopened,
-    /// A guest that has the object open has per-thread descriptor tables, or shares its table with another
-    /// process.
+    /// A file cannot be moved to home because of unusual descriptor table sharing (`CLONE_FILES`). A guest
+    /// that holds the file has per-thread tables, or shares its table with another process.
     SharedTable,
     /// The object uses `O_ASYNC` in a way that cannot be transferred.
     Signals,
@@ -47,8 +48,8 @@ pub(in crate::sockets) enum Refusal {
     Urgent,
     /// A socket has queued messages that cannot be peeked.
     HiddenMessages,
-    /// A guest that has the object open has no thread through which the replacement descriptor can be
-    /// installed.
+    /// A guest could not be paused in time to have its descriptor replaced. It may have its own seccomp
+    /// filter, be still starting, or fail to stop.
     Busy,
     /// The file is a directory, whose offset cannot be shared. Holds home's inode id for it.
     Directory(u64),
@@ -66,11 +67,11 @@ impl Refusal {
         })
     }
 
-    /// Returns whether another attempt to move the pipe, socket or file to home may succeed soon, for example
-    /// after queued data is read or a process calls `execve`.
+    /// Returns whether to retry moving a pipe, socket or file to home. The obstacle may soon disappear, for
+    /// example when queued data is read or a process calls `execve`.
     ///
-    /// Even an unsupported file type counts as temporary, because another thread may have closed the
-    /// inspected descriptor and reused its number.
+    /// Even an unsupported file type counts as temporary. Another thread may have closed the inspected
+    /// descriptor and reused its number.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,

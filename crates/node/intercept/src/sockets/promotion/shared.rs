@@ -22,13 +22,13 @@ pub struct SharedDescriptors {
     pub own: Vec<u32>,
 }
 
-/// Callback that learns whether the pipes, sockets and files that a migrating guest shares with other guests
-/// were moved to home.
+/// Callback for the result of moving shared pipes, sockets and files to home. Before a guest migrates, those
+/// that it shares with other guests must be moved.
 pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
 
-/// Moves the pipes, sockets and files that a guest shares with other guests to home. One of its threads
-/// [waits in an injected call](afield_trace::InjectedCall::take) to receive the new descriptors, and is
-/// resumed afterwards.
+/// Moves a migrating guest's shared pipes, sockets and files to home. These are the ones that other guests
+/// also have open. One of the guest's threads [waits in an injected call](afield_trace::InjectedCall::take)
+/// to receive the new descriptors, and is resumed afterwards.
 pub fn promote_shared(
     supervisor: &Arc<SupervisorState>,
     (pid, waiting): (u32, BlockedThread),

@@ -16,8 +16,8 @@ use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
 use crate::SupervisorState;
 
-/// A pipe, socket pair or other open file whose descriptors in guests are to be replaced, usually in order to
-/// move it to home.
+/// A pipe, socket pair or other open file that is being replaced. All guests' descriptors for it will be
+/// redirected, usually to an equivalent at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Object {
     /// A pipe, identified by inode.
@@ -71,14 +71,14 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// Index of the pipe, socket pair or file that the descriptor refers to, in the list of those being
-    /// replaced. `end` selects the end of a pipe or socket pair.
+    /// The index of this descriptor's file among the objects being replaced. For a pipe or socket pair, `end`
+    /// says which end.
     pub(super) object: usize,
     pub(super) end: usize,
 }
 
-/// A guest's epoll registration for a pipe, socket or file whose descriptors are being replaced, usually to
-/// move it to home.
+/// A guest's epoll registration that must be recreated. The watched pipe, socket or file is being replaced,
+/// usually by one at home.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Watch {
     pub(super) pid: u32,
@@ -114,11 +114,12 @@ pub(super) struct References {
     pub(super) pids: BTreeSet<u32>,
 }
 
-/// Finds guests' descriptors, epoll registrations and mappings for the pipes, sockets or files in `things`.
+/// Finds guests' references to the pipes, sockets or files in `things`. A reference is a descriptor, an epoll
+/// registration or a memory mapping.
 ///
-/// `still` lists the paused guests. A reference that cannot be replaced is an error only in those; in a
-/// running guest it may be transient. A guest that ran during the scan must be paused and scanned again,
-/// because it may have renumbered or passed on a descriptor.
+/// `still` lists the paused guests. An irreplaceable reference is an error only in a paused guest, because a
+/// running guest may soon drop it. A guest that ran during the scan must be paused and scanned again, because
+/// it may have renumbered or passed on a descriptor.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,
@@ -245,9 +246,8 @@ fn scan_guest(
 }
 
 impl Guest {
-    /// Returns one live thread for each of the guest's descriptor tables, through which that table can be
-    /// read. There is normally just one. The main thread will not always do, because it has no table once it
-    /// has exited.
+    /// Returns one live thread for each of the guest's descriptor tables. Normally all threads share one
+    /// table. It cannot always be read through the main thread, which may have exited.
     fn one_of_each_table(&self) -> impl Iterator<Item = i32> {
         let first = self.threads.first().copied();
         let others = self.threads.iter().copied().skip(1);
@@ -376,11 +376,11 @@ pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
         .collect()
 }
 
-/// Finds the entries of guests' `epolls` that watch the open files in `holdings`. Returns them with the pids
-/// of the guests that own those epoll instances.
+/// Finds the epoll registrations that watch the open files in `holdings`. `epolls` lists the epoll instances
+/// to search. Also returns the pids of the guests that own the matching instances.
 ///
-/// Fails with a guest's pid if one of its entries could not be recreated, for example because no guest still
-/// has the file under the registered descriptor number.
+/// Fails if a registration could not be recreated, for example because no guest still has the file under the
+/// registered descriptor number. The error includes the owning guest's pid.
 fn watches(
     epolls: &[(u32, i32, u32)],
     holdings: &[DescriptorRef],
@@ -450,8 +450,7 @@ fn has_asynchronous(leader: i32) -> bool {
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The system call reported to the user as having failed when a descriptor sent with `SCM_RIGHTS` cannot be
-/// recreated at home.
+/// The system call reported as failed when a descriptor cannot be passed to home.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

@@ -39,8 +39,8 @@ impl Promotions {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues the move to home of the pipes, sockets or files that `call` passes with `SCM_RIGHTS`. `begin`
-    /// starts the move once all earlier operations in the queue have finished.
+    /// Queues a move of pipes, sockets or files to home. `call` is the guest's send call that passes them
+    /// with `SCM_RIGHTS`. `begin` starts the move once all earlier operations in the queue have finished.
     pub(super) fn enter(
         &self,
         supervisor: &SupervisorState,
@@ -78,26 +78,27 @@ impl Promotions {
         self.state().senders.contains_key(&tid)
     }
 
-    /// Returns the seccomp notification in which guest `pid` is blocked until the pipes, sockets or files
-    /// that it is passing have been moved to home.
+    /// Returns the seccomp notification of a pending `SCM_RIGHTS` send by guest `pid`. Such a send stays
+    /// blocked while the passed pipes, sockets or files are moved to home.
     pub(super) fn waiting_call(&self, pid: u32) -> Option<(Arc<Listener>, u64)> {
         let state = self.state();
         let (_, listener, notification) = state.senders.values().find(|(of, ..)| *of == pid)?;
         Some((Arc::clone(listener), *notification))
     }
 
-    /// Records that a thread no longer waits for the descriptors that it is passing to be moved to home,
-    /// because its call has been answered.
+    /// Records that the `SCM_RIGHTS` send of thread `tid` has been answered. The thread was blocked while the
+    /// passed pipes, sockets or files were moved to home.
     pub(super) fn answered(&self, tid: i32) {
         self.state().senders.remove(&tid);
     }
 }
 
 impl SupervisorState {
-    /// Pauses all threads of the guests in `pids` except `sender`, which is already blocked in a send. Once
-    /// they have stopped, calls `then`, passing true if `sender` still exists.
+    /// Pauses the guests in `pids`, and calls `then` once their threads have stopped.
     ///
-    /// If `later` is true, the first check for stopped threads is delayed by one polling interval.
+    /// The thread `sender` is skipped, because it is already blocked in a send. `then` is told whether that
+    /// thread still exists. If `later` is true, the first check for stopped threads is delayed by one polling
+    /// interval.
     pub(super) fn quiesce(
         self: &Arc<Self>,
         pids: Vec<u32>,
@@ -146,16 +147,17 @@ pub struct QuiesceGuard {
     /// Handles of the replacement pipes, sockets and files created at home that are not yet installed in
     /// guests. They are closed if the move fails.
     pub(super) made: Vec<u64>,
-    /// The handles of the replacement pipes, sockets and files for which home keeps a duplicate descriptor.
-    /// Other guests' deputies obtain their descriptors from those duplicates.
+    /// The handles of the recreated pipes, sockets and files that several guests use. Home keeps a duplicate
+    /// descriptor for each, so that the other guests' deputies can obtain it.
     pub(super) copied: Vec<u64>,
-    /// Threads blocked in an injected call to receive descriptors.
+    /// The guest threads that afield has blocked in an injected system call. Seccomp can install replacement
+    /// descriptors only during such an intercepted call.
     pub(super) waiting: Vec<BlockedThread>,
 }
 
 impl QuiesceGuard {
-    /// Creates the guard that resumes paused guests when dropped, for a pause that no guest's system call has
-    /// triggered.
+    /// Creates a guard that resumes the paused guests when dropped. Use this constructor when the pause is
+    /// not caused by a guest sending descriptors.
     pub(super) fn without_sender(supervisor: &Arc<SupervisorState>) -> Self {
         Self {
             supervisor: Arc::clone(supervisor),
@@ -178,8 +180,8 @@ impl QuiesceGuard {
         still.recv_timeout(limit).is_ok()
     }
 
-    /// Resumes the threads that were blocked in an injected system call so that descriptors could be
-    /// installed in their processes.
+    /// Resumes the guest threads that are blocked in an injected system call. They were blocked because
+    /// seccomp can install descriptors only during an intercepted call.
     pub(super) fn release_waiters(&mut self) {
         for waiting in self.waiting.drain(..) {
             if let Err(error) = waiting.listener.answer(waiting.notification, Answer::Result(0)) {

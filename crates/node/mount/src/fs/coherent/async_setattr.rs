@@ -1,12 +1,12 @@
-//! Answers attribute changes that are certain to succeed without waiting for home.
+//! Lets guests change file attributes without waiting for home, when success is certain.
 //!
-//! A program that writes a new file often sets its mode, owner and times at the end. These changes are sent
-//! to home asynchronously after its writes ([`write_behind`](crate::fs::write_behind)), and the kernel
-//! receives the predicted attributes.
-//!
-//! This is done only for the file's owner or root, without set-ID bits, and for a new owner only if home has
-//! changed a file to that owner before. It saves three of the six round trips per file when unpacking an
+//! A program that writes a new file often sets its mode, owner and times at the end. The node sends these
+//! changes to home after the file's writes ([`write_behind`](crate::fs::write_behind)), and gives the kernel
+//! the predicted attributes at once. This saves three of the six round trips per file when unpacking an
 //! archive.
+//!
+//! The caller must be the file's owner or root, and no set-ID bits may be involved. A change of owner also
+//! requires an earlier successful `chown` to that owner.
 
 use std::time::Instant;
 
@@ -129,8 +129,9 @@ impl Coherence {
         lock(&self.state).predict_attributes(request)
     }
 
-    /// Updates the node's caches for a `SETATTR` that was sent to home without waiting. Drops cached replies
-    /// about the file, which predate the change, and caches the predicted `attributes` if they still apply.
+    /// Updates the node's caches for an asynchronous FUSE `SETATTR`. Cached replies about the file predate
+    /// the change, so they are dropped. `attributes` is the predicted result, and is cached if the prediction
+    /// still holds.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

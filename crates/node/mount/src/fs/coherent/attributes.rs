@@ -119,9 +119,9 @@ impl AttributeCache {
         }
     }
 
-    /// Caches `attributes` for inode `node`, but treats only the size as up to date, which is also the state
-    /// after [`written`](Self::written). Used when a guest's `SETATTR` or read may have changed the other
-    /// attributes at home.
+    /// Caches `attributes` for inode `node`, trusting only the size. Used when a guest's `SETATTR` or read
+    /// may have changed the other attributes at home. [`written`](Self::written) leaves an entry in the same
+    /// state.
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Validity::Size, now);
     }

@@ -19,8 +19,8 @@ use super::kernel_cache::Invalidation;
 use crate::fs::lock;
 use crate::session::{Shared, TracerCommand};
 
-/// How long delivery of home's frames blocks on a kernel cache invalidation before the frames are queued
-/// instead.
+/// Maximum time to block while the kernel applies a cache invalidation. After that, incoming frames from home
+/// are queued until the invalidation finishes.
 const WAIT: Duration = Duration::from_micros(500);
 
 /// Maximum number of frames from home that are queued during a cache invalidation. Home cannot send this many
@@ -61,8 +61,8 @@ impl Gate {
         self.invalidations.extend(notices);
     }
 
-    /// Removes and returns the kernel cache invalidations that were queued while the delivery of home's
-    /// frames was suspended.
+    /// Removes and returns the queued kernel cache invalidations. They accumulate while an earlier
+    /// invalidation is holding up the frames from home.
     pub fn take_invalidations(&mut self) -> Vec<Invalidation> {
         std::mem::take(&mut self.invalidations)
     }
@@ -85,8 +85,8 @@ impl Gate {
 struct Progress {
     /// The last batch of invalidations has been applied.
     done: bool,
-    /// True if the thread that submitted the kernel cache invalidations no longer waits for them. The thread
-    /// that applies them must then restart the delivery of home's frames.
+    /// True if no thread is waiting for the current batch of kernel cache invalidations. Frames from home are
+    /// being queued instead. The invalidation thread must restart their delivery when it finishes.
     detached: bool,
 }
 
@@ -120,8 +120,8 @@ impl Barrier {
         lock(&self.gate)
     }
 
-    /// Passes kernel cache invalidations to the thread that applies them and, if `waits` is true, waits
-    /// briefly for that thread. Returns false if it has not finished; the caller must then suspend the
+    /// Submits kernel cache invalidations to the invalidation thread. If `waits` is true, waits briefly for
+    /// them to complete. Returns false if they may still be running; the caller must then suspend the
     /// delivery of home's frames (`Gate::close`).
     ///
     /// The caller must hold the `Gate` lock. If delivery is already suspended, the invalidations that caused

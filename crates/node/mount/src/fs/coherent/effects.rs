@@ -39,7 +39,8 @@ pub(super) enum ReplyEffect {
     Permissions {
         sets_owner: bool,
     },
-    /// The reply answers this access check or extended attribute lookup, and may be cached.
+    /// Home's reply is the result of an access check or extended attribute lookup. It may be cached if the
+    /// cache still has the given generation.
     Answer(InodeQuery, QueryGeneration),
     /// Home's reply confirms that it has closed a file that was kept open for reuse. The reply is discarded,
     /// because the FUSE `RELEASE` came from afield rather than the node's kernel.
@@ -47,8 +48,8 @@ pub(super) enum ReplyEffect {
     /// The node has asked home to close the idle file with this handle and reopen it on its next use. The
     /// reply says whether home agreed.
     Suspended(u64),
-    /// The node has asked home for a file handle that no other open file shares, as locking requires. The
-    /// number is the node-allocated handle that will map to the one in the reply.
+    /// Home's reply carries an unshared file handle for a file already open on the node. Locking a file
+    /// requires one, and an asynchronous open also gets one. The `u64` is the node's own handle for the file.
     ExclusiveOpen(u64, OpenKey),
 }
 
@@ -133,8 +134,8 @@ pub(super) fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     }
 }
 
-/// Records that the kernel is about to receive, and may cache, the directory entry `entry`. If `passing` is
-/// true, an earlier cache invalidation is still in progress, so the entry is made uncacheable.
+/// Records that the kernel may cache a directory entry from a FUSE reply. `passing` is true if the reply has
+/// overtaken an unfinished cache invalidation. The entry is then marked uncacheable.
 pub(super) fn note_entry(
     kept: &mut KernelCache,
     directory: u64,

@@ -100,9 +100,9 @@ pub struct Coherence {
     next: AtomicU64,
     /// The home user's uid and gid.
     owner: Owner,
-    /// True once a guest may have the same uid as home's file server but fewer privileges, as when root drops
-    /// capabilities. Callers with the same uid and gid may then get different FUSE replies, so they cannot
-    /// simply share cached ones.
+    /// True once a guest may have lost privileges without changing its uid. An example is root dropping
+    /// capabilities. Guests with the same uid and gid may then get different FUSE replies from home, so they
+    /// cannot simply share cached ones.
     rights_differ: AtomicBool,
     /// Holds back frames from home until the kernel has applied the cache invalidations that preceded them.
     pub barrier: barrier::Barrier,
@@ -154,7 +154,8 @@ impl Coherence {
         lock(&self.state).kernel_cache.is_referenced(node)
     }
 
-    /// Records that the kernel can expire a directory entry without dropping it.
+    /// Records that the kernel supports `FUSE_EXPIRE_ONLY`. That flag marks a cached directory entry as stale
+    /// without removing it.
     pub fn set_expires(&self) {
         lock(&self.state).kernel_cache.set_expires();
     }
@@ -169,8 +170,9 @@ impl Coherence {
         lock(&self.state).kernel_cache.is_anchored(directory, name)
     }
 
-    /// Returns whether `path` is the only known path to directory `node`, and home reports changes to it.
-    /// Returns false while a guest's rename or `rmdir` is in flight, since it may affect the path.
+    /// Returns whether `path` is certain to still lead to directory `node`. It must be the only known path to
+    /// the directory, and home must be watching it for changes. Returns false during any guest's rename or
+    /// `rmdir`, which could affect the path.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let state = lock(&self.state);
         let moves = |sent: &InFlightRequest| {
@@ -219,8 +221,8 @@ impl Coherence {
         lock(&self.state).kernel_cache.connections(notice.node())
     }
 
-    /// Returns whether the caller has the same privileges as home's file service. All such callers get the
-    /// same replies and can share cached ones.
+    /// Returns whether a FUSE request's sender has the same privileges as home's file server. All such guests
+    /// get the same replies from home, so they can share cached replies.
     fn has_service_credentials(&self, header: &RequestHeader) -> bool {
         let is_owners =
             || (header.uid, header.gid) == self.owner && !self.rights_differ.load(Ordering::Relaxed);
@@ -233,8 +235,8 @@ impl Coherence {
         self.rights_differ.store(true, Ordering::Relaxed);
     }
 
-    /// Translates the FUSE file handle of an open file that holds a file lock into home's file handle.
-    /// Returns `None` if other open files share home's handle, which is never the case for a locked file.
+    /// Translates a locked file's FUSE handle into home's file handle. Returns `None` if other open files
+    /// share home's handle, which means that the file cannot hold a lock.
     pub fn home_of_locked(&self, handle: u64) -> Option<u64> {
         if handle & LOCAL == 0 {
             return Some(handle);
@@ -245,8 +247,8 @@ impl Coherence {
         }
     }
 
-    /// Returns the key under which to cache the file handle that home returns for a FUSE `OPEN` or `OPENDIR`.
-    /// Returns `None` if other opens cannot share that handle.
+    /// Returns the cache key for a FUSE `OPEN` or `OPENDIR`. Opens with equal keys can share one file handle
+    /// at home. Returns `None` if this open needs its own handle, for example for writing.
     pub fn open_key(&self, request: &Request<'_>) -> Option<OpenKey> {
         let directory = match request.opcode {
             Opcode::Open => false,
@@ -461,9 +463,9 @@ impl Coherence {
         Ok(None)
     }
 
-    /// Opens a file for reading without waiting for home, which opens it asynchronously. Guests must have
-    /// written the whole file, that data must still be cached, and the caller must be known to have read
-    /// permission.
+    /// Opens a newly written file for reading without waiting for home. Home opens the file in the
+    /// background. The node must still have the file's entire contents cached, and the opener must be its
+    /// owner and have read permission.
     fn open_async(&self, state: &mut State, request: &Request<'_>, way: OpenKey) -> Option<Outcome> {
         let RequestHeader {
             unique, node, uid, ..
@@ -676,12 +678,11 @@ impl Coherence {
         lookups
     }
 
-    /// Returns whether home's reply to FUSE request `unique` may be delivered while a kernel cache
-    /// invalidation is in progress.
+    /// Returns whether the reply to FUSE request `unique` may overtake an unfinished cache invalidation.
     ///
-    /// This is true for most replies, because a thread that waits for one can hold kernel locks that the
-    /// invalidation needs. It is false for a blocking file lock request (`SETLKW`), which holds no kernel
-    /// locks and must not be disturbed.
+    /// Most replies may, because the waiting thread can hold kernel locks that the invalidation needs. The
+    /// exception is a blocking file lock request (`SETLKW`): its thread holds no kernel locks and must not be
+    /// disturbed.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent
@@ -701,8 +702,9 @@ impl Coherence {
         lock(&self.state).sent.drain().map(|(unique, _)| unique).collect()
     }
 
-    /// Disables the caching that would hide or delay `inotify` events, which home's kernel generates. Called
-    /// before a guest adds a watch; `reading` means that it includes open, read and close events.
+    /// Disables the caching that would hide or delay `inotify` events. Home's kernel generates these events,
+    /// so it must see guests' file accesses. Called before a guest adds a watch. `reading` is true if the
+    /// watch covers open, read or close events.
     pub fn watches(&self, reading: bool) {
         let mut state = lock(&self.state);
         state.new_files.disable();
@@ -734,8 +736,9 @@ impl Coherence {
 }
 
 impl Files {
-    /// Applies cache invalidations to the kernel through the descriptors in `by`, until the session ends.
-    /// Signals `open` when frames from home that were held back for an invalidation can be delivered again.
+    /// Runs the thread that invalidates the kernel's file caches, until the session ends. `by` holds the FUSE
+    /// devices to notify. Frames from home are queued during a slow invalidation; `open` is signalled when
+    /// their delivery can resume.
     pub fn run_notifier(&self, by: NotifierDescriptors, open: &Sender<()>) {
         let NotifierDescriptors {
             devices,

@@ -58,24 +58,26 @@ struct CachedHandle {
 #[derive(Debug)]
 struct LocalHandle {
     home: u64,
-    /// Home's file handle is used only by this open file on the node, and is not shared with other openers.
+    /// True if no other open file may share this file's handle at home.
     own: bool,
 }
 
-/// Whether an open file is ready to be locked, which needs a handle at home that no other open file shares.
+/// The result of preparing an open file for locking. A lock needs a file handle at home that no other open
+/// file shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExclusiveHandle {
     /// The file can be locked through this handle from home, because no other open file shares the handle.
     Ready(u64),
-    /// Other open files share the handle at home, so before locking, home must reopen the file with these
-    /// parameters.
+    /// Home must reopen the file with these parameters before it can be locked. The file's current handle at
+    /// home is shared with other open files.
     NeedsReopen(OpenKey),
 }
 
 /// Cached file handles that have become idle.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
-    /// The handles of idle files that the node will ask home to close until their next use. Home may refuse.
+    /// The handles of idle files that home should close temporarily. Home reopens such a file on its next
+    /// use. It may also refuse the request.
     pub to_suspend: Vec<HandleToClose>,
     /// Handles evicted from the cache, to be closed at home.
     pub closings: Vec<HandleToClose>,
@@ -89,7 +91,8 @@ pub struct OpenFileCache {
     held: HashMap<u64, CachedHandle>,
     /// The cached home handles, by inode.
     nodes: HashMap<u64, Vec<u64>>,
-    /// The cached handles whose files home still has open, as opposed to closed until their next use.
+    /// The cached file handles whose files are currently open at home. Home has closed the other, idle files,
+    /// and reopens them on their next use.
     active: HashSet<u64>,
     local: HashMap<u64, LocalHandle>,
     last: u64,
@@ -146,8 +149,8 @@ impl OpenFileCache {
         self.add(PROMISED, false)
     }
 
-    /// Returns whether the asynchronous open behind a local handle is still pending, that is, has neither
-    /// succeeded nor failed.
+    /// Returns whether home has yet to answer the open of file handle `number`. In an asynchronous open, the
+    /// node allocates this handle before home has opened the file.
     pub fn is_promised(&self, number: u64) -> bool {
         self.local
             .get(&number)
@@ -168,8 +171,11 @@ impl OpenFileCache {
         (local.home != PROMISED).then_some(local.home)
     }
 
-    /// Prepares the open file `number` for locking, which needs a handle at home that no other open file
-    /// shares. Returns that handle, or the parameters with which home must open one.
+    /// Tries to give the open file `number` exclusive use of its file handle at home. Several open files can
+    /// share one such handle, but taking a file lock requires an unshared one.
+    ///
+    /// Returns the handle on success. If the handle is still shared, returns the parameters for reopening the
+    /// file at home.
     pub fn own(&mut self, number: u64) -> Option<ExclusiveHandle> {
         let local = self.local.get_mut(&number)?;
         if local.home == PROMISED {
@@ -190,9 +196,11 @@ impl OpenFileCache {
         Some(ExclusiveHandle::Ready(home))
     }
 
-    /// Maps the node-allocated file handle `number` to `home`, a handle at home that no other open file
-    /// shares. Returns a handle for home to close, if any: the previously mapped one, or `home` itself if it
-    /// is no longer needed.
+    /// Assigns an unshared file handle at home to an open file on the node. `number` is the node's handle,
+    /// and `home` is the one that home has just opened.
+    ///
+    /// Returns a handle for home to close, if any. That is the file's previous handle once it is unused, or
+    /// `home` itself if the file no longer needs it.
     pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -232,9 +240,10 @@ impl OpenFileCache {
         }
     }
 
-    /// Releases the node-allocated file handle `number`. If the corresponding handle at home is not shared,
-    /// returns it as `Err`, and the caller must forward the FUSE `RELEASE`. Otherwise returns the shared
-    /// handle if home can now close it.
+    /// Releases the node-allocated file handle `number`.
+    ///
+    /// If the file had its own handle at home, returns that handle as `Err`; the caller must forward the FUSE
+    /// `RELEASE`. If it used a shared handle that home can now close, returns that handle as `Ok(Some(..))`.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -314,8 +323,9 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts the file handle `home` from the cache, after home has refused to close the idle file until its
-    /// next use. Returns the handle if no guest uses it, so that the caller can close it permanently.
+    /// Evicts the file handle `home` from the cache. Called when home refuses to close an idle file
+    /// temporarily and reopen it on demand. Returns the handle if no guest uses it, so that the caller can
+    /// close it permanently.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -58,8 +58,8 @@ pub enum PrefetchKey {
 }
 
 impl PrefetchKey {
-    /// Builds the cache key of a prefetched FUSE reply from home's description of the request that the reply
-    /// answers.
+    /// Builds the cache key for a FUSE reply that home has sent in advance. `question` describes the request
+    /// that home expects a guest to make.
     pub fn from_wire(question: &prefetch::PrefetchedRequest<'_>) -> Self {
         match *question {
             prefetch::PrefetchedRequest::Name { directory, name } => Self::Name(directory, name.into()),
@@ -84,8 +84,9 @@ impl PrefetchKey {
         }
     }
 
-    /// Returns the prefetch cache key for a FUSE request, if its reply can be prefetched. For an open whose
-    /// handle at home can be shared, `way` says how the file is opened.
+    /// Returns the key under which a FUSE request's reply may have been prefetched. Returns `None` if home
+    /// never prefetches such replies. For an open, `way` gives the inode and flags, or is `None` if the open
+    /// cannot share a handle at home.
     pub fn of(request: &Request<'_>, way: Option<OpenKey>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
@@ -184,8 +185,8 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Returns the inodes under which this prefetched reply is indexed in the cache. A lookup reply is
-    /// indexed under the inode found, and not under its directory, which may have any number of such replies.
+    /// Returns the inodes under which this prefetched reply is indexed. For a lookup, that is the inode
+    /// found. The parent directory is left out, because it may have any number of cached lookups.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
         if !matches!(self.question, PrefetchKey::Name(..)) {
@@ -223,8 +224,9 @@ pub struct PrefetchCache {
     /// The keys in `held` of the prefetched lookup replies, by parent directory.
     names: HashMap<u64, BTreeSet<u64>>,
     bytes: usize,
-    /// Inodes that guests have modified, so that a prefetched reply about them may be stale on arrival. Such
-    /// replies are rejected until the kernel forgets the inode.
+    /// The inodes that guests have modified. Prefetched replies about them are rejected, because home may
+    /// have sent those replies before seeing the change. An inode leaves the set when home confirms the
+    /// change or the kernel forgets the inode.
     modified: HashSet<u64>,
     /// Files that guests have opened using prefetched replies since the last report to home.
     opened: Vec<u64>,
@@ -324,7 +326,7 @@ impl PrefetchCache {
             .map_or_else(Vec::new, CacheEntry::into_resources)
     }
 
-    /// Removes prefetch cache entry `number` from the set of entries that concern inode `node`.
+    /// Removes the prefetched reply with key `number` from the `by_inode` index of inode `node`.
     fn unindex(&mut self, node: u64, number: u64) {
         if let Some(about) = self.by_inode.get_mut(&node) {
             about.remove(&number);
@@ -403,9 +405,9 @@ impl PrefetchCache {
         Some(Ok(entry.as_bytes().to_vec()))
     }
 
-    /// Builds a FUSE `READDIR` reply of at most `size` bytes from the prefetched listing of `directory`,
-    /// starting at `offset`. If `plus` is true, builds a `READDIRPLUS` reply, and the caller takes over the
-    /// lookup references of its inodes.
+    /// Builds a FUSE `READDIR` reply from the prefetched listing of `directory`. The reply starts at `offset`
+    /// and has at most `size` bytes. If `plus` is true, it is a `READDIRPLUS` reply, and the caller takes
+    /// over the entries' lookup references.
     pub fn list(&mut self, directory: u64, offset: u64, size: usize, plus: bool) -> Option<Vec<u8>> {
         let (number, listing) = self.listing(directory)?;
         let (body, given) = listing.read_entries(offset, size, plus)?;

@@ -70,8 +70,9 @@ pub struct QueryCache {
     changes: u64,
 }
 
-/// The value of the counter of guests' attribute changes at the time an access check or extended attribute
-/// lookup was sent to home. If the counter has advanced when home replies, the reply is not cached.
+/// A snapshot of the number of file attribute changes made by guests. It is taken when an access check or
+/// extended attribute lookup is sent to home. If the number has grown when home replies, the reply is not
+/// cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueryGeneration(u64);
 
@@ -85,8 +86,9 @@ impl QueryCache {
             .map(|(_, errno)| *errno)
     }
 
-    /// Returns the current value of the counter of guests' attribute changes. Call before sending home an
-    /// access check or extended attribute lookup, so that a stale reply can be detected.
+    /// Returns the cache's generation, which advances whenever a guest changes file attributes. Call before
+    /// sending home an access check or extended attribute lookup. If the generation has advanced when home
+    /// replies, the reply may be stale.
     pub fn now(&self) -> QueryGeneration {
         QueryGeneration(self.changes)
     }

@@ -102,8 +102,8 @@ impl Coherence {
         Ok(notices)
     }
 
-    /// Updates the node's cached attributes and contents of a file when a guest's write is sent to home
-    /// without waiting. What was cached from home's earlier replies does not include that write.
+    /// Applies a guest's asynchronous write to the node's cached file attributes and contents. The guest
+    /// continues before home replies, so the caches must reflect the write at once.
     pub fn sent_behind(&self, request: &Request<'_>) {
         let mut state = lock(&self.state);
         let node = request.header.node;
@@ -352,8 +352,9 @@ impl Coherence {
         }
     }
 
-    /// Handles home's reply to an `OPEN` that the node sent to get an unshared handle for the open file
-    /// `handle`. Retries the FUSE requests that were waiting for it, or fails them if the open failed.
+    /// Resumes the FUSE requests that were waiting for home to open a file. `error` and `body` are home's
+    /// reply to that `OPEN`. On success, the node's `handle` is mapped to home's new, unshared handle.
+    /// Otherwise the waiting requests fail.
     fn resume_waiting(
         &self,
         shared: &Arc<Shared>,

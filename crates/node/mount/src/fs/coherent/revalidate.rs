@@ -16,7 +16,8 @@ use crate::fs::{Outcome, Request, data_reply, lock};
 /// The state of the helper process that looks files up so that the kernel refreshes their attributes.
 #[derive(Debug, Default)]
 pub struct Revalidation {
-    /// The helper process that makes the kernel refresh file attributes is available.
+    /// True while the revalidation helper is available. That process looks files up to make the kernel
+    /// refresh their attributes.
     begun: AtomicBool,
     /// Sandbox pid of the helper process that makes the kernel refresh file attributes; zero before its first
     /// use.
@@ -32,14 +33,14 @@ impl Revalidation {
         self.begun.store(true, Ordering::SeqCst);
     }
 
-    /// Returns whether the helper process that makes the kernel refresh file attributes is available. No
-    /// guests exist before it is.
+    /// Returns whether the revalidation helper is available. That process looks files up to make the kernel
+    /// refresh their attributes. It starts before the first guest.
     pub fn is_possible(&self) -> bool {
         self.begun.load(Ordering::SeqCst)
     }
 
-    /// Returns whether a request is a lookup that the helper process makes only to refresh the kernel's
-    /// attributes of a file.
+    /// Returns whether `request` is a FUSE lookup from the revalidation helper. That process looks files up
+    /// only to make the kernel refresh their attributes.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         request.opcode == Opcode::Lookup
             && request.header.pid == self.process.load(Ordering::SeqCst)
@@ -48,7 +49,8 @@ impl Revalidation {
 }
 
 impl Coherence {
-    /// Protects a directory entry from invalidations that would detach a mount on it.
+    /// Marks a directory entry as leading to a mount point in the sandbox. Cache invalidations must not drop
+    /// such an entry, because the kernel would detach the mount.
     pub fn anchor(&self, directory: u64, name: &[u8]) {
         lock(&self.state).kernel_cache.anchor(directory, name);
     }

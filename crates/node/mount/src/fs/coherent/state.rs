@@ -96,8 +96,8 @@ pub(super) struct State {
     pub(super) links: HashMap<u64, Box<[u8]>>,
     pub(super) links_bytes: usize,
     pub(super) sent: HashMap<u64, InFlightRequest>,
-    /// The FUSE requests that wait for home to open their file, by node-allocated file handle. They wait if
-    /// the file was opened asynchronously or must be reopened for locking.
+    /// The FUSE requests waiting for home to open a file, by node-allocated file handle. Either the guest's
+    /// `open` returned without waiting for home, or home is reopening the file for locking.
     pub(super) waiting: HashMap<u64, Vec<(Opcode, Vec<u8>)>>,
 }
 
@@ -122,8 +122,8 @@ impl State {
         touched.invalidate(&mut self.prefetched, &mut self.attributes)
     }
 
-    /// Returns true unless a request that modifies the inode has been sent to home or answered after logical
-    /// time `changes`.
+    /// Returns whether guests have left inode `node` unmodified since logical time `changes`. A modification
+    /// counts both when its request is sent to home and when home replies.
     pub(super) fn is_fresh(&self, node: u64, changes: u64) -> bool {
         !self.changed.is_after(node, changes)
     }
@@ -136,8 +136,8 @@ impl State {
         self.attributes.read(node);
     }
 
-    /// Returns whether the access time in `attributes` may be stale, because a guest has read the inode after
-    /// logical time `changes`.
+    /// Returns whether a guest's read may have made the access time in `attributes` stale. `changes` is the
+    /// logical time at which the attributes were requested from home.
     pub(super) fn is_read(&self, node: u64, attributes: &Attributes, changes: u64) -> bool {
         attributes.flags & ATTRIBUTES_ATIME_STABLE == 0 && self.read.is_after(node, changes)
     }
@@ -179,9 +179,9 @@ impl State {
         }
     }
 
-    /// Starts keeping a copy on the node of what guests write to a newly opened file, if it is empty and
-    /// home's open `reply` allows caching. `fresh` holds the up-to-date file attributes that came with the
-    /// reply.
+    /// Starts caching the data that guests write to a newly opened file. The file must be empty, and home's
+    /// `reply` to the open must allow caching. `fresh` holds the up-to-date file attributes that came with
+    /// the reply.
     pub(super) fn cache_new_file(&mut self, node: u64, reply: &[u8], fresh: &[&PostOpAttributes]) {
         let Ok((open, _)) = OpenReply::read_from_prefix(reply) else {
             return;

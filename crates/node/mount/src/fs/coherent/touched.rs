@@ -98,9 +98,11 @@ impl Modifications {
         }
     }
 
-    /// Records that the FUSE request modifies the entry `name` in `directory`, and the entry's inode if
-    /// known. If the inode is unknown but the request `changes` it, as `unlink` does, all inodes are treated
-    /// as modified.
+    /// Records that a FUSE request modifies the entry `name` in `directory`. The entry's inode is recorded
+    /// too, if it is cached.
+    ///
+    /// `changes` is true if the request also modifies that inode, as `unlink` does. If the inode is then
+    /// unknown, all inodes are treated as modified.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {
@@ -110,7 +112,7 @@ impl Modifications {
         }
     }
 
-    /// Returns whether the request modifies anything.
+    /// Returns whether the FUSE request modifies any inode or directory entry.
     pub fn modifies_anything(&self) -> bool {
         *self != Self::default()
     }

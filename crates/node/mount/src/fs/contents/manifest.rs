@@ -162,7 +162,8 @@ impl FileManifest {
             .filter(|(index, piece)| piece.len() == self.bytes_of(*index))
     }
 
-    /// Returns whether the node's own installed copy of the file is in use.
+    /// Returns whether this file is being read from a matching copy installed on the node. A library in
+    /// `/usr`, for example, is often identical on both machines.
     pub fn is_local(&self) -> bool {
         matches!(*lock(&self.local), LocalCopy::Open(_))
     }

@@ -71,7 +71,8 @@ const STARTING_BYTES_MAX: usize = 32 << 20;
 /// working disk finishes much sooner.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Request ID bits that mark read-ahead requests, which this module issues rather than the kernel.
+/// The bits set in the FUSE request ID of a read-ahead request. They distinguish the node's own reads from
+/// those of the kernel.
 const OWN_REQUEST: u64 = 3 << 61;
 
 /// Maximum number of file chunk hashes kept in memory, across all files.
@@ -214,8 +215,9 @@ impl ContentCache {
         lock(&self.table).forget_known();
     }
 
-    /// Records the file size and the chunk hashes or inline data that home appends to the [`OpenReply`].
-    /// Strips the appended part from `reply`. `requested_at` is `None` for a prefetched reply.
+    /// Caches the file information that home appends to an [`OpenReply`], and strips it from `reply`. The
+    /// information is the file's size, with either its chunk hashes or its entire contents. `requested_at` is
+    /// when the open was sent, or `None` for a prefetched reply.
     pub fn opened(
         &self,
         node: u64,
@@ -286,8 +288,8 @@ impl ContentCache {
         }
     }
 
-    /// Retries the guests' reads that were waiting for the file chunks in `flight`, whether or not the chunks
-    /// have arrived from home.
+    /// Retries the reads that were waiting for a fetch of file chunks from home. Called both when the fetch
+    /// succeeds and when it fails.
     fn complete_fetch(&self, flight: &Fetch) {
         if flight.pieces.is_empty() {
             return;
@@ -361,9 +363,11 @@ impl ContentCache {
         split_fetches(known, ranges)
     }
 
-    /// Selects the chunks of file `node` in `pieces` that need prefetching, and marks them as in flight, so
-    /// that guests' reads wait for them. The caller must load the returned chunks from disk
-    /// ([`absent`](Self::absent)) or from home.
+    /// Selects the chunks of a file that need prefetching. `node` is the file's inode, and `pieces` is the
+    /// range of chunks to consider.
+    ///
+    /// The returned chunks are marked as in flight, so guests' reads wait for them. The caller must load them
+    /// from disk ([`absent`](Self::absent)) or from home.
     pub fn reserve_pieces(&self, node: u64, pieces: Range<u64>) -> Vec<Fetch> {
         let known = match lock(&self.table).files.get(&node) {
             Some(known) => Arc::clone(known),
@@ -406,8 +410,8 @@ impl ContentCache {
         absent
     }
 
-    /// Counts one more file chunk against the read-ahead budget. Returns false if `most` bytes are already in
-    /// flight.
+    /// Adds one file chunk to the count of read-ahead bytes requested from home. Returns false, without
+    /// adding, if the count has already reached `most`.
     fn try_reserve(&self, most: usize) -> bool {
         let add = |bytes: usize| (bytes < most).then_some(bytes + CHUNK_BYTES);
         let flying = &self.in_flight_bytes;
@@ -579,8 +583,7 @@ impl Table {
     }
 }
 
-/// Marks a file's recorded size and chunk hashes as invalid, after the file has been removed from the table
-/// of cached files.
+/// Invalidates the size and chunk hashes of a file just removed from the content cache.
 fn end(entry: Option<Arc<FileManifest>>) {
     if let Some(known) = entry {
         known.invalidate();

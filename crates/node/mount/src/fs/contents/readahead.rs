@@ -71,8 +71,8 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
-    /// Marks as in flight those file chunks in `pieces` that `wanted` accepts and that have not been
-    /// requested yet. Returns them as ranges of indices.
+    /// Selects file chunks to fetch from the range `pieces`, and marks them as in flight. A chunk is skipped
+    /// if it is already in flight or `wanted` rejects it. Returns the selected chunks as ranges of indices.
     pub fn reserve(&mut self, pieces: Range<u64>, wanted: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for piece in pieces {

@@ -27,25 +27,27 @@ use crate::session::Shared;
 /// wrote, and home sends the file's data only if it differs.
 const PREDICTIONS_MAX: usize = 64;
 
-/// File size above which a changed file is opened again at home, because getting its new chunk hashes in the
-/// `OPEN` reply is worth a round trip.
+/// File size above which the node stops reusing cached handles for a freshly written file. The next open then
+/// goes to home, whose reply carries the new chunk hashes. For a smaller file, the hashes are not worth the
+/// round trip.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// The content cache's copies of data that guests are writing.
 #[derive(Debug, Default)]
 pub(super) struct WrittenData {
     pub(super) assembler: Mutex<Assembler>,
-    /// The data that each pending read is expected to return, based on guests' earlier writes, by FUSE
-    /// request ID. It becomes the reply if home confirms its hash.
+    /// The expected data of each pending conditional read, by FUSE request ID. The node predicts the data
+    /// from guests' earlier writes and sends home its hash. If the hash matches, the node answers the read
+    /// with this data.
     predictions: Mutex<HashMap<u64, Vec<u8>>>,
-    /// True if home allows the data that guests write to be cached on the node's disk, because the session
-    /// has no encrypted or private files. Otherwise it is cached only in memory.
+    /// True if the data that guests write may be cached on the node's disk. Home allows this if the session
+    /// has no encrypted or private files. Otherwise the data is cached only in memory.
     is_storable: AtomicBool,
 }
 
 impl ContentCache {
-    /// Records that home has executed all changes that this session's guests have made to a file, so replies
-    /// prefetched from now on include them.
+    /// Records that home has executed all of this session's changes to a file. Replies that home prefetches
+    /// from now on include those changes.
     pub fn confirm_written(&self, node: u64) {
         lock(&self.table).writers.confirm(node);
     }
@@ -139,8 +141,8 @@ impl ContentCache {
         }
     }
 
-    /// Discards the data that the cache of file contents has collected from guests' writes to inode `node`.
-    /// Called if the node stores that data elsewhere, or if the kernel has forgotten the inode.
+    /// Discards the content cache's copy of the data being written to inode `node`. The copy is unnecessary
+    /// if the node stores that data elsewhere, or if the kernel has forgotten the inode.
     pub fn discard_written(&self, node: u64) {
         lock(&self.written.assembler).forget(node);
     }
@@ -155,9 +157,9 @@ impl ContentCache {
         }
     }
 
-    /// If `request` is a FUSE read whose result the node can predict from guests' earlier writes, returns a
-    /// request to send instead. It carries the hash of the expected data, so that home sends data only if it
-    /// differs.
+    /// Makes a FUSE read conditional. The returned request carries a hash of the expected data. Home then
+    /// sends the data only if it differs. Returns `None` unless the node can predict the data from guests'
+    /// earlier writes.
     pub fn make_conditional(&self, request: &[u8]) -> Option<Vec<u8>> {
         let (mut header, body) = RequestHeader::read_from_prefix(request).ok()?;
         if header.opcode != Opcode::Read as u32 || lock(&self.written.predictions).len() >= PREDICTIONS_MAX {
@@ -173,8 +175,8 @@ impl ContentCache {
         Some([header.as_bytes(), read.as_bytes(), &expected].concat())
     }
 
-    /// If home's `reply` to a read only confirms that the node's copy of the data is correct, replaces it
-    /// with a reply that contains that data.
+    /// Fills in the data that home has omitted from its reply to a conditional read. Such a read carries a
+    /// hash of the node's copy, and home sends no data if the hash matches. Other replies are left unchanged.
     pub fn complete_conditional(&self, unique: u64, reply: &mut Vec<u8>) {
         let predicted = lock(&self.written.predictions).remove(&unique);
         if let Some(data) = predicted

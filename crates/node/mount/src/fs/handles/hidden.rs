@@ -36,8 +36,8 @@ pub(super) fn directory_entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Serves FUSE requests on afield's hidden directory in the sandbox's root, and on the two mount points in
-/// it: one for the sandbox's own `/proc`, the other for the roots of the FUSE connections.
+/// Serves FUSE requests on afield's hidden directory in the sandbox's root. Also serves its two
+/// subdirectories, where the sandbox's own procfs and the FUSE connections are mounted.
 pub(super) fn hidden(shared: &Shared, request: &Request<'_>) -> Result<Outcome, i32> {
     let Request { opcode, header, .. } = request;
     let reply = match opcode {

@@ -22,8 +22,11 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a memory-mapped file's pages stay cached after its first read, provided that home's messages
-/// concern only other files' pages. This grace period lets a program use several mapped files at once.
+/// How long a mapped file stays cached while home transfers pages of other files. The period starts at the
+/// file's first read.
+///
+/// A message from home normally invalidates the cached pages of every mapped file received from home. Without
+/// this grace period, a program using several such files would keep invalidating its own pages.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for home to acknowledge other processes' writeback of mapped pages. Writeback
@@ -46,8 +49,7 @@ pub struct MappedObjects {
     /// For each open file at home, by handle, the pids of the guests that have closed it but still have it
     /// mapped.
     kept: Mutex<HashMap<u64, Vec<u32>>>,
-    /// For each guest's pid, the number of bytes of dirty mapped pages that were sent to its deputy and have
-    /// not been acknowledged yet.
+    /// Number of bytes of mapped-page writeback that each deputy has yet to acknowledge, by pid.
     unacknowledged: Mutex<HashMap<u32, usize>>,
     /// Signalled when home acknowledges writeback.
     arrived: Condvar,
@@ -65,8 +67,9 @@ impl MappedObjects {
         lock(&self.filled).remove(&node);
     }
 
-    /// Called when a process closes its last descriptor for a file open at home. Returns true if the process
-    /// still has the file mapped; its deputy then keeps the file open until the final FUSE release.
+    /// Returns whether a deputy must keep a file open because its guest still maps it. Called when the guest
+    /// closes its last descriptor for the file. If true, the guest is recorded, and its deputy closes the
+    /// file on the final FUSE release.
     pub(super) fn keeps(&self, handle: u64, (pid, tid): (u32, i32)) -> bool {
         let has = maps(tid, HANDLE | handle);
         if has {
@@ -75,8 +78,8 @@ impl MappedObjects {
         has
     }
 
-    /// Takes the pids of the guests that closed a file while still mapping it, so that their deputies kept it
-    /// open. Called on the file's final FUSE release.
+    /// Removes and returns the pids of the deputies keeping a mapped file open. A deputy does so when its
+    /// guest closes the file without unmapping it. Called on the file's final FUSE release.
     pub(super) fn keepers(&self, handle: u64) -> Vec<u32> {
         lock(&self.kept).remove(&handle).unwrap_or_default()
     }
@@ -112,16 +115,17 @@ impl MappedObjects {
         self.arrived.notify_all();
     }
 
-    /// Stops waiting for the deputy of guest `pid` to acknowledge the dirty mapped pages sent to it, because
-    /// the guest is being killed.
+    /// Stops waiting for the writeback of mapped pages by the deputy of guest `pid`. Called when the guest is
+    /// being killed.
     pub fn ended(&self, pid: u32) {
         lock(&self.unacknowledged).remove(&pid);
         self.arrived.notify_all();
     }
 
-    /// Waits until the deputies of all guests except `pid` have acknowledged the dirty mapped pages sent to
-    /// them, or `WRITEBACK_TIMEOUT` expires. The deputy of `pid` is exempt because each deputy executes its
-    /// requests in order; only different deputies can overtake each other.
+    /// Waits for deputies to acknowledge the writeback of mapped pages, for at most `WRITEBACK_TIMEOUT`.
+    ///
+    /// The deputy of guest `pid` is skipped. It executes requests in order, so that guest's next request
+    /// cannot overtake its own writeback.
     pub fn await_others(&self, pid: Option<u32>) {
         let mut behind = lock(&self.unacknowledged);
         let until = Instant::now() + WRITEBACK_TIMEOUT;
@@ -141,8 +145,8 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the inodes of the memory-mapped files whose cached pages must be dropped before home's next
-    /// message is delivered, and records those files as uncached.
+    /// Returns the mapped files whose cached pages must be dropped before delivering home's next message. The
+    /// files are identified by inode, and are recorded as no longer cached.
     ///
     /// If the message only completes a read or writeback of one file's pages, pass that file's inode as
     /// `pages`. That file and recently read files then stay cached.
@@ -212,9 +216,11 @@ pub(super) fn write_back(shared: &Arc<Shared>, header: &RequestHeader, body: &[u
     }
 }
 
-/// Retries the writeback of mapped pages after the process that mapped the file has exited, using the deputy
-/// of another process that maps it. The search runs on a worker thread, because inspecting a process during
-/// `execve` may block on the FUSE server.
+/// Retries a mapped file's writeback through the deputy of another guest that maps it. Called when the guest
+/// that originally mapped the file has exited.
+///
+/// The search runs on a worker thread, because inspecting a process during `execve` may block on the FUSE
+/// server.
 fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let (unique, node) = (header.unique, header.node);
     let mut request = header.as_bytes().to_vec();

@@ -78,9 +78,9 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the ID of the FUSE request to answer when the deputy completes this file operation, which was
-    /// sent with ID `unique`. Returns `None` if it is a writeback of mapped pages and the kernel is not
-    /// waiting for it.
+    /// Returns the ID of the FUSE request that is waiting for this deputy operation. Normally that is
+    /// `unique`, the operation's own ID. A writeback of mapped pages records the FUSE ID separately, and
+    /// returns `None` if the kernel is not waiting.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -102,8 +102,8 @@ impl PendingOperation {
     }
 }
 
-/// The kind of file or socket operation that a deputy is executing for a FUSE request, with the data needed
-/// to handle the deputy's reply.
+/// The kind of operation that a deputy is executing for a FUSE request. Each variant holds the data needed to
+/// handle the deputy's reply.
 #[derive(Debug)]
 enum OperationKind {
     Attributes {
@@ -118,8 +118,8 @@ enum OperationKind {
         node: u64,
         concern: CacheEffect,
     },
-    /// The deputy opens an already open file again as handle `new`, to get a separate file offset.
-    /// `truncates` is true if it opens the file with `O_TRUNC`.
+    /// The deputy reopens a file to give the guest a separate file offset. `new` is the handle of the new
+    /// open file. `truncates` is true for an open with `O_TRUNC`.
     Reopen {
         new: u64,
         truncates: bool,
@@ -173,8 +173,8 @@ impl OperationKind {
 /// The name of the subdirectory of afield's hidden directory on which the sandbox's own procfs is mounted.
 pub const HIDDEN_PROC: &str = "proc";
 
-/// The name of the subdirectory of afield's hidden directory under which the roots of additional FUSE
-/// connections are mounted.
+/// The name of the directory that holds a mount of each additional FUSE connection. It is inside afield's
+/// hidden directory in the sandbox's root.
 pub const HIDDEN_ROOTS: &str = "roots";
 
 impl Driver for Handles {

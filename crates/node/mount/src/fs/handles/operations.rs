@@ -24,8 +24,8 @@ pub(super) fn is_positional(tid: i32) -> bool {
     }
 }
 
-/// Returns true if a FUSE write to a pipe, socket or other non-seekable file is a later part of a system call
-/// that the kernel has split. For such files, `offset` starts at 0 in each system call.
+/// Returns true if a FUSE write continues a system call that the kernel has split. Use only for non-seekable
+/// files such as pipes and sockets, where `offset` restarts at 0 in each system call.
 pub(super) fn is_continuation(tid: i32, offset: u64) -> bool {
     let is_write = |number: u64| {
         matches!(

@@ -255,9 +255,9 @@ fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     }
 }
 
-/// Answers the kernel's FUSE request for the attributes of a file or socket open at home, with dummy values.
-/// If `correct` is true, the tracer overwrites the guest's result with `status`, the real `struct stat`, at
-/// system call exit.
+/// Answers a FUSE attribute request for a file or socket that is open at home. The kernel gets dummy
+/// attributes; `status` holds the real `struct stat`. If `correct` is true, the tracer gives the guest the
+/// real values when its system call returns.
 pub(super) fn give_status(
     shared: &Shared,
     (unique, node): (u64, u64),

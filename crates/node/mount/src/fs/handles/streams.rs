@@ -31,31 +31,32 @@ use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 
-/// Maximum size of a read that a node on home's machine makes directly from a guest's socket. `BUFFERS_MAX`
-/// and `BUFFER_BYTES_MAX` limit the number and size of the buffers pooled for such reads.
+/// Maximum size of a direct read from a guest's socket. A node can read sockets directly if home is on the
+/// same machine. `BUFFERS_MAX` and `BUFFER_BYTES_MAX` limit the number and size of the buffers pooled for
+/// such reads.
 const WRITE_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive attempts by a node on home's machine to start writing directly to a guest's
-/// socket.
+/// Maximum number of consecutive attempts to switch a guest's socket to direct writes.
 ///
-/// Direct writes are allowed only once home has processed all earlier messages, so each attempt sends a write
-/// to home and waits for the reply. If this many attempts fail, other traffic is keeping home busy.
+/// A node on home's machine may write to the socket itself, but only after home has processed all earlier
+/// messages. Each attempt therefore sends one write through home and waits for the reply. If this many
+/// attempts fail, other traffic is keeping home busy.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
 const HUP: u32 = libc::POLLHUP as u32;
 
-/// The state that lets guests use sockets and pipes at home without a round trip: the data that home has sent
-/// ahead, and the amount that the node may write without waiting.
+/// The read-ahead buffers and write limits of the sockets and pipes at home. They let guests read and write
+/// without a round trip.
 #[derive(Debug, Default)]
 pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
     /// Total number of bytes in the node's read-ahead buffers for all sockets and pipes at home.
     waiting: Arc<AtomicUsize>,
-    /// Pooled buffers for reading from sockets whose descriptors a home on the same machine has passed to the
-    /// node.
+    /// Reusable buffers for reading guests' sockets directly. Direct reads are possible when home is on the
+    /// same machine and passes the node a socket's descriptor.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
@@ -85,8 +86,9 @@ pub struct ReadOptions {
     pub peek: bool,
 }
 
-/// Tells a home on the same machine that the node has no duplicate of a socket to read directly. Home must
-/// then send the socket's incoming data in messages.
+/// Tells home that the node cannot read a socket directly. Direct reads need a duplicate descriptor, which
+/// home passes to a node on the same machine. Without one, home must send the socket's incoming data in
+/// messages.
 fn report_socket_dropped(shared: &Shared, handle: u64, pid: u32) {
     send_consume(shared, (handle, pid), NOT_DIRECT);
 }
@@ -128,8 +130,8 @@ impl Streams {
         lock(&self.flows).get(&handle).cloned()
     }
 
-    /// Creates an empty read-ahead buffer and flow-control state for a descriptor newly opened at home, in
-    /// case it is a byte stream such as a TCP socket or pipe.
+    /// Creates the read-ahead buffer and flow-control state for a descriptor newly opened at home. They are
+    /// used if the descriptor turns out to be a byte stream, such as a TCP socket or pipe.
     pub(super) fn opened(&self, handle: u64) {
         let flow = Arc::<Flow>::default();
         lock(&flow.state).ahead.all = Arc::clone(&self.waiting);
@@ -157,8 +159,8 @@ impl Streams {
         state.parked.push(Parked { size, again });
     }
 
-    /// Stops read-ahead and asynchronous writes for a socket or pipe at home whose descriptor a guest passes
-    /// to another process. Reads that were waiting for read-ahead data are retried.
+    /// Disables read-ahead and asynchronous writes for a socket or pipe at home. Called when a guest passes
+    /// the descriptor to another process. Reads that were waiting for read-ahead data are retried.
     pub fn untrack(&self, shared: &Shared, handle: u64) {
         let flow = lock(&self.flows).remove(&handle);
         if let Some(flow) = flow {
@@ -172,8 +174,9 @@ impl Streams {
         }
     }
 
-    /// Calls `send` to forward a guest's call `id` on the socket or pipe `handle` to home. First discards the
-    /// node's read-ahead data and cached poll events for `handle`, because home's reply may be more recent.
+    /// Forwards a guest's operation on a socket or pipe to home, by calling `send`. `id` identifies the
+    /// operation. The read-ahead data and cached poll events of `handle` are discarded first, because home's
+    /// reply may be more recent.
     pub fn ask<T>(
         &self,
         shared: &Shared,
@@ -285,9 +288,9 @@ impl Streams {
         Read::Some(count)
     }
 
-    /// Reads up to `count` bytes directly from a socket whose descriptor home has passed to the node. Home
-    /// must have reported those bytes as available. Passes the data to `give`, and removes it from the socket
-    /// only if `give` succeeds.
+    /// Reads up to `count` bytes through the node's own descriptor for a guest's socket. Home must have
+    /// reported those bytes as available. The data is passed to `give`, and is consumed only if `give`
+    /// succeeds.
     fn take(
         &self,
         flow: &Flow,
@@ -331,8 +334,9 @@ impl Streams {
         }
     }
 
-    /// Closes the node's duplicate of a socket at home when a guest closes that socket, so that the duplicate
-    /// does not keep it open. Other guests that share the socket then get its data in messages from home.
+    /// Closes the descriptor through which the node reads and writes a guest's socket directly. Called when
+    /// the guest closes the socket, which this descriptor would otherwise keep open. Other guests that share
+    /// the socket then get its data in messages from home.
     pub(super) fn drop_socket(&self, shared: &Shared, (handle, pid): (u64, u32)) {
         let Some(flow) = self.flow(handle) else {
             return;
@@ -346,8 +350,8 @@ impl Streams {
         }
     }
 
-    /// Stores the descriptors for guests' sockets that a home on the same machine has passed to the node, so
-    /// that the node can read and write those sockets directly.
+    /// Stores the descriptors that home has passed for guests' sockets. The node can then read and write
+    /// those sockets directly. This works only if both are on the same machine.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {
@@ -432,8 +436,8 @@ impl Streams {
         }
     }
 
-    /// Removes and returns the pending errno of a socket at home, which [`keep_failure`](Self::keep_failure)
-    /// saved from a call that returned a short count.
+    /// Removes and returns a socket's pending errno. [`keep_failure`](Self::keep_failure) saves one when a
+    /// call hits an error after transferring some data.
     pub fn take_failure(&self, handle: u64) -> Option<i32> {
         lock(&self.flow(handle)?.state).failed.take()
     }

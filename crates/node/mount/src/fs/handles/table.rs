@@ -33,8 +33,9 @@ pub(super) struct ObjectState {
     /// The file position in the node's kernel after the last operation that moved it. A read or write that
     /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
-    /// True if several guests already shared this open file when they arrived on this node. Each then has a
-    /// separate FUSE file, whose offset does not follow the other guests' reads and writes.
+    /// True if guests share this open file at home through separate FUSE files. This happens when they arrive
+    /// on the node already sharing it. Each FUSE file has its own offset, which does not follow the other
+    /// guests' reads and writes.
     pub(super) several: bool,
     /// The file's size in bytes as last reported by home; unused for sockets and pipes. The node's kernel
     /// denies access to mapped pages beyond it.
@@ -63,16 +64,16 @@ pub(super) struct ObjectState {
     last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
-    /// Home keeps a duplicate descriptor for this file or socket, so that when one guest passes it to
-    /// another, the recipient's deputy can obtain it.
+    /// True if home keeps a duplicate descriptor for this file or socket. When one guest passes the file or
+    /// socket to another, the receiver's deputy obtains it from that duplicate.
     pub(super) shared: bool,
-    /// If this file was reopened at home to give a guest a separate file offset, the pid of that guest;
-    /// otherwise zero.
+    /// The pid of the guest that reopened this file to get a separate file offset. Zero if the file was not
+    /// reopened.
     pub(super) opener: u32,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
-    /// This socket belongs to a socket pair that was local to the node until a guest passed one end to a
-    /// process at home.
+    /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed
+    /// one end to a process there.
     pub(super) pair: bool,
     /// True while the node serves this mailbox socket itself instead of forwarding its operations. Poll
     /// events reported by home are then ignored.
@@ -83,8 +84,8 @@ pub(super) struct ObjectState {
 const NOTIFIERS_MAX: usize = 4;
 
 impl ObjectState {
-    /// Returns true if a read or write that the node's kernel issues at `offset` can use the file's current
-    /// position at home, without a seek first.
+    /// Returns true if a read or write at `offset` needs no preceding seek at home. `offset` is the file
+    /// position in the node's kernel.
     pub(super) fn is_at(&self, offset: i64) -> bool {
         self.several || self.offset == offset
     }
@@ -98,8 +99,8 @@ impl ObjectState {
         self.last_notifications[0] = (pid, sample.number);
     }
 
-    /// Returns whether the deputy of `pid` has already sent a readiness notification that is at least as
-    /// recent as the poll result `sample`.
+    /// Returns whether a readiness notification has superseded the poll result `sample`. The notification
+    /// must be from the deputy of `pid`, and be at least as recent as `sample`.
     fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
@@ -141,8 +142,8 @@ pub struct Handles {
     inherited: Mutex<Vec<u64>>,
     /// The FUSE poll handles that await a wake-up, keyed by the handle of the polled file or socket.
     watchers: Mutex<HashMap<u64, Vec<u64>>>,
-    /// The pids of the guests that have polled each file or socket at home, keyed by its ID. Their number
-    /// determines how many wake-ups are sent.
+    /// The pids of the guests that have polled each file or socket, by handle. When the file or socket
+    /// becomes ready, the node sends one wake-up per guest.
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
     /// For each socket or pipe at home, the data that home has sent ahead and the amount that the node may
     /// write without waiting.
@@ -214,8 +215,8 @@ impl Handles {
         }
     }
 
-    /// Returns the flags, offset, size and type of a guest's descriptor for a file or socket at home, so that
-    /// another node can recreate it when the guest migrates.
+    /// Describes a migrating guest's descriptor for a file or socket at home. The destination node recreates
+    /// the descriptor from the returned flags, offset, size and type.
     pub fn export(&self, handle: u64, file: &Descriptor) -> Option<Inherited> {
         let known = self.get(handle)?;
         Some(Inherited::Handle {
@@ -265,14 +266,15 @@ impl Handles {
         self.change(handle, |known| known.terminal = true);
     }
 
-    /// Records that the socket `handle` at home belongs to a guest's socket pair, one end of which the guest
-    /// has passed to a process at home.
+    /// Marks the socket `handle` as one end of a guest's socket pair. Such a pair moves to home when the
+    /// guest passes one end to a process there.
     pub fn mark_pair(&self, handle: u64) {
         self.change(handle, |known| known.pair = true);
     }
 
-    /// Returns whether a socket belongs to a pair of which a guest has passed one end to a process at home.
-    /// Its peer credentials are then a guest's, whichever process received that end.
+    /// Returns whether a socket at home is one end of a guest's socket pair. Such a pair moves to home when
+    /// the guest passes one end to a process there. `SO_PEERCRED` still names a guest, whichever process
+    /// holds the other end.
     pub fn is_pair(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.pair)
     }
@@ -334,9 +336,9 @@ impl Handles {
             .remove(&handle);
     }
 
-    /// Records the handles of the files and sockets at home that a new guest inherits, so that the node keeps
-    /// their state until the guest has opened them. Drops the state of handles from the previous call that
-    /// are no longer in use.
+    /// Records which files and sockets at home a new guest inherits. The node keeps their state even though
+    /// the guest has no descriptors for them yet. `handles` replaces the previous guest's set, whose state is
+    /// dropped if unused.
     pub fn set_inherited(&self, handles: Vec<u64>) {
         let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
         previous
@@ -418,15 +420,14 @@ impl Handles {
         });
     }
 
-    /// Sets whether calls on a guest's mailbox socket are answered by the node (`lent` is true) or forwarded
-    /// to home. This discards the cached poll events, so processes that poll the socket must poll again when
-    /// home takes over.
+    /// Records whether the node (`lent` is true) or home serves a guest's mailbox socket. The cached poll
+    /// events are discarded. When home takes over, processes waiting on the socket must therefore poll again.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
 
-    /// Records that home keeps a duplicate descriptor for a file or socket, so that when one guest passes it
-    /// to another, the recipient's deputy can obtain it.
+    /// Records that home keeps a duplicate descriptor for a file or socket. When one guest passes the file or
+    /// socket to another, the receiver's deputy obtains it from that duplicate.
     pub fn set_shared(&self, handle: u64) {
         self.change(handle, |known| known.shared = true);
     }
@@ -438,9 +439,9 @@ impl Handles {
         watchers.remove(&handle).unwrap_or_default()
     }
 
-    /// Returns the number of wake-ups to send when a file or socket at home becomes ready: one per polling
-    /// process. A wake-up reaches only one `EPOLLEXCLUSIVE` waiter, whose event another process may already
-    /// have consumed.
+    /// Returns the number of processes that poll a file or socket at home. The node sends that many wake-ups
+    /// when it becomes ready. A single wake-up would reach only one `EPOLLEXCLUSIVE` waiter, whose event
+    /// another process may already have consumed.
     pub fn poller_count(&self, handle: u64) -> usize {
         let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
         pollers.get(&handle).map_or(1, Vec::len)

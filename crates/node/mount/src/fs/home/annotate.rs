@@ -52,8 +52,9 @@ pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     request.data = lease;
 }
 
-/// Converts the ioctl that the tracer substitutes for `flock` on a directory (`trace::locks`) into a lock
-/// request for home. Returns `None` for any other ioctl.
+/// Builds the lock request to send to home for a guest's `flock` on a directory. The tracer (`trace::locks`)
+/// turns such a call into a special ioctl, which arrives here as `request`. Returns `None` for any other
+/// ioctl.
 pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
     let control: IoctlRequest = request.record()?;
     if control.command != FLOCK_DIRECTORY || control.flags & ioctl_flag::DIRECTORY == 0 {

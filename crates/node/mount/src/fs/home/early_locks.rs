@@ -57,8 +57,8 @@ struct CreatePattern {
 }
 
 impl CreatePattern {
-    /// Returns the program, access mode and permissions of a create request, for predicting an `flock` on the
-    /// new file. Returns `None` if `O_EXCL`, `O_TRUNC` or `O_APPEND` suggests that the file will not be
+    /// Builds the key for predicting whether `program` will `flock` the file that it is creating. Returns
+    /// `None` for an open with `O_EXCL`, `O_TRUNC` or `O_APPEND`, because such files are unlikely to be
     /// locked.
     fn of(program: u64, create: &CreateRequest) -> Option<Self> {
         let others = (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) as u32;
@@ -107,23 +107,23 @@ enum Use {
     /// The request needs no special handling: home took no `flock` in advance on the file, or the request
     /// itself converts or releases that lock.
     Other,
-    /// The guest asks for an exclusive `flock` on its new file, and home already took that lock in advance
-    /// when it created the file.
+    /// The guest's exclusive `flock` can be granted at once. Home predicted the call and took the lock when
+    /// it created the file.
     Claimed,
     /// The caller does not want the `flock` that home took speculatively, so it must be released.
     Unclaimed(UnclaimedLock),
 }
 
-/// Newly created files that have not been used yet, and a record of which programs `flock` such files right
-/// after creating them.
+/// The state for predicting `flock` calls on new files. It tracks each new file until its first use, and
+/// remembers which programs lock the files that they create.
 #[derive(Debug, Default)]
 struct Table {
     unused: HashMap<u64, Unused>,
-    /// Whether a program called `flock` right after it last created a file, by executable, access mode and
-    /// permissions.
+    /// Predictions of whether a program will `flock` a file right after creating it. Each records what
+    /// happened last time with the same executable, access mode and permissions.
     predictions: HashMap<CreatePattern, bool>,
-    /// True while a thread is running to release the expired `flock` locks that home took speculatively on
-    /// new files.
+    /// True while the thread that expires speculative locks is running. Home takes such an `flock` on a new
+    /// file when the guest is expected to request one.
     watched: bool,
 }
 
@@ -148,11 +148,11 @@ impl Table {
         self.predictions.insert(way, locks);
     }
 
-    /// Handles a guest's first FUSE request on a file that it has just created. Remembers whether the request
-    /// is an `flock`, for future predictions, and returns what to do with any lock that home took in advance.
+    /// Records a guest's first use of a newly created file, to predict future `flock` calls. Returns what to
+    /// do with any lock that home took speculatively on the file.
     ///
-    /// `locks` is `Some(true)` for an exclusive `flock`, `Some(false)` for any other `flock`, and otherwise
-    /// `None`.
+    /// `locks` describes the use: `Some(true)` for an exclusive `flock`, `Some(false)` for any other `flock`,
+    /// and otherwise `None`.
     fn used(&mut self, handle: u64, locks: Option<bool>) -> Use {
         let Some(unused) = self.unused.remove(&handle) else {
             return Use::Other;
@@ -247,8 +247,9 @@ impl EarlyLocks {
         }
     }
 
-    /// Records the first use of a newly created file. Returns true if the request asks for the `flock` that
-    /// home already took speculatively when creating it.
+    /// Returns true if `request` asks for an `flock` that home has already taken speculatively. Home may take
+    /// such a lock when it creates a file. If the guest first uses the file for anything but `flock`, this
+    /// function releases the lock.
     pub fn grants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         if self.unused.load(Ordering::Acquire) == 0 {
             return false;

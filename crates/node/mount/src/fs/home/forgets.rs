@@ -8,8 +8,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{HANDLE, HIDDEN, PROC, Request, SPECIAL, lock};
 use crate::session::Shared;
 
-/// Returns the inode whose FUSE lookup count home must decrease when the kernel forgets inode `node`. Returns
-/// `None` for an inode that exists only on the node.
+/// Translates an inode ID from a FUSE `FORGET` into home's inode ID. Returns `None` if home keeps no lookup
+/// count for the inode. If `node` is a proxy for a FIFO or device, the proxy is also removed.
 fn counted(shared: &Shared, node: u64) -> Option<u64> {
     if node & SPECIAL != 0 {
         // A special file's proxy inode has exactly one lookup.

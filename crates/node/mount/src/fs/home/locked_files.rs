@@ -14,8 +14,9 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// The lowest file offset of the dummy `GETLK` requests that the sandbox's init process makes on a
-/// descriptor, so that the FUSE server learns its file handle. Each request adds its own ID to this offset.
+/// The base file offset that marks a FUSE `GETLK` request as a probe. The sandbox's init tests for a lock on
+/// a descriptor just to show the FUSE server that descriptor's file handle. Each probe adds its own ID to
+/// this offset.
 pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.
@@ -59,9 +60,9 @@ impl LockedFiles {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Answers a dummy `GETLK` request and saves its FUSE file handle. The sandbox's init process makes this
-    /// request on a descriptor so that the server learns which open file it refers to. Returns `None` for
-    /// other requests.
+    /// Answers a dummy FUSE `GETLK` from the sandbox's init, and saves the request's file handle. Init tests
+    /// for a lock on a descriptor just to reveal that handle to the FUSE server. Returns `None` for other
+    /// requests.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
@@ -78,8 +79,9 @@ impl LockedFiles {
         Some(data_reply(request.header.unique, &[free.as_bytes()]))
     }
 
-    /// Removes and returns the FUSE file handle found by probe `question`, a dummy `GETLK` request on a
-    /// guest's descriptor. Returns `None` unless the probed file holds a lock.
+    /// Removes and returns the FUSE file handle found by the probe with ID `question`. A probe is a dummy
+    /// lock test that shows the FUSE server a descriptor's file handle. Returns `None` unless the probed file
+    /// holds a lock.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
         let handle = lock(&self.probed).remove(&question)?;
         lock(&self.files).contains(&handle).then_some(handle)

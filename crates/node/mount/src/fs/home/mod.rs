@@ -50,8 +50,9 @@ use crate::session::Shared;
 /// The FUSE driver for home's file tree.
 #[derive(Debug)]
 pub struct Home {
-    /// The inodes of devices and FIFOs that serve as mount points in the sandbox. They must keep their real
-    /// file type, whereas others are shown to the kernel as regular files so that the deputy can open them.
+    /// The inodes of the devices and FIFOs that are mount points in the sandbox. The kernel must see their
+    /// real file type. Other devices and FIFOs are presented as regular files, so that opening them reaches
+    /// the deputy.
     mounted: Mutex<HashSet<u64>>,
     /// Translates the uids and gids of file owners between home and the sandbox. `None` if the sandbox's user
     /// namespace maps all of home's IDs.
@@ -79,8 +80,8 @@ pub struct Home {
     pub retained: retained::RetainedFiles,
 }
 
-/// Maximum number of FUSE poll handles that are woken periodically because home sends no readiness
-/// notifications for their files.
+/// Maximum number of FUSE poll handles to wake periodically. Home does not report when files in its tree
+/// become ready, so the kernel must be made to poll again.
 const POLLED_MAX: usize = 1024;
 
 impl Home {
@@ -143,8 +144,9 @@ impl Home {
         }
     }
 
-    /// Updates the node's records for a FUSE request: informs the cache of file contents, remembers locked
-    /// inodes so that closing them waits for home, and drops an open file's state on `RELEASE`.
+    /// Updates the node's per-file state for a FUSE request. The content cache is told of every request. A
+    /// lock request marks the inode, so that closing it waits for home. A `RELEASE` drops the open file's
+    /// state.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
             if request.opcode == Opcode::Write && self.retained.has(request.header.node) {
@@ -719,11 +721,11 @@ impl Home {
     }
 }
 
-/// Returns whether the thread that is closing a file will see the result, which is not so for implicit closes
+/// Returns whether a thread that is closing a file will see the result. It will not if the close is implicit,
 /// during exit or `execve`.
 ///
-/// Such closes need not wait to preserve ordering: a process's writes always reach home before any later
-/// message from it or its parent.
+/// An implicit close need not wait for home, even for ordering. A process's writes always reach home before
+/// any later message from that process or its parent.
 fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))

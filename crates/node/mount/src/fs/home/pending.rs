@@ -44,8 +44,8 @@ pub enum PendingRequest {
     Open(PendingOpen),
     /// A synchronous write.
     Write {
-        /// Identifies the file's earlier asynchronous writes, which home's reply to this synchronous write
-        /// confirms. `None` if the node does not track asynchronous writes for the file.
+        /// Identifies the asynchronous writes to the file that preceded this write. Home's reply confirms
+        /// those too. `None` if the node does not track asynchronous writes for the file.
         settling: Option<SyncPoint>,
         /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,
@@ -134,15 +134,15 @@ fn is_mappable(flags: u32) -> bool {
     flags & libc::O_ACCMODE as u32 == libc::O_RDWR as u32
 }
 
-/// A function that takes an encoded FUSE reply and builds the command that makes the tracer thread deliver
-/// it.
+/// A function that wraps an encoded FUSE reply in a command for the tracer. The tracer then delivers the
+/// reply to the kernel.
 type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 
-/// Adjusts home's FUSE reply for the kernel, and updates the node's caches from it. If the tracer must
-/// deliver the reply, returns a function that wraps it in a tracer command.
+/// Adjusts home's FUSE reply for the kernel, and updates the node's caches.
 ///
-/// `passing` is true if an earlier cache invalidation is still unfinished, in which case the reply must not
-/// be cached.
+/// `passing` is true if the reply has overtaken an unfinished cache invalidation, and so must not be cached.
+/// Some replies must be delivered by the tracer; for those, returns a function that builds the tracer's
+/// command.
 pub fn replied(
     shared: &Arc<Shared>,
     asked: PendingRequest,

@@ -36,8 +36,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::Shared;
 
-/// The node stops storing the data of guests' temporary files, and sends it home instead, when less than
-/// 1/`RESERVED_SHARE` of its temporary file system is free.
+/// The share of the node's temporary file system to keep free, as a divisor. With less than
+/// 1/`RESERVED_SHARE` free, guests' temporary files are stored at home instead.
 const RESERVED_SHARE: u64 = 20;
 
 /// Maximum time to wait for home to confirm that it has stored a temporary file copied from the node, once
@@ -60,7 +60,8 @@ struct Retained {
     lookups: AtomicU64,
 }
 
-/// What to do with the node's copy of a temporary file's data when home replies to a request on that file.
+/// A pending FUSE request that affects a temporary file stored on the node. The variant says how to update
+/// the node's copy when home replies.
 #[derive(Debug)]
 enum Awaited {
     Create {
@@ -71,16 +72,16 @@ enum Awaited {
     /// Home's reply carries the link count of the temporary file with this inode. A count of 0 means that the
     /// file was deleted, so the node frees its copy of the data.
     LinkCount(u64),
-    /// Home's reply says whether it has stored the data of the temporary file with this inode. If so, the
-    /// node frees its own copy. The `Sender` is given the errno, or 0 on success.
+    /// The node has copied a temporary file's data to home and awaits confirmation. On success, it frees its
+    /// own copy. The fields are the file's inode and a channel for the result: an errno, or 0.
     Spill(u64, Sender<i32>),
 }
 
 #[derive(Debug, Default)]
 struct State {
     files: HashMap<u64, Arc<Retained>>,
-    /// What to do with the node's copy of a temporary file when home replies to each pending request, by FUSE
-    /// request ID.
+    /// The pending FUSE requests that affect temporary files stored on the node, by request ID. Each value
+    /// says how to update the node's copy when home replies.
     awaited: HashMap<u64, Awaited>,
     /// Number of guests that are migrating away from this node. While it is nonzero, new temporary files
     /// store their data at home.
@@ -92,8 +93,8 @@ struct State {
 #[derive(Debug, Default)]
 pub struct RetainedFiles {
     state: Mutex<State>,
-    /// Unsent notifications to home of writes whose data stays on the node, at most one per open file. The
-    /// lock is held while they are sent.
+    /// Writes to temporary files that have yet to be reported to home. The data itself stays on the node.
+    /// There is at most one entry per open file, and the mutex is held while the entries are sent.
     deferred: Mutex<Vec<(RequestHeader, WriteRequest)>>,
 }
 
@@ -215,8 +216,8 @@ impl RetainedFiles {
             .try_for_each(|(header, record)| send(shared, header, record.as_bytes(), &[]))
     }
 
-    /// Remembers a FUSE request that may create, truncate or allocate a file whose data is stored on the
-    /// node. The node's copy is updated when home reports success.
+    /// Records a FUSE request that may affect a temporary file stored on the node. This covers creation,
+    /// truncation and `fallocate`. The node's copy is updated only when home reports success.
     fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
         let mut state = lock(&self.state);
         let file = state.files.get(&header.node).cloned();
@@ -238,9 +239,10 @@ impl RetainedFiles {
         Some(())
     }
 
-    /// Creates, resizes or frees the node's copy of a temporary file's data, according to home's reply to
-    /// request `unique`. Returns true if afield made the request itself, so the reply must not go to the
-    /// kernel.
+    /// Applies the outcome of FUSE request `unique` to a temporary file stored on the node. Depending on
+    /// home's reply, the node's copy is created, resized or freed.
+    ///
+    /// Returns true if afield issued the request itself. The reply must then not go to the kernel.
     pub fn replied(&self, shared: &Shared, unique: u64, error: i32, body: &[u8]) -> bool {
         let mut state = lock(&self.state);
         let Some(awaited) = state.awaited.remove(&unique) else {

@@ -29,8 +29,8 @@ pub fn is_compiler(name: &[u8]) -> bool {
     ) && parts.all(|version| version.iter().all(u8::is_ascii_digit))
 }
 
-/// The `OPEN` request headers of the files opened with `NO_FLUSH`, by FUSE file handle. Each identifies the
-/// guest whose record locks must be released on the last close.
+/// The guests that opened files with `NO_FLUSH`, by FUSE file handle. Each guest is identified by the header
+/// of its `OPEN` request. Its record locks must be released on the file's last close.
 pub(super) type UnflushedFiles = Mutex<HashMap<u64, RequestHeader>>;
 
 impl Home {
@@ -50,8 +50,8 @@ impl Home {
         }
     }
 
-    /// Answers a FUSE `OPEN` without a round trip if the caller is a known compiler and home still has the
-    /// file open for this node. The reply tells the kernel to send no `FLUSH` on close.
+    /// Answers a known compiler's FUSE `OPEN` without contacting home. This requires a cached file handle
+    /// from an earlier open. The reply tells the kernel to send no `FLUSH` on close.
     fn open_unflushed(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader {
             unique, node, pid, ..
@@ -71,8 +71,9 @@ impl Home {
         Some(data_reply(unique, &[reply.as_bytes()]))
     }
 
-    /// Releases the POSIX record locks of the guest that opened a file with `NO_FLUSH`, on that file's last
-    /// close. A FUSE `FLUSH` normally releases them, but the kernel sends none for such a file.
+    /// Releases a guest's POSIX record locks on the last close of a `NO_FLUSH` file. A FUSE `FLUSH` normally
+    /// releases them, but the kernel sends none for such a file. The locks are assumed to belong to the guest
+    /// that opened it.
     pub(super) fn release_unflushed(&self, shared: &Shared, node: u64, release: &ReleaseRequest) {
         let opener = lock(&self.unflushed).remove(&release.handle);
         let Some(RequestHeader { pid, uid, gid, .. }) = opener.filter(|_| self.may_be_locked(node)) else {

@@ -64,8 +64,10 @@ impl Merged {
         }
     }
 
-    /// Merges the deputy's `/proc/PID` file (`home`) with the guest's (`node`). A guest that reads its `own`
-    /// file is shown as running, although it is blocked in that read.
+    /// Merges the deputy's `/proc/PID` file (`home`) with the guest's (`node`).
+    ///
+    /// `own` is true if the guest is reading its own file. The guest is then shown as running, although it is
+    /// blocked in that read.
     pub fn merge(self, own: bool, home: &[u8], node: &str) -> Option<Vec<u8>> {
         let home = str::from_utf8(home).ok()?;
         match self {
@@ -76,7 +78,8 @@ impl Merged {
     }
 }
 
-/// The resource limits taken from home ([`afield_abi::syscalls::HOME_LIMITS`]).
+/// The lines of a guest's `/proc/PID/limits` that show the deputy's values. They correspond to
+/// [`afield_abi::syscalls::HOME_LIMITS`].
 const HOME_LIMITS: [&str; 3] = ["Max file size", "Max processes", "Max nice priority"];
 
 fn limits(home: &str, node: &str) -> Vec<u8> {
@@ -92,9 +95,11 @@ fn limits(home: &str, node: &str) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Chooses the process state to show in a guest's `/proc/PID` files: the deputy's (`home`) if it is stopped
-/// or dead, otherwise the guest's (`node`). A guest that is stopped only by the tracer, or is reading its
-/// `own` file, is shown as running.
+/// Chooses the process state to show in a guest's `/proc/PID` files.
+///
+/// If the deputy is stopped or dead, returns the deputy's state, `home`. Otherwise, returns `running` if the
+/// guest is stopped by the tracer or is reading its own file (`own`). In all other cases, returns the guest's
+/// state, `node`.
 fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a str {
     match (home.as_bytes().first(), node.as_bytes().first()) {
         (Some(b'T' | b't' | b'Z' | b'X'), _) => home,

@@ -67,23 +67,24 @@ const NODE_ENTRIES: [&str; 32] = [
     "wchan",
 ];
 
-/// Number of leading entries in `NODE_ENTRIES` (`exe` and `root`) for which a guest's `readlink` gets the
-/// link target from the node's procfs.
+/// Number of `/proc/PID` symlinks for which the node's procfs supplies the `readlink` result. They are `exe`
+/// and `root`, the first entries of `NODE_ENTRIES`.
 const LINKS: usize = 2;
 
-/// Number of leading entries in `NODE_ENTRIES` that are natively symbolic links.
+/// Number of entries at the start of `NODE_ENTRIES` that are symlinks in a real procfs. The others are
+/// symlinks only in afield's implementation of `/proc/PID`.
 const NATIVE_LINKS: usize = 3;
 
 /// Inode ID of `/proc/self`.
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The first number available for identifying a `/proc/PID` symlink in the upper half of its inode ID. Entry
-/// `i` of [`NODE_ENTRIES`] uses `FIRST_NAME + i`; `/proc/self` and `/proc/thread-self` use 1 and 2.
+/// The offset added to an index into [`NODE_ENTRIES`] when building a `/proc` symlink's inode ID. The sum
+/// goes in the upper half of the ID, where 1 and 2 already denote `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
-/// Maximum number of bytes fetched from a deputy's `/proc/PID/stat`, `status` or `limits` file, in a single
-/// read, for merging with the guest's file.
+/// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status` or `limits`. The node fetches the
+/// file in one read and merges it with the guest's.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
 /// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
@@ -156,7 +157,8 @@ impl MergedRead {
 pub enum Read {
     /// The deputy's `/proc/PID` file must be fetched from home and merged with the guest's.
     Merge(MergedRead),
-    /// The read is answered locally with these bytes, from the file's text as cached by an earlier read.
+    /// Answer the read with these bytes, without asking home. An earlier read has cached the `/proc` file's
+    /// text.
     Rest(Vec<u8>),
 }
 
@@ -197,8 +199,8 @@ impl Link {
 }
 
 impl Proc {
-    /// Returns what a FUSE lookup names, if that is `/proc`, a guest's `/proc/PID` directory, or the `stat`,
-    /// `status` or `limits` file in such a directory.
+    /// Identifies the `/proc` file or directory that a FUSE lookup asks for. Recognizes `/proc` itself, a
+    /// guest's `/proc/PID`, and a guest's `stat`, `status` and `limits`. Returns `None` for anything else.
     pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let node = request.header.node;
@@ -255,8 +257,8 @@ impl Proc {
         lock(&self.texts).remove(&handle);
     }
 
-    /// If a FUSE request reads a guest's `/proc/PID/stat`, `status` or `limits`, returns the ID of that
-    /// guest's main thread and which of the three files is read.
+    /// Recognizes a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns the ID of the
+    /// guest's main thread and the kind of file, or `None` for any other request.
     pub fn merged_file_of(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
@@ -271,12 +273,12 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Handles a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns `None` for other
-    /// files.
+    /// Decides how to serve a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns `None`
+    /// for other files.
     ///
-    /// These files combine fields of the deputy at home with fields of the guest; `half` is the guest's file
-    /// as read from the node's kernel. Unless cached text can serve the read, `request` is rewritten to fetch
-    /// the deputy's whole file.
+    /// The reader sees a mix of the deputy's fields and the guest's. `half` is the guest's file, from the
+    /// node's kernel. If the read cannot use cached text, `request` is rewritten to fetch the deputy's whole
+    /// file from home.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -424,11 +426,11 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// If thread `tid` is in `lstat` or another system call that does not follow a final symlink, returns the
-/// address of the path argument.
+/// Returns the path pointer that thread `tid` passed to `lstat` or a similar call. Only calls that do not
+/// follow a final symlink qualify; others yield `None`.
 ///
-/// `is_link` means that the file being looked up is a symlink in a real procfs too. `readlink` then yields
-/// `None`, because the FUSE server answers that call itself.
+/// `readlink` qualifies unless `is_link` is set. Set it for `/proc/PID/exe` and `root`, whose `readlink` the
+/// node's FUSE server answers itself.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;
@@ -459,9 +461,10 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
     path.rsplit(|byte| *byte == b'/').next() == Some(name.as_bytes())
 }
 
-/// Sends the FUSE lookup `reply` for the `/proc` entry `name` during an `open` with `O_NOFOLLOW`. afield
-/// implements the entry as a symlink, so if it is the last path component, the tracer repeats the `open`
-/// without that flag.
+/// Answers a FUSE lookup of the `/proc` entry `name` during an `open` with `O_NOFOLLOW`.
+///
+/// afield implements the entry as a symlink, which such an `open` would not follow. If `name` is the last
+/// path component, the tracer therefore repeats the `open` without the flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -475,9 +478,11 @@ fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, pa
     }));
 }
 
-/// Serves a FUSE lookup in `/proc/PID` for a system call that does not follow symlinks, such as `lstat`. If
-/// `name` is the last path component, home answers the lookup, so that the guest sees the real file type.
-/// Otherwise the result is afield's symlink into the node's procfs.
+/// Serves a FUSE lookup of `/proc/PID/{name}` during `lstat` or a similar call.
+///
+/// afield normally answers with a symlink into the node's procfs, but these calls would report the symlink
+/// itself. If `name` is the last path component, home answers instead, so that the guest sees the real file
+/// type.
 fn look_up_unfollowed(
     shared: &Arc<Shared>,
     (opcode, header, mut bytes): (Opcode, RequestHeader, Vec<u8>),

@@ -133,7 +133,8 @@ impl Features {
         Self(selected.fold(0, |bits, (index, _)| bits | 1 << index))
     }
 
-    /// Returns the mask of the bits that represent this set's features in the `CPUID` output register `word`.
+    /// Returns this set's features as a bit mask for one `CPUID` output register. `word` selects the
+    /// register; features reported in other registers are omitted.
     pub fn cpuid_bits(self, word: CpuidWord) -> u32 {
         let in_word = self.entries().filter(|(_, other, _)| *other == word);
         in_word.fold(0, |bits, (.., bit)| bits | 1 << bit)
@@ -211,8 +212,8 @@ pub struct Cpu {
 /// and migrating again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hazard {
-    /// The target CPU lacks features that nearly every program uses, or whose instructions then give wrong
-    /// results instead of `SIGILL`.
+    /// The target CPU lacks these essential features. Either nearly every program uses them, or their absence
+    /// causes wrong results instead of `SIGILL`.
     Missing(Features),
     /// Without `XSAVEC`, glibc's dynamic linker saves all enabled registers in a buffer that it sized at
     /// startup. The target's additional registers would overflow it.

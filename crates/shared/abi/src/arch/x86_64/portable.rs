@@ -4,8 +4,8 @@
 
 use super::cpu::Features;
 
-/// The environment variable that lists the CPU features hidden from a process's libraries, so that a later
-/// migration knows that they are unused.
+/// The environment variable that lists the CPU features hidden from a process's libraries. A later migration
+/// reads it to learn which features the target CPU may lack.
 const HIDDEN: &str = "AFIELD_HIDDEN_CPU_FEATURES";
 
 /// The names of each CPU feature in `/proc/cpuinfo`, `GLIBC_TUNABLES` and `GODEBUG`. A name is empty if glibc
@@ -46,8 +46,8 @@ const LEVEL_VARIABLES: [&str; 4] = [
     "ATEN_CPU_CAPABILITY",
 ];
 
-/// For each CPU feature, the values to give the environment variables in [`LEVEL_VARIABLES`] so that
-/// numerical libraries do not use it. The oldest instruction set comes first.
+/// Settings that keep numerical libraries from using a CPU feature. Each entry has the feature's name and one
+/// value per environment variable in [`LEVEL_VARIABLES`]. The oldest instruction set comes first.
 const LEVELS: [(&str, [&str; 4]); 3] = [
     ("avx", ["Nehalem", "SSE4_2", "SSE41", "default"]),
     ("avx2", ["Sandybridge", "SSE4_2", "AVX", "default"]),

@@ -75,12 +75,12 @@ impl IllegalInstruction {
     }
 }
 
-/// Emulates the `XSAVEC` that glibc's dynamic linker executes whenever it binds a symbol. Haswell and
-/// Broadwell CPUs lack this instruction, so hardly any process moved from a newer CPU could otherwise stay on
-/// them.
+/// Emulates the `XSAVEC` instruction for Haswell and Broadwell CPUs, which lack it. In a process started on a
+/// newer CPU, glibc's dynamic linker executes it whenever it binds a symbol. Without emulation, hardly any
+/// such process could keep running on these CPUs.
 ///
-/// These CPUs have no registers beyond AVX, so the standard XSAVE format has the same size as the compacted
-/// one. `XRSTOR` accepts both.
+/// The emulation writes the standard XSAVE format instead of the compacted one. Both have the same size,
+/// because these CPUs have no registers beyond AVX, and `XRSTOR` accepts both.
 fn save_registers(tid: i32, buffer: u64, requested: u8) -> Option<()> {
     const UP_TO_AVX: u8 = 0b111;
     const AVX: u8 = 0b100;

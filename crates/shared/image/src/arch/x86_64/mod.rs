@@ -209,11 +209,11 @@ pub fn jump(from: u64, to: u64) -> [u8; 5] {
 /// Size of a [`trampoline`].
 pub const TRAMPOLINE_BYTES: usize = 22;
 
-/// Builds machine code, to be placed at `address`, that jumps to `target` or, if that is `None`, makes system
-/// call `number`.
+/// Builds the machine code of a vDSO trampoline, to be placed at `address`. The code jumps to `target`. If
+/// `target` is `None`, it makes system call `number` instead.
 ///
-/// Both forms have the same instructions and differ only in a stored address, because a migrated thread may
-/// stop in one form and resume in the other.
+/// The two variants differ only in a stored address, not in their instructions. A migrating thread can
+/// therefore stop inside one variant and resume inside the other.
 pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
     // jmp *8(%rip); mov $number, %eax; syscall; ret
     let jump = [0xff, 0x25, 8, 0, 0, 0];

@@ -8,8 +8,8 @@ use super::{RESTART, Registers};
 /// injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Offset, within the injected machine code, of the `syscall` instruction for a temporary thread that the
-/// tracer has created. The instructions after it make that thread exit.
+/// Offset of the injected code's entry point for temporary threads that the tracer creates. Such a thread has
+/// no program to return to, so the code makes one system call and then exits the thread.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [
@@ -32,9 +32,9 @@ const ENTRIES: [u8; 59] = [
     0x0f, 0x05, // syscall
 ];
 
-/// Returns the offset at which a thread must enter [`rescue_code`] to make the injected system call `number`.
-/// `clone` and `userfaultfd` have their own entry points, which dispose of the new thread or descriptor if
-/// the tracer dies.
+/// Returns the offset of the entry point in [`rescue_code`] for injecting system call `number`. `clone` and
+/// `userfaultfd` have their own entry points. If the tracer dies, these make the new thread exit or close the
+/// new descriptor.
 pub fn rescue_entry(number: i64) -> u64 {
     match number {
         libc::SYS_clone => 9,
@@ -43,8 +43,9 @@ pub fn rescue_entry(number: i64) -> u64 {
     }
 }
 
-/// Builds the machine code that makes an injected system call and then returns a thread to its program, even
-/// if the tracer has died. The code restores `registers` and the signal mask `blocked`.
+/// Builds machine code that makes an injected system call safe against the tracer's death. If the tracer
+/// dies, the thread runs on past the `syscall` instruction. The code there restores `registers` and the
+/// signal mask `blocked`, which resumes the program.
 pub fn rescue_code(registers: &Registers, blocked: u64) -> Vec<u8> {
     // The kernel no longer knows about the interrupted call, so the code has to restart it.
     let resumed = match registers.system_call().map(|_| registers.result()) {

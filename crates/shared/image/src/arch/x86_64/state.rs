@@ -109,8 +109,9 @@ pub fn query_permitted_components(address: u64) -> Call {
     Call::new(libc::SYS_arch_prctl, [ARCH_GET_XCOMP_PERM, address])
 }
 
-/// Builds the `arch_prctl` call that regains permission to use AMX tile data. `None` unless both `permitted`
-/// and this CPU include that XSAVE component.
+/// Builds the `arch_prctl` call that lets a restored process use AMX tile data again. `permitted` is the mask
+/// of XSAVE components that the process was allowed to use before. Returns `None` if that mask or this CPU
+/// lacks tile data.
 pub fn request_components(permitted: u64) -> Option<Call> {
     const ARCH_REQ_XCOMP_PERM: u64 = 0x1023;
     let needs_tiles = permitted & super::local_cpu().components & 1 << TILE_DATA != 0;

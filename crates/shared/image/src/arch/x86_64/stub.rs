@@ -21,8 +21,8 @@ pub const STUB: [u8; 45] = [
     0xcc, // 44: int3
 ];
 
-/// Offset, within the injected code that runs a batch of system calls, at which the thread stops when the
-/// batch is done. It is just past the final breakpoint.
+/// Offset just past the final breakpoint in `STUB`. A thread stops here when it has finished a batch of
+/// injected system calls.
 pub const STUB_END: u64 = 45;
 
 /// Size of one entry in a batch of injected system calls: the call's number, arguments and result.

@@ -29,8 +29,9 @@ pub(super) struct Holders {
 struct Scan {
     pipes: HashSet<Vec<u8>>,
     epolls: Vec<(Other, u32)>,
-    /// Whether the search for other users of the migrating process's pipes failed to read the descriptors of
-    /// its parent or of a descendant. If so, any pipe may be shared.
+    /// Whether the scan of `/proc` may have missed a user of the process's pipes. This happens if the
+    /// descriptors of the migrating process's parent or of a descendant are unreadable. Every pipe then
+    /// counts as shared.
     is_incomplete: bool,
 }
 

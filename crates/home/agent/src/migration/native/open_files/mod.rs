@@ -109,9 +109,9 @@ pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
 }
 
 impl Open {
-    /// Sorts a process's descriptors into those that stay at home and those that the node recreates, skipping
-    /// those of `shared` memory. Adds state bound to the process itself, such as its open `/proc` files, to
-    /// `image`.
+    /// Decides which of a process's descriptors stay at home and which the node recreates. Skips the shared
+    /// memory descriptors listed in `shared`. Some open files are tied to the process itself, such as its own
+    /// `/proc` files; their state is added to `image`.
     pub(super) fn of(pid: u32, shared: &[Descriptor], image: &mut Image) -> Result<Self, Refusal> {
         let failed = |error: io::Error| format!("reading its descriptors: {error}");
         let tid = pid as i32;
@@ -187,8 +187,8 @@ impl Open {
         })
     }
 
-    /// Refuses the migration if an open directory would get a different inode number on the node, since the
-    /// process may be walking that tree.
+    /// Refuses the migration if an open directory's inode number would differ on the node. The process may be
+    /// walking a directory tree, and would no longer recognize the directory.
     pub(super) fn refuse_renumbering(&self, shown: impl Fn(u64, u64) -> u64) -> Result<(), String> {
         let is_renumbered = |(_, copy): &&(RawFd, OwnedFd)| {
             rustix::fs::fstat(copy).is_ok_and(|file| {
@@ -226,8 +226,8 @@ impl Entry {
         open_files::refuse(row, self.number, &self.link)
     }
 
-    /// If this descriptor refers to one of the migrating process's own `/proc/PID` files, returns the
-    /// information that the node needs to reopen the file.
+    /// Describes how the node reopens one of the migrating process's own `/proc/PID` files. Returns `None` if
+    /// this descriptor refers to anything else.
     fn process_file(&self, pid: u32, image: &mut Image) -> Option<Inherited> {
         let name = str::from_utf8(&self.link)
             .ok()?
@@ -311,8 +311,8 @@ fn making(kind: Kind, ends: [Option<&Entry>; 2], value: u64) -> Vec<u8> {
     making.as_bytes().to_vec()
 }
 
-/// Finds the pipes that only the migrating process has open, and describes one descriptor per pipe end so
-/// that the node can recreate them. Pipes that might be shared are omitted, and stay at home.
+/// Finds the pipes that only the migrating process has open. Returns one entry per pipe end, from which the
+/// node recreates the pipe. Pipes that might be shared stay at home.
 fn private_pipes(tid: i32, entries: &[Entry], holders: &Holders) -> Vec<Descriptor> {
     let mut pipes: Vec<&Entry> = entries
         .iter()

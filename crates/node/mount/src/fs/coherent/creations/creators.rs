@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use super::tree::NEW_DURATION;
 
-/// Number of files that a process must create synchronously before it may create more without waiting for
-/// home. The synchronous creations reveal other processes that compete for the same names. The threshold also
-/// spares programs that create few files the risk of late errors.
+/// Number of initial file creations for which a process must always wait for home. These creations reveal
+/// other processes that compete for the same names. Programs that create only a few files also avoid the risk
+/// of delayed errors.
 const SYNCHRONOUS_CREATIONS: u32 = 8;
 /// The minimum `Creator::score` at which a process counts as an archive extractor. Such a process need not
 /// wait for home in `mkdir`, `symlink` or an `O_EXCL` open.
@@ -23,13 +23,13 @@ const CREATORS_MAX: usize = 1024;
 /// A process's pid and the inode ID of its executable.
 pub type CreatorId = (u32, u64);
 
-/// Which of a process's FUSE requests the node may acknowledge without waiting for home. Each level includes
-/// the previous ones.
+/// The kinds of file creation that a process may perform without waiting for home. Each level allows
+/// everything that the previous levels allow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Deferrable {
     Nothing,
-    /// The process need not wait for home when it creates a file with a write-only `open` that would succeed
-    /// even if the file existed.
+    /// The process may create files with `O_WRONLY | O_TRUNC` without waiting for home. Without `O_EXCL`,
+    /// such an open succeeds even if the file already exists.
     Overwrites,
     /// The process need not wait for home in the calls that an archive extractor makes: `mkdir`, `symlink`,
     /// write-only `O_EXCL` opens, attribute changes and `copy_file_range`. Includes the `Overwrites` level.

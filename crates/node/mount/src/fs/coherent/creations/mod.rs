@@ -48,7 +48,8 @@ struct Unconfirmed {
     changes: u64,
 }
 
-/// The state with which a node acknowledges file creations in new directories without waiting for home.
+/// The node's state for asynchronous file creation. In a directory that a guest has just made, the node can
+/// report success without waiting for home.
 #[derive(Debug, Default)]
 pub(super) struct Creations {
     tree: NewTree,
@@ -60,8 +61,9 @@ pub(super) struct Creations {
 }
 
 impl Creations {
-    /// Updates the table of newly created files and directories when a FUSE request is forwarded to home
-    /// without a predicted reply. `touched` lists the names and inodes that the request modifies.
+    /// Updates the table of newly created files for a synchronous FUSE request to home. The request's outcome
+    /// is not known yet, so the node stops relying on the affected entries. `touched` lists the names and
+    /// inodes that the request modifies.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
             self.tree = NewTree::default();
@@ -81,11 +83,11 @@ impl Creations {
         }
     }
 
-    /// Handles home's reply to a synchronous FUSE `CREATE`, `MKDIR` or `SYMLINK`. The reply may allow guests,
-    /// for a limited time, to create entries in a directory without waiting for home.
+    /// Handles home's reply to a synchronous FUSE `CREATE`, `MKDIR` or `SYMLINK`.
     ///
-    /// `fresh` holds the file attributes from the reply, except those that a concurrent FUSE request may have
-    /// made stale.
+    /// The reply may grant a short lease on a directory. During the lease, guests create entries there
+    /// without waiting for home. `fresh` holds the reply's file attributes, except any that a concurrent
+    /// request may have made stale.
     pub(super) fn replied(&mut self, sent: &InFlightRequest, fresh: &[&PostOpAttributes]) {
         if !matches!(
             sent.opcode,
@@ -119,8 +121,8 @@ impl Creations {
     }
 }
 
-/// Returns whether the `SETATTR` request `set` leaves file creation in a directory predictable. That is so if
-/// it keeps the mode, or gives the owner `rwx` and sets no set-ID or sticky bit.
+/// Returns whether the node can still predict file creation in a directory after a `SETATTR`. It can if the
+/// mode is unchanged. A new mode must give the owner `rwx`, and have no set-ID or sticky bit.
 fn keeps_access(set: &SetAttributesRequest) -> bool {
     set.valid & set_flag::MODE == 0 || set.mode & 0o7700 == 0o700
 }
@@ -133,12 +135,13 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Accepts prefetched FUSE replies about inode `node` again, unless a guest has modified the inode after
-    /// logical time `changes`.
+    /// Starts accepting prefetched FUSE replies about inode `node` again. They are rejected while a guest's
+    /// changes to the inode may not have reached home. Does nothing if the inode was modified after logical
+    /// time `changes`.
     ///
-    /// Call only after home has answered a FUSE request sent at that time, which proves that home has
-    /// executed all earlier asynchronous changes. Home's answer must not have overtaken a cache invalidation,
-    /// because stale prefetched replies may be queued behind the invalidation.
+    /// Call only after home has answered a request sent at time `changes`. That answer proves that home has
+    /// executed all earlier asynchronous changes. It must not have overtaken a cache invalidation, because
+    /// stale prefetched replies may be queued behind the invalidation.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -148,9 +151,9 @@ impl State {
         }
     }
 
-    /// Handles home's reply to FUSE request `unique`, if the node had already answered that request with
-    /// predicted file attributes: replaces them with the real ones. `passing` is true if the reply has
-    /// overtaken an unfinished cache invalidation.
+    /// Replaces predicted file attributes with the real ones from home's reply. This applies if the node
+    /// answered FUSE request `unique` without waiting for home. `passing` is true if the reply has overtaken
+    /// an unfinished cache invalidation.
     ///
     /// Failures and other unexpected results need no handling here, because home reports them as cache
     /// invalidations.
@@ -191,11 +194,12 @@ impl State {
 }
 
 impl Coherence {
-    /// Answers a FUSE lookup in a directory that a guest has created, or returns `None` if home must be
+    /// Answers a FUSE lookup in a directory that a guest has recently created. Returns `None` if home must be
     /// asked.
     ///
-    /// The answer may contain a provisional inode number if `accepts_placeholders` returns true. That is safe
-    /// when the guest's system call neither reports the number nor opens the file.
+    /// A new file has a placeholder inode number until home reports the real one. `accepts_placeholders` says
+    /// whether the answer may contain a placeholder. That is safe if the guest's system call neither reports
+    /// the number nor opens the file.
     pub fn look_up_new(
         &self,
         request: &Request<'_>,

@@ -35,8 +35,8 @@ impl ProcPath {
         }
     }
 
-    /// Returns home's last reply to a lookup of `/proc` or of process `pid`'s own `/proc/PID`, if `directory`
-    /// and `name` refer to one of them.
+    /// Returns the cached reply to a FUSE lookup by process `pid`. Only two lookups are cached: `/proc`, and
+    /// the process's own `/proc/PID`.
     pub(super) fn get(&self, pid: u32, directory: u64, name: &[u8]) -> Option<EntryReply> {
         let (_, process) = self.process.filter(|(owner, _)| *owner == pid)?;
         match (directory, name) {

@@ -97,8 +97,8 @@ struct Deferral<'a> {
     /// The header to put on this FUSE request when it is sent to home.
     header: RequestHeader,
     now: Instant,
-    /// The inode references and file handles to release at home once the caches are unlocked. They come from
-    /// the cache entries that this FUSE request has invalidated.
+    /// Inode references and file handles that home must be told to release. They belonged to cache entries
+    /// invalidated by this FUSE request. Home is told after the caches are unlocked.
     resources: Vec<HomeResource>,
     handles: Vec<HandleToClose>,
 }
@@ -253,9 +253,9 @@ impl Deferral<'_> {
 }
 
 impl Coherence {
-    /// Returns the body of the predicted FUSE reply to a creation, attribute change or copy, and rewrites
-    /// `request` for sending to home. Returns `None` if the guest must wait for home's reply. `command`
-    /// returns the guest's command name.
+    /// Tries to answer a file creation, attribute change or copy without waiting for home. On success,
+    /// returns the body of the predicted FUSE reply, and rewrites `request` for sending to home. Returns
+    /// `None` if the guest must wait. `command` returns the guest's command name.
     pub fn defer(
         &self,
         shared: &Shared,

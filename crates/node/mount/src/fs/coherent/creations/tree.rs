@@ -9,8 +9,8 @@ use afield_link::invalidation::Change;
 /// How long the node may acknowledge creations in a directory itself after home has reported ample free space
 /// there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long the node keeps using its record of a newly created file or directory after the record's
-/// `lease_until` time has passed.
+/// How long a newly created inode still counts as new after its lease expires. The lease is home's permission
+/// to create directory entries without waiting.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum total number of inodes and names in the table of newly created files and directories. The table is
 /// cleared on overflow.
@@ -42,16 +42,16 @@ pub(super) struct NewTree {
 }
 
 impl NewTree {
-    /// Returns the record of the newly created inode `node`. Returns `None` if there is no record, or if the
-    /// record's `lease_until` time passed more than `NEW_DURATION` ago.
+    /// Returns the record of inode `node`, if a guest created the inode recently. A record expires
+    /// `NEW_DURATION` after its `lease_until` time.
     pub(super) fn recent(&mut self, node: u64, now: Instant) -> Option<&mut NewInode> {
         self.inodes
             .get_mut(&node)
             .filter(|inode| now < inode.lease_until + NEW_DURATION)
     }
 
-    /// Returns the inode ID of `name` in `directory`, if the node acknowledged its creation without waiting
-    /// for home and the entry still exists.
+    /// Returns the inode ID of the entry `name` in a newly created directory. The ID is known only for
+    /// entries created without waiting for home. Returns `None` for other entries, including removed ones.
     pub(super) fn child(&self, directory: u64, name: &[u8]) -> Option<u64> {
         *self.inodes.get(&directory)?.names.get(name)?
     }
@@ -84,8 +84,9 @@ impl NewTree {
         }
     }
 
-    /// Extends the time during which guests may create files in `directory` without waiting for home, if home
-    /// has reported ample free space (`is_ample`). Otherwise withdraws that permission for all directories.
+    /// Renews the lease that lets guests create files in `directory` without waiting for home. `is_ample`
+    /// says whether home has reported ample free space. If it is false, the leases of all directories are
+    /// revoked instead.
     pub(super) fn renew(&mut self, directory: u64, is_ample: bool, now: Instant) {
         match self.recent(directory, now) {
             Some(inode) if is_ample => inode.lease_until = now + LEASE_DURATION,

@@ -31,8 +31,9 @@ pub(super) struct Flow {
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// True if the cached data, poll events and write limit of this socket or pipe are current: home has sent
-    /// them, and the node has sent no request on it since.
+    /// True if the node's cached state of this socket or pipe is up to date. That state consists of the
+    /// read-ahead data, poll events and write limit. It becomes stale whenever the node forwards an operation
+    /// on the socket or pipe to home.
     pub(super) is_valid: bool,
     /// True for an output pipe, terminal or file that the job inherited from home. Home then reports only how
     /// much the node may write without waiting, and no poll events.
@@ -44,8 +45,9 @@ pub(super) struct State {
     /// it saw that request are stale.
     pub(super) last: u64,
     pub(super) ahead: ReadaheadBuffer,
-    /// The socket itself, if a home on the same machine has passed its descriptor to the node. It replaces
-    /// the read-ahead buffer. Only bytes that home has reported as available may be read from it.
+    /// The node's own descriptor for the socket, if home is on the same machine. The node then reads from the
+    /// socket instead of the read-ahead buffer. It may read only the bytes that home has reported as
+    /// available.
     pub(super) direct: Option<DirectSocket>,
     /// True if the socket or pipe at home has more readable data than home has sent to the node so far.
     pub(super) more: bool,
@@ -57,12 +59,13 @@ pub(super) struct State {
     /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
     /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of consecutive writes to this socket that were made synchronous to confirm that home has
-    /// processed all earlier messages. A node on home's machine needs that confirmation before it may write
-    /// directly to the socket.
+    /// Number of consecutive attempts to switch this socket to direct writes. A node on home's machine may
+    /// write to the socket itself, but only after home has processed all earlier messages. Each attempt sends
+    /// one write through home and waits for the reply.
     pub(super) sync_writes: u32,
-    /// Total buffer space at home, in bytes, charged so far for asynchronous writes to this socket, pipe or
-    /// file. A write that would raise it above `limit` must wait for home.
+    /// The total flow-control cost of all asynchronous writes to this socket, pipe or file. A write costs the
+    /// bytes of buffer space that it needs at home. If the total would exceed `limit`, the write must wait
+    /// for home.
     pub(super) spent: u64,
     pub(super) limit: u64,
     /// Guests' reads that wait for data that home is already sending for this socket or pipe.
@@ -158,9 +161,8 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a guest's read of `size` bytes should wait for socket or pipe data that home is
-    /// already sending. Always false if `size` exceeds `LOW_WATER_BYTES`, because home may not send that much
-    /// until a guest reads.
+    /// Returns whether a read of `size` bytes should wait for read-ahead data from home. A read larger than
+    /// `LOW_WATER_BYTES` never should, because home may not send that much until a guest consumes some.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
