@@ -21,7 +21,7 @@ user_cases! {
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. An afield process intercepts
     /// the job's `execve` calls, and they must keep working after that process exits or is killed.
-    left_behind: spread("mkfifo a b; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c 'echo $PPID > ppid; read x < a; /bin/echo alive; ./burn 4; echo > b' & until [ -s ppid ]; do sleep 0.01; done; kill -9 ${AF:+$!}${AF:-$$$$$$} 2>/dev/null; echo > a; read x < b; rm a b ppid").tools(&["awk"]);
+    left_behind: spread("mkfifo a b c d; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c 'echo $PPID > ppid; read x < c; /bin/echo alive; ./burn 4; echo > d' & until [ -s ppid ]; do sleep 0.01; done; kill -9 ${AF:+$!}${AF:-$$$$$$} 2>/dev/null; echo > c; read x < d; rm a b c d ppid").tools(&["awk"]);
 }
 
 cases! {
@@ -144,7 +144,13 @@ fn compare(mode: Mode, build: &Build) {
     arena.run(&native).expect_exit(0);
     arena.start_node();
     arena.start_more_nodes(2);
-    let script = format!("set -e\n{build}\n{SUMS} > spread; diff native spread");
+    // A short build could finish before any node is connected. The log gives an expected run time as the reason
+    // for a placement, here that of `grep`, only if a node has capacity.
+    let connected = format!(
+        "until {} log | grep ': [e]xpected ' > /dev/null; do :; done",
+        arena.bin().join("afield").display()
+    );
+    let script = format!("set -e\n{connected}\n{build}\n{SUMS} > spread; diff native spread");
     let mut job = spread_script(&arena, go, &script);
     job.timeout = BUILD_BOUND;
     let outcome = arena.run(&job);

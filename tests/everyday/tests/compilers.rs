@@ -75,8 +75,8 @@ fn assembly_text_stays_on_the_node_until_a_process_leaves() {
 #[test]
 fn a_second_copy_replaces_a_straggler() {
     if need("compilers", "gcc") {
-        let log = compile("in_copy() { :; }; at_home() { :; }");
-        assert!(log.contains("its second copy finished first"), "{log}");
+        // The agent may record the supervisor's log entries after the job has ended.
+        compile("in_copy() { :; }; at_home() { await logged 'its second copy finished first'; }");
     }
 }
 

@@ -141,10 +141,12 @@ start_job afield run --on big
 echo 'log = "info"' >$config; afield agent reload
 afield run true; grep 'session begins' $AFIELD_RUNTIME_DIR/agent.log
 echo nonsense >>$config; refuses config.toml:2 afield agent reload
+# A file that stays truncated for a second would revoke the key.
+replace() { cp -p $homes edited; echo "$1" >edited; mv edited $homes; }
 # Each pause exceeds the time after which a removed key would have ended the job.
-echo "cpu=1 $key" >$homes; await grep -q 'authorized_homes:1: unknown option' node.log; sleep 2
+replace "cpu=1 $key"; await grep -q 'authorized_homes:1: unknown option' node.log; sleep 2
 truncate -s 2M $homes; await grep -q 'limit of 1 MiB' node.log; sleep 2
-echo "${key%???}" >$homes; await grep -q 'not a fingerprint' node.log; sleep 2
+replace "${key%???}"; await grep -q 'not a fingerprint' node.log; sleep 2
 await grep -q 'config.toml:2.*keeping the previous' $AFIELD_RUNTIME_DIR/agent.log
 finish_job; rm $config; afield agent stop
 start_job afield run --on big

@@ -82,6 +82,7 @@ a_slow_helper_loses_no_signal() {
     start_node n1
     afield run --spread sh -c 'trap "mkdir ended; exit" TERM; while :; do sleep 0.05; : > ready; done' & job=$!
     await test -e ready
+    await pgrep -P $job -x afield-signals
     kill -STOP $(pgrep -P $job -x afield-signals)
     kill $job
     await test -e ended
