@@ -94,8 +94,10 @@ fn the_next_job_removes_the_files_of_a_killed_agent() {
         mkfifo ready; name=left-$$
         run --private-tmp sh -c ": > /tmp/$name; : > ready; exec sleep 600" & : < ready
         file=$(echo /tmp/afield-private-*/tmp/$name)
-        run --private-tmp true; test -e $file
+        run --private-tmp true; test -e $file; store=${file%/tmp/*}; exec 3< $store
         kill -KILL $(afield agent status --json | grep -m1 -oP '"pid": *\K[0-9]+'); wait $! || echo $?
-        run --private-tmp true; test ! -e ${file%/tmp/*}"#;
+        # Wait for the lock: the dying agent holds it at first, and another test's agent while it removes the files.
+        flock 3; flock -u 3
+        run --private-tmp true 3<&-; flock 3; test ! -e $store"#;
     check("private_tmp", Place::Embedded, script, "125\n");
 }
