@@ -1,6 +1,6 @@
 """Kills the agent while it injects system calls into a process, which must not notice."""
 
-import ctypes, glob, hashlib, json, os, random, signal, subprocess, sys, threading, time
+import ctypes, glob, hashlib, json, os, random, select, signal, subprocess, sys, threading, time
 
 
 def victim():
@@ -53,7 +53,11 @@ def main(rounds):
             with open(threads[hits % len(threads)]) as status:
                 skipped -= "SigBlk:\tffff" in status.read()
         if skipped < 0:
+            pidfd = os.pidfd_open(agent)
             os.kill(agent, signal.SIGKILL)
+            # The agent's socket accepts connections until its threads have exited.
+            select.select([pidfd], [], [])
+            os.close(pidfd)
             hits += 1
         client.wait()
         assert ask(process) == expected, process.poll()

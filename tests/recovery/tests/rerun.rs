@@ -69,17 +69,30 @@ fn signal(pid: i32, signal: Signal) {
 
 /// Returns the pid of a node's session process that has a guest for which `is_wanted` holds.
 fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i32> {
-    let guest = arena
+    // The guests of a killed session outlive it briefly, so the first match may have no session.
+    arena
         .watch()
         .all()
         .into_iter()
-        .find(|process| process.is_guest() && is_wanted(process));
-    let mut ancestors = std::iter::successors(guest, |process| Process::read(process.parent));
-    Some(
-        ancestors
-            .find(|process| arena.node_pids().contains(&process.parent))?
-            .pid,
-    )
+        .filter(|process| process.is_guest() && is_wanted(process))
+        .flat_map(|guest| std::iter::successors(Some(guest), |process| Process::read(process.parent)))
+        .find(|ancestor| arena.node_pids().contains(&ancestor.parent))
+        .map(|session| session.pid)
+}
+
+/// Returns the state letter of each thread of a process, as in `ps`. The result is empty if the process is gone.
+fn thread_states(pid: i32) -> String {
+    let state = |thread: std::fs::DirEntry| -> Option<char> {
+        let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;
+        stat.rsplit_once(") ")?.1.chars().next()
+    };
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task"));
+    threads
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter_map(state)
+        .collect()
 }
 
 /// Injects `fault` by signalling home's agent daemon or the node's session process. `session` is the pid of
@@ -88,7 +101,15 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     match fault {
         Fault::KillSession => signal(session, Signal::KILL),
         Fault::Silence => signal(session, Signal::STOP),
-        Fault::KillAgent => arena.agent().iter().for_each(Process::kill),
+        Fault::KillAgent => {
+            if let Some(agent) = arena.agent() {
+                agent.kill();
+                // The agent's socket accepts connections until its threads have exited.
+                until("the agent to exit", || {
+                    matches!(thread_states(agent.pid).as_str(), "" | "Z").then_some(())
+                });
+            }
+        }
     }
     (fault == Fault::Silence).then_some(session)
 }
@@ -100,9 +121,11 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
 fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
-    std::fs::write(arena.work().join("program"), program).unwrap();
-    std::fs::write(arena.work().join("spread"), spread).unwrap();
-    arena.prepare("chmod +x program spread; rm -f go paused done");
+    // Execute copies: another test's fork can inherit these descriptors, which would cause `ETXTBSY`.
+    std::fs::write(arena.work().join("program.in"), program).unwrap();
+    std::fs::write(arena.work().join("spread.in"), spread).unwrap();
+    arena
+        .prepare("cp program.in program; cp spread.in spread; chmod +x program spread; rm -f go paused done");
 }
 
 /// Waits until the test program has paused on a node. Returns the pids of the program and of the node's
@@ -122,6 +145,12 @@ fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     let job = arena.start(&script(arena, &format!("trap 'touch done' EXIT; {command}")));
     let (pid, session) = until_paused(arena);
     let stopped = inject(arena, fault, session);
+    if stopped.is_some() {
+        // The other threads keep serving the program until one thread has dequeued `SIGSTOP`.
+        until("the session to stop", || {
+            thread_states(session).contains('T').then_some(())
+        });
+    }
     arena.prepare("touch go");
     until("the job", || arena.work().join("done").exists().then_some(()));
     stopped

@@ -205,9 +205,10 @@ a_long_queue_refuses_jobs_beyond_its_limit() {
     prlimit --nofile=400 --pid "$(afield agent status --json | sed -n 's/.*"pid": *\([0-9]*\).*/\1/p')"
     waiting=()
     for _ in {1..300}; do afield run --queue --on n1 true 2>> said & waiting+=($!); done
-    all_wait() { (($(grep -c 'queued (position' said) == 300)); }
+    # If the node is slow to report its load, a job prints its position again, followed by that reason.
+    all_wait() { (($(grep -c 'queued (position' said) >= 300)) && (($(afield queue | grep -c ' true$') == 300)); }
     await all_wait
-    (($(afield queue | grep -c ' true$') == 300))
+    (($(grep -c 'queued (position [0-9]* of [0-9]*)$' said || true) <= 300))
     fails_with 'the queue is full (300 jobs)' afield run --queue --on n1 true
     kill "${waiting[@]:3}"
     finish a
