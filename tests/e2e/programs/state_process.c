@@ -4,6 +4,7 @@
 #include <asm/ldt.h>
 #include <fenv.h>
 #include <grp.h>
+#include <dlfcn.h>
 #include <linux/capability.h>
 #include <linux/filter.h>
 #include <linux/keyctl.h>
@@ -439,6 +440,31 @@ PROBE(CPU_CLOCKS__busy) {
     move_here();
     done = true;
     pthread_join(thread, NULL);
+}
+
+static greg_t vdso_entry;
+
+// Single-steps the thread until it is one instruction into the vDSO's clock_gettime, and stays there for a while.
+static void step_into_vdso(int signal, siginfo_t *info, void *context) {
+    static bool has_entered;
+    greg_t *registers = ((ucontext_t *)context)->uc_mcontext.gregs;
+    if (has_entered) {
+        registers[REG_EFL] &= ~0x100;
+        printf("@move %d %d\n", getpid(), getpid());
+        usleep(300000);
+    }
+    has_entered = registers[REG_RIP] == vdso_entry;
+}
+
+PROBE(CLOCKS__interrupted) {
+    struct timespec time = {0};
+    vdso_entry = (greg_t)dlsym(dlopen("linux-vdso.so.1", RTLD_NOW | RTLD_NOLOAD), "__vdso_clock_gettime");
+    MUST(sigaction(SIGTRAP, &(struct sigaction){.sa_sigaction = step_into_vdso, .sa_flags = SA_SIGINFO}, NULL));
+    __asm__ volatile("pushf; orl $0x100, (%%rsp); popf" ::: "memory");
+    CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME, &time));
+    HOLDS(time.tv_sec > 0);
+    while (sigwaitinfo(&request_done, NULL) == -1) {
+    }
 }
 
 PROBE(KERNEL_STATISTICS) {

@@ -287,7 +287,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     for mapping in mappings.iter_mut().filter(|mapping| !mapping.guards.is_empty()) {
         mapping.guards = pages::guards(&pagemap, mapping.span).step("looking for guard pages")?;
     }
-    let vdso = read_vdso(leader.tid, &mappings)?;
+    let (vdso_start, vdso) = read_vdso(leader.tid, &mappings)?;
 
     let mut injector = Injector::with(leader.tid, injection)?;
     let length = STUB_PAGE_BYTES + RECORDS_BYTES + (RECORDS * RESULT_BYTES) as u64;
@@ -309,6 +309,9 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.executable = executable;
             image.vdso = vdso;
             capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
+            if image.returns_into_patch(vdso_start) {
+                return Err(Refusal::InVdso.into());
+            }
             cpu_clocks::add_earlier_time(leader.tid, &mut image);
             capture_memory_policies(&mut injector, &leader, &scratch, &mut image.mappings)?;
             origin::drop_retired_vdso(&mut image);
@@ -364,15 +367,16 @@ fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     }))
 }
 
-fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<Vec<u8>, Error> {
+/// Returns the address and contents of a process's vDSO.
+fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<(u64, Vec<u8>), Error> {
     let is_code =
         |mapping: &&Mapping| matches!(&mapping.content, Content::Kernel { name } if name == "[vdso]");
     let Some(Mapping { span, .. }) = mappings.iter().find(is_code) else {
-        return Ok(Vec::new());
+        return Ok((0, Vec::new()));
     };
     let mut code = vec![0; span.length() as usize];
     memory::read(tid, span.start, &mut code).step("reading the vDSO")?;
-    Ok(code)
+    Ok((span.start, code))
 }
 
 /// Collects process-wide state through injected system calls.

@@ -15,7 +15,7 @@ use zerocopy::IntoBytes;
 use crate::arch::{self, Call, TRAMPOLINE_BYTES, VDSO_CALLS};
 use crate::cpu_clocks::{self, ClockOffsets};
 use crate::error::{Error, Refusal, Step};
-use crate::image::PAGE_BYTES;
+use crate::image::{Image, PAGE_BYTES};
 use crate::origin;
 use crate::restore::Restore;
 use crate::sys::memory::{self, Span};
@@ -64,6 +64,25 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
             .copy_from_slice(&jump);
     }
     Some(())
+}
+
+impl Image {
+    /// Returns whether a running signal handler will return to vDSO instructions that a restore overwrites with a
+    /// jump. The process cannot be moved until that handler has returned.
+    pub(crate) fn returns_into_patch(&self, vdso_start: u64) -> bool {
+        let is_overwritten = |address: u64| {
+            let mut entries = VDSO_CALLS
+                .iter()
+                .filter_map(|(name, _)| function(&self.vdso, name));
+            let offset = address.wrapping_sub(vdso_start);
+            entries.any(|entry| (1..arch::jump(0, 0).len() as u64).contains(&offset.wrapping_sub(entry)))
+        };
+        self.origin.page.is_none()
+            && self
+                .signal_frames
+                .iter()
+                .any(|frame| is_overwritten(frame.interrupted_at))
+    }
 }
 
 impl Restore {
