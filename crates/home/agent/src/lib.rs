@@ -14,8 +14,7 @@
 //! - The `status` of a child that is not registered yet, its parent's `status`.
 //! - The pending requests, the id of a thread that waits for a file lock.
 //! - The instances that are starting, the idle instances, the table of session slots, one slot, that
-//!   session's deputy table. A slot stays locked while its session connects, so code that scans the slots
-//!   uses `try_lock`.
+//!   session's deputy table. A slot's `connecting` lock is taken before all of these.
 //!
 //! The announced mounts, the load cache and the table of spare deputies stay locked during calls to the node.
 //! The link's writer locks the stream table, the watched processes and the file coherence state to collect
@@ -163,12 +162,23 @@ enum Event {
     Stop,
 }
 
-/// Holds the session with one node. The lock is held while the session is being established.
-type Slot = Arc<Mutex<Option<Arc<Session>>>>;
+/// Holds the session with one node.
+#[derive(Default)]
+struct Slot {
+    /// Held while the session is being established.
+    connecting: Mutex<()>,
+    session: Mutex<Option<Arc<Session>>>,
+}
+
+impl Slot {
+    fn session(&self) -> Option<Arc<Session>> {
+        lock(&self.session).clone()
+    }
+}
 
 /// All of home's connections to nodes, keyed by node and connection index. A node has a separate connection
 /// for each combination of sandbox and isolation settings. Each entry's lock is held while connecting.
-type Slots = Mutex<HashMap<(Place, u32), Slot>>;
+type Slots = Mutex<HashMap<(Place, u32), Arc<Slot>>>;
 
 /// The agent's global state.
 struct Agent {
@@ -539,8 +549,8 @@ impl Agent {
         let turn = turn.transpose().map_err(abandoned)?;
         let slot = Arc::clone(lock(&self.slots).entry(key).or_default());
         // Hold the lock while connecting, so that other callers wait for the result.
-        let mut slot = lock(&slot);
-        if let Some(session) = &*slot
+        let connecting = lock(&slot.connecting);
+        if let Some(session) = &slot.session()
             && !session.is_over()
         {
             if connect::reachability::is_connected(session) || !session.all_deputies().is_empty() {
@@ -588,9 +598,9 @@ impl Agent {
         let session = self
             .begin_session(connection, name, embedded, view)
             .map_err(NodeError::Home)?;
-        *slot = Some(Arc::clone(&session));
+        *lock(&slot.session) = Some(Arc::clone(&session));
         // In this order, the session is always visible in either `slots` or `makings`.
-        drop(slot);
+        drop(connecting);
         drop(making);
         turn.iter().try_for_each(LoginGuard::check).map_err(abandoned)?;
         Ok(session)
@@ -694,12 +704,12 @@ impl Agent {
 
     /// Returns home's connections to nodes, including ended connections that still have deputies.
     fn sessions(&self) -> Vec<Arc<Session>> {
-        let slots: Vec<Slot> = lock(&self.slots).values().cloned().collect();
+        let slots: Vec<_> = lock(&self.slots).values().cloned().collect();
         slots
             .iter()
             // Skip sessions being established. They have nothing to show, and `makings` handles their
             // shutdown.
-            .filter_map(|slot| slot.try_lock().ok()?.clone())
+            .filter_map(|slot| slot.session())
             .filter(|session| !session.is_over() || session.deputies.count() > 0)
             .collect()
     }

@@ -79,7 +79,7 @@ impl Agent {
     pub(crate) fn connected_nodes(&self) -> Vec<(Place, Arc<Session>)> {
         lock(&self.slots)
             .iter()
-            .filter_map(|(key, slot)| Some((key.0.clone(), slot.try_lock().ok()?.clone()?)))
+            .filter_map(|(key, slot)| Some((key.0.clone(), slot.session()?)))
             .filter(|(_, session)| !session.is_over())
             .collect()
     }

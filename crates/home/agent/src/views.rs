@@ -183,7 +183,7 @@ impl Agent {
         let mut slots = lock(&self.slots);
         slots.retain(|(place, _), slot| {
             // Another reference to the slot belongs to a thread that is connecting.
-            let Some(Ok(slot)) = Arc::get_mut(slot).map(Mutex::get_mut) else {
+            let Some(Ok(slot)) = Arc::get_mut(slot).map(|slot| slot.session.get_mut()) else {
                 return true;
             };
             let Some(session) = slot else {

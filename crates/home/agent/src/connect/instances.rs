@@ -96,7 +96,8 @@ impl Instances {
             .iter()
             .filter(|((place, _), _)| matches!(place, Place::Shell(shell) if allocating.contains(shell)))
             .filter_map(|(_, slot)| {
-                slot.try_lock().ok()?.take_if(|session| {
+                let _connecting = slot.connecting.try_lock().ok()?;
+                lock(&slot.session).take_if(|session| {
                     !session.confinement.is_borrowed(session) && session.deputies.count() == 0
                 })
             })
@@ -155,8 +156,7 @@ fn processes(slots: &Slots) -> HashMap<Shell, usize> {
     for ((place, _), slot) in &*lock(slots) {
         let Place::Shell(shell) = place else { continue };
         // A session still being set up is covered by its job's reservation.
-        if let Ok(slot) = slot.try_lock()
-            && let Some(session) = &*slot
+        if let Some(session) = slot.session()
             && !session.is_over()
         {
             *counts.entry(shell.clone()).or_default() += session.deputies.count();
@@ -170,7 +170,7 @@ fn end(slots: &Slots, shell: &Shell) {
     let sessions: Vec<_> = lock(slots)
         .iter()
         .filter(|((place, _), _)| is_its(place))
-        .filter_map(|(_, slot)| slot.try_lock().ok()?.clone())
+        .filter_map(|(_, slot)| slot.session())
         .collect();
     for session in sessions {
         tracing::info!(node = session.name, "closing idle session");

@@ -195,8 +195,7 @@ impl Agent {
         }
         let mut nodes: Vec<(Place, Arc<Session>)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
-            // A locked slot is still connecting.
-            let session = slot.try_lock().ok().and_then(|slot| slot.clone());
+            let session = slot.session();
             nodes.extend(session.map(|session| (place.clone(), session)));
         }
         nodes.retain(|(_, session)| !session.is_over() && count(&session.welcome.cpu) > 0);

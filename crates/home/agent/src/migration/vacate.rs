@@ -234,7 +234,7 @@ impl Agent {
         let mut nodes: Vec<(Place, String)> = Vec::new();
         for ((place, _), slot) in &*lock(&self.slots) {
             // Skip a session being established, since its creator may be waiting for this evacuation.
-            let Some(other) = slot.try_lock().ok().and_then(|slot| slot.clone()) else {
+            let Some(other) = slot.session() else {
                 continue;
             };
             if Arc::ptr_eq(&other, session) {
