@@ -18,6 +18,9 @@ pub struct Refusal {
     pub why: String,
     /// The guest is in a transient state, such as forking, and may be movable shortly.
     pub is_temporary: bool,
+    /// The obstacle may be either transient or permanent, so home retries for a short time only.
+    #[serde(skip)]
+    pub may_be_temporary: bool,
 }
 
 impl Refusal {
@@ -26,14 +29,15 @@ impl Refusal {
         Self {
             why: why.into(),
             is_temporary: false,
+            may_be_temporary: false,
         }
     }
 
     /// Creates an error saying that a guest cannot be moved now, but that a retry may succeed.
     pub fn temporary(why: impl Into<String>) -> Self {
         Self {
-            why: why.into(),
             is_temporary: true,
+            ..Self::new(why)
         }
     }
 }

@@ -110,6 +110,7 @@ pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
         is_temporary: [tid, other].into_iter().any(|tid| is_young(tid).unwrap_or(true)),
+        may_be_temporary: false,
     }
 }
 

@@ -183,11 +183,13 @@ impl<'a> Driver<'a, '_> {
         target: &mut impl Target,
     ) -> Result<Moved, Refusal> {
         let mut reserved = Vec::new();
-        self.drive(source, target, &mut reserved).inspect_err(|refusal| {
+        self.drive(source, target, &mut reserved).map_err(|mut refusal| {
+            refusal.is_temporary |= refusal.may_be_temporary && self.retry_policy.has_just_begun();
             if !refusal.is_temporary || self.retry_policy.is_over() {
-                target.give_up(refusal);
+                target.give_up(&refusal);
             }
             undo(source, target);
+            refusal
         })
     }
 
@@ -302,8 +304,8 @@ impl<'a> Driver<'a, '_> {
         image
             .check_cpu(&target.cpu(), self.force)
             .map_err(|mismatch| Refusal {
-                why: mismatch.to_string(),
                 is_temporary: mismatch == CpuMismatch::SignalFrame,
+                ..Refusal::new(mismatch.to_string())
             })
     }
 

@@ -14,6 +14,9 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// Time limit for retrying each process's migration when several processes are migrated.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
+/// Time limit for retrying a migration whose obstacle may be permanent.
+const TIME_BRIEF: Duration = Duration::from_secs(3);
+
 /// Delay before a refused migration is first retried. It doubles with each attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
 
@@ -69,6 +72,11 @@ impl RetryPolicy {
     /// last.
     pub(crate) fn is_over(&self) -> bool {
         self.time.is_zero() || Instant::now() >= self.until
+    }
+
+    /// Returns whether the migration has had few enough attempts to retry after an obstacle that may be permanent.
+    pub(super) fn has_just_begun(&self) -> bool {
+        !self.is_over() && self.pause < PAUSE_MAX && Instant::now() + self.time < self.until + TIME_BRIEF
     }
 
     /// Sleeps before retrying a refused migration. Fails if `refusal` is permanent, the retry deadline has

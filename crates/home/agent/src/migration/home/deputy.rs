@@ -20,7 +20,6 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::restore::{DryRun, RestoreDescriptors, restore_image};
 use super::sharing::SharedFiles;
-use super::walks;
 use crate::Agent;
 use crate::migration::driver::Snapshot;
 use crate::migration::guest::locks::record_locks;
@@ -78,7 +77,6 @@ impl InboundMigration<'_> {
         (precopy, pieces): (VecDeque<Vec<u8>>, VecDeque<Vec<u8>>),
         shared: &mut SharedFiles,
     ) -> Result<Guest, String> {
-        walks::refuse_walk(&guest.spawn, &image, precopy.iter().chain(&pieces))?;
         let mut restore_spec = RestoreSpec {
             descriptors: guest.spawn.descriptors,
             mapped: guest.mapped,

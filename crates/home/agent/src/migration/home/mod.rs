@@ -164,11 +164,13 @@ impl Target for Home<'_, '_> {
         group
             .pauses
             .extend(Pause::plan(pid, &mut snapshot.image, Pause::limit(self.why))?);
-        let mut guest = member.unpack(
-            snapshot,
-            (std::mem::take(&mut group.precopy).into_chunks(), pieces),
-            &mut group.shared,
+        let precopy = std::mem::take(&mut group.precopy).into_chunks();
+        walks::refuse_walk(
+            &snapshot.guest.spawn,
+            &snapshot.image,
+            precopy.iter().chain(&pieces),
         )?;
+        let mut guest = member.unpack(snapshot, (precopy, pieces), &mut group.shared)?;
         member.rehearse(&mut guest)?;
         group.completed.insert(pid, (member, guest));
         Ok(())

@@ -6,6 +6,7 @@
 
 use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_image::Image;
+use afield_link::migration::Refusal;
 use afield_link::wire::{Inherited, Spawn};
 
 /// Refuses to migrate a guest home if it seems to be walking a directory tree. The migration would change
@@ -15,7 +16,7 @@ pub(super) fn refuse_walk<'a>(
     spawn: &Spawn,
     image: &Image,
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,
-) -> Result<(), String> {
+) -> Result<(), Refusal> {
     let devices = spawn.devices.as_deref().unwrap_or_default();
     let directories = spawn
         .descriptors
@@ -38,6 +39,10 @@ pub(super) fn refuse_walk<'a>(
             .then_some(number)
     });
     recorded.map_or(Ok(()), |number| {
-        Err(DIRECTORY_WALK.refusal(format_args!("descriptor {number}")))
+        // A program that lists a single directory, as Python does for an import, soon closes it.
+        Err(Refusal {
+            may_be_temporary: true,
+            ..Refusal::new(DIRECTORY_WALK.refusal(format_args!("descriptor {number}")))
+        })
     })
 }

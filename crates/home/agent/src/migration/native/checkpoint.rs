@@ -67,6 +67,7 @@ fn capture(process: &Process) -> Result<Image, Refusal> {
     process.held.image().map_err(|error| Refusal {
         why: error.to_string(),
         is_temporary: error.is_temporary(),
+        may_be_temporary: false,
     })
 }
 

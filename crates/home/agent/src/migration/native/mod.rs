@@ -98,6 +98,7 @@ impl<'a> Natives<'a> {
         let mut image = process.held.image().map_err(|error| Refusal {
             why: error.to_string(),
             is_temporary: error.is_temporary(),
+            may_be_temporary: false,
         })?;
         shared.locate(&mut image);
         carry_removed_code(pid, &mut image, |file| self.aliases.path_to(file))?;

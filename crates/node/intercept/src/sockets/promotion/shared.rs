@@ -60,6 +60,7 @@ pub fn promote_shared(
         then(moved.map(drop).map_err(|refusal| migration::Refusal {
             why: refusal.to_string(),
             is_temporary: refusal.is_temporary(),
+            may_be_temporary: false,
         }));
     };
     let own: Vec<LocalObject> = own
