@@ -1,6 +1,7 @@
 //! Saves file locks, and takes them again.
 
 use std::os::fd::BorrowedFd;
+use std::time::{Duration, Instant};
 
 use rustix::fs::FlockOperation;
 use serde::{Deserialize, Serialize};
@@ -47,15 +48,24 @@ impl Lock {
         })
     }
 
-    /// Takes the lock without waiting.
+    /// Takes the lock. Waits briefly, because a saved guest holds its locks until its node has ended it.
     pub fn take(&self, file: BorrowedFd<'_>) -> std::io::Result<()> {
+        const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
         let (operation, access) = match self.is_exclusive {
             true => (FlockOperation::NonBlockingLockExclusive, libc::F_WRLCK),
             false => (FlockOperation::NonBlockingLockShared, libc::F_RDLCK),
         };
-        let taken = match self.kind {
-            LockKind::Flock => rustix::fs::flock(file, operation).map_err(Into::into),
-            kind => sys::lock_range(file, kind == LockKind::Posix, access, (self.start, self.length)),
+        let deadline = Instant::now() + RELEASE_TIME_MAX;
+        let taken = loop {
+            let taken: std::io::Result<()> = match self.kind {
+                LockKind::Flock => rustix::fs::flock(file, operation).map_err(Into::into),
+                kind => sys::lock_range(file, kind == LockKind::Posix, access, (self.start, self.length)),
+            };
+            let is_held = matches!(&taken, Err(error) if error.kind() == std::io::ErrorKind::WouldBlock);
+            if !is_held || Instant::now() >= deadline {
+                break taken;
+            }
+            std::thread::sleep(RELEASE_TIME_MAX / 200);
         };
         taken.map_err(|error| match error.kind() {
             std::io::ErrorKind::WouldBlock => {

@@ -126,7 +126,7 @@ impl<'a> Files<'a> {
     pub fn open(&self, index: usize, flags: u32, offset: i64) -> Result<OwnedFd, Error> {
         let (saved, path) = (item(self.saved, index)?, item(&self.paths, index)?);
         // Opening a FIFO for writing fails unless it has a reader.
-        let _reader = (saved.mode & libc::S_IFMT == libc::S_IFIFO).then(|| open(path, 0, 0));
+        let _reader = (saved.mode & libc::S_IFMT == libc::S_IFIFO && writes(flags)).then(|| open(path, 0, 0));
         let file = open(path, flags, offset)?;
         self.check_length(index, &file, flags)?;
         Ok(file)
