@@ -188,6 +188,14 @@ impl Supervisor {
             }
             (libc::PTRACE_EVENT_EXEC, Step::Detaching | Step::GrantingPtrace) => {
                 self.traced.remove(&pid);
+                // The `execve` took too long to be redirected.
+                if self
+                    .running
+                    .get(pid)
+                    .is_some_and(|running| running.node.is_some())
+                {
+                    self.mark_at_home(pid);
+                }
                 sys::detach(pid, 0)
             }
             (sys::EVENT_STOP, _) if signal != libc::SIGTRAP => sys::listen(pid),
