@@ -607,11 +607,14 @@ fn is_agent(pid: i32) -> bool {
 /// modifications completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
+        // `ChangeGuard` sets `done` before it decrements `active`. Read them in the opposite order, so that
+        // a request that ends in between shows in at least one.
+        let is_active = listener.author.active.load(Ordering::SeqCst) > 0;
         let done = match forget {
             true => listener.author.done.swap(false, Ordering::SeqCst),
             false => listener.author.done.load(Ordering::SeqCst),
         };
-        done || listener.author.active.load(Ordering::SeqCst) > 0
+        is_active || done
     };
     let all = state.listeners.iter();
     all.filter(|(_, listener)| may_have(listener))
