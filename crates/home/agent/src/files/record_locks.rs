@@ -263,11 +263,21 @@ fn begin_record_lock(
 /// or thread that executes the request. If the request was cancelled meanwhile, removes it instead and
 /// returns `true`.
 fn replace_beginning(session: &Session, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
-    if let Some(Outstanding::File(PendingLock::Beginning(true))) = session.pending.remove(id) {
-        return Ok(true);
+    let mut waiting = Outstanding::File(waiting);
+    // Replace the entry in place, so that a concurrent cancellation always finds it.
+    let is_cancelled = session.pending.with(id, |entry| match entry? {
+        Outstanding::File(PendingLock::Beginning(true)) => Some(true),
+        entry => {
+            std::mem::swap(entry, &mut waiting);
+            Some(false)
+        }
+    });
+    match is_cancelled {
+        Some(true) => drop(session.pending.remove(id)),
+        Some(false) => {}
+        None => session.pending.insert(id, waiting)?,
     }
-    session.pending.insert(id, Outstanding::File(waiting))?;
-    Ok(false)
+    Ok(is_cancelled == Some(true))
 }
 
 fn begin_wait(session: &Arc<Session>, id: u64, wait: LockWait) -> Result<(), SessionError> {
