@@ -481,17 +481,13 @@ impl Tracer {
         if self.doomed.is_empty() {
             return;
         }
-        match (self.early.get(&tid), read_inner(tid)) {
-            (Some(Early::Stopped), Some(inner)) if self.doomed.remove(&inner) => {
-                self.early.remove(&tid);
-                if let Err(error) = afield_guests::sys::signals::kill(tid, libc::SIGKILL) {
-                    debug!("ending {tid}: {error}");
-                }
+        if matches!(self.early.get(&tid), Some(Early::Stopped))
+            && read_inner(tid).is_some_and(|inner| self.doomed.remove(&inner))
+        {
+            self.early.remove(&tid);
+            if let Err(error) = afield_guests::sys::signals::kill(tid, libc::SIGKILL) {
+                debug!("ending {tid}: {error}");
             }
-            (Some(Early::Ended(_)), _) => {
-                self.early.remove(&tid);
-            }
-            _ => {}
         }
     }
 
