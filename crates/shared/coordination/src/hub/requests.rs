@@ -91,25 +91,7 @@ impl Hub {
                 self.send(connection, LineWriter::new(answer).maybe("id", id), None);
                 Ok(())
             }
-            "raise" => {
-                let (name, token) = (line.name()?, line.number("token")?.unwrap_or(0));
-                let ticket = self.locks.find_request(connection, &name);
-                let Some(ticket) = ticket.filter(|_| token < self.locks.tokens_end()) else {
-                    return Err(Refusal::Missing(format!(
-                        "{name} is not held, or there is no such number"
-                    )));
-                };
-                if let Some(PendingRequest {
-                    kind: RequestKind::Lock { token: own, .. },
-                    ..
-                }) = self.pending.get_mut(&ticket)
-                {
-                    *own = own.map(|_| token);
-                }
-                self.locks.raise(ticket, token);
-                self.send(connection, LineWriter::new("ok").maybe("id", id), None);
-                Ok(())
-            }
+            "raise" => self.raise(connection, line, id),
             "send" | "call" => self.post(now, connection, line, id, body),
             "receive" => self.receive(now, connection, line, id, body),
             "done" => {
@@ -191,6 +173,23 @@ impl Hub {
         self.release(now, connection, ticket);
         self.send(connection, LineWriter::new("ok").maybe("id", id), None);
         Ok(())
+    }
+
+    fn raise(&mut self, connection: Connection, line: Line<'_>, id: Option<String>) -> Result<(), Refusal> {
+        let (name, token) = (line.name()?, line.number("token")?.unwrap_or(0));
+        if let Some(ticket) = self.locks.find_request(connection, &name)
+            && let Some(PendingRequest { kind, .. }) = self.pending.get_mut(&ticket)
+            && let RequestKind::Lock { token: Some(own), .. } = kind
+            && (*own..self.locks.tokens_end()).contains(&token)
+        {
+            *own = token;
+            self.locks.raise(ticket, token);
+            self.send(connection, LineWriter::new("ok").maybe("id", id), None);
+            return Ok(());
+        }
+        Err(Refusal::Missing(format!(
+            "{name} is not held, or its token cannot be raised to {token}"
+        )))
     }
 
     /// Releases a lock or cancels the wait for it.

@@ -116,6 +116,20 @@ fn locks_are_granted_in_order() {
 }
 
 #[test]
+fn only_a_holder_raises_its_token_and_never_lowers_it() {
+    let mut fixture = Fixture::new(2);
+    assert_eq!(fixture.request(1, "lock a"), ["1: granted token=1"]);
+    assert_eq!(fixture.request(2, "lock a"), NO_REPLIES);
+    assert!(fixture.request(2, "raise a token=500")[0].starts_with("2: error"));
+    for _ in 0..2 {
+        assert_eq!(fixture.request(1, "raise a token=7"), ["1: ok"]);
+    }
+    assert!(fixture.request(1, "raise a token=6")[0].starts_with("1: error"));
+    assert_eq!(fixture.request(1, "holds a token=7"), ["1: yes"]);
+    assert_eq!(fixture.leaves(1), ["2: granted token=8"]);
+}
+
+#[test]
 fn waiter_gets_a_free_lock_once_tokens_are_available() {
     let mut fixture = Fixture::new(2);
     assert_eq!(fixture.request(1, "lock a"), ["1: granted token=1"]);
