@@ -56,8 +56,7 @@ impl CachedLocks {
         if asked.len() >= CACHED_LOCKS_MAX {
             return Err("too many token locks".to_owned());
         }
-        asked.insert(here.clone(), 0);
-        let travel = self.clone();
+        let (travel, name) = (self.clone(), here.clone());
         let keeping = std::thread::Builder::new().spawn(move || {
             let mut connect = || connect(&authorities, &identity);
             if let Err(error) = travel.serve(runtime, (&there, &here), &mut connect) {
@@ -65,7 +64,10 @@ impl CachedLocks {
                 lock(&travel.0).remove(&here);
             }
         });
-        keeping.map(drop).map_err(|error| error.to_string())
+        keeping.map_err(|error| error.to_string())?;
+        // The map is still locked, so the thread cannot miss this entry.
+        asked.insert(name, 0);
+        Ok(())
     }
 
     fn serve(
