@@ -238,13 +238,9 @@ impl FileService {
             // Inode flags can be set through a read-only descriptor, for which no layer has allowed changes.
             let file = self.expose(request.header.pid, request.header.node, Intent::Change);
             let file = host_file(file.map_err(Errno::from_raw_os_error)?);
-            sys::ioctl(
-                Next::HOST.open(&file, OFlags::RDONLY)?,
-                command,
-                &mut memory[..bytes],
-            )?
+            sys::ioctl(Next::HOST.open(&file, OFlags::RDONLY)?, command, &mut memory)?
         } else {
-            sys::ioctl(open.as_fd(), command, &mut memory[..bytes])?
+            sys::ioctl(open.as_fd(), command, &mut memory)?
         };
         if sets {
             self.changed_silently(request.header.node);

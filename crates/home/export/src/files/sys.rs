@@ -3,6 +3,7 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
 
+use afield_abi::fuse::FileIoctl;
 use afield_link::sys::{RawSlice, RawSliceMut};
 use rustix::io::{Errno, ReadWriteFlags};
 
@@ -110,10 +111,14 @@ pub fn unshare_file_context() -> Result<()> {
     check(unsafe { libc::unshare(libc::CLONE_FS) }.into()).map(drop)
 }
 
-/// Calls `ioctl` with a pointer to `memory`. The buffer must have exactly the size that `command` reads or
-/// writes. The caller ensures this by looking up the command and its size in the table of supported ioctls.
-pub fn ioctl(file: impl AsFd, command: u32, memory: &mut [u8]) -> Result<i32> {
-    // SAFETY: `memory` is valid for reads and writes of the command's size, as the contract says.
+/// Calls `ioctl` with a pointer to `memory`. Fails with `ENOTTY` unless `command` is in [`FileIoctl::ALL`]
+/// and its argument fits.
+pub fn ioctl(file: impl AsFd, command: u32, memory: &mut [u8; 32]) -> Result<i32> {
+    let fits = |known: &FileIoctl| known.command == command && known.bytes <= memory.len();
+    if !FileIoctl::ALL.iter().any(fits) {
+        return Err(Errno::NOTTY);
+    }
+    // SAFETY: the command accesses only its argument, which contains no pointers and fits into `memory`.
     let result = check(
         unsafe {
             libc::ioctl(
