@@ -252,7 +252,10 @@ impl SyscallSupervisor {
         if let Some(handle) = self.home_handle(tid, number) {
             let streams = &self.supervisor.mount.files.handles.streams;
             streams.untrack(&self.supervisor.mount, handle);
-            circuits::return_permanently(&self.supervisor, &[handle]);
+            // Until home serves a mailbox socket again, the receiver's messages could overtake the sender's.
+            if !circuits::return_permanently(&self.supervisor, &[handle]) {
+                return Err(libc::ENOBUFS);
+            }
             return Ok(PassedDescriptor::Handle(handle));
         }
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).map_err(|error| errno(&error))?;
