@@ -28,6 +28,9 @@ const FIRST_INODE: u64 = HIDDEN | 1 << 32;
 /// it.
 const OFFSET_TAG: u64 = 0x7ffe_a51d;
 
+/// Maximum length of a file name.
+const NAME_BYTES_MAX: usize = 255;
+
 /// An entry that the node adds to a directory of the sandbox.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Graft {
@@ -333,7 +336,7 @@ impl Table {
             Opcode::FileSystem => {
                 let reply = FileSystemReply {
                     block_size: attributes.block_size,
-                    name_length: 255,
+                    name_length: NAME_BYTES_MAX as u32,
                     ..FileSystemReply::default()
                 };
                 reply.as_bytes().to_vec()
@@ -370,7 +373,10 @@ impl Table {
     /// home's entry of the same name. The kernel would otherwise cache home's inodes under these names, and
     /// detach the mounts on them.
     fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
-        let mut entries = Vec::new();
+        let record_bytes_max =
+            entry_bytes(listing.prefix_bytes + size_of::<DirectoryEntry>(), NAME_BYTES_MAX);
+        let is_full = !rest.is_empty() && rest.len() + record_bytes_max > listing.bytes_max;
+        let (mut entries, mut offset) = (Vec::new(), 0);
         while !rest.is_empty() {
             let (entry, tail) = DirectoryEntry::read_from_prefix(rest.get(listing.prefix_bytes..)?).ok()?;
             let name = tail.get(..entry.name_length as usize)?;
@@ -386,8 +392,44 @@ impl Table {
                 }
                 None => entries.extend_from_slice(record),
             }
-            rest = next;
+            (rest, offset) = (next, entry.offset);
+        }
+        if entries.is_empty() && is_full {
+            // Home may have more entries, but an empty reply would end the listing. Only an entry can advance
+            // the kernel's offset, so repeat the one that programs skip.
+            return Some(listing.encode(b".", (listing.directory, libc::S_IFDIR), offset));
         }
         Some(entries)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_full_batch_of_hidden_names_does_not_end_the_listing() {
+        let grafts = Grafts::default();
+        let listing = Listing {
+            directory: 7,
+            prefix_bytes: size_of::<EntryReply>(),
+            bytes_max: 4096,
+        };
+        let mut records = Vec::new();
+        for number in 1..=25 {
+            let name = format!("nvidia{number}").into_bytes();
+            records.push(listing.encode(&name, (number, libc::S_IFCHR), number));
+            grafts.add(Graft {
+                parent: 7,
+                name,
+                path: PathBuf::new(),
+                kind: GraftKind::Absent,
+            });
+        }
+        let substitute = |count: usize| lock(&grafts.table).substitute(listing, &records[..count].concat());
+        assert_eq!(substitute(25), Some(listing.encode(b".", (7, libc::S_IFDIR), 25)));
+        // A batch with space left is home's last.
+        assert_eq!(substitute(2), Some(Vec::new()));
+        assert_eq!(substitute(0), Some(Vec::new()));
     }
 }
