@@ -7,7 +7,7 @@ use crate::maps::{Content, MappedFile, Mapping};
 use crate::restore::Restore;
 
 /// Maximum size of a `memfd` name, including the NUL.
-const NAME_BYTES_MAX: usize = 249;
+const NAME_BYTES_MAX: usize = 250;
 
 impl Restore {
     /// Recreates the restored process's shared memory objects as memfds. Objects for which the process
