@@ -96,11 +96,26 @@ impl Restore {
     /// from `former`, the image used for pre-copying, and may be out of date. The current image's guard
     /// regions are installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
-        let guards = former.mappings.iter().flat_map(|mapping| &mapping.guards);
-        let calls: Vec<Call> = guards
-            .map(|guard| Call::new(libc::SYS_madvise, [guard.start, guard.length(), GUARD_REMOVE]))
-            .collect();
-        self.injector.run(&self.caller, &calls).map(drop)
+        let (mut remove, mut unprotect) = (Vec::new(), Vec::new());
+        for mapping in &former.mappings {
+            let protection = first_protection(former, mapping).into();
+            for guard in &mapping.guards {
+                let (start, length) = (guard.start, guard.length());
+                remove.push(Call::new(libc::SYS_madvise, [start, length, GUARD_REMOVE]));
+                unprotect.push(Call::new(libc::SYS_mprotect, [start, length, protection]));
+            }
+        }
+        let results = self.injector.run(&self.caller, &remove)?;
+        // Where the kernel lacks guard regions, `advise` has used `PROT_NONE` instead.
+        let failed = unprotect
+            .into_iter()
+            .zip(results)
+            .filter(|(_, result)| *result < 0);
+        let unprotect: Vec<Call> = failed.map(|(call, _)| call).collect();
+        for result in self.injector.run(&self.caller, &unprotect)? {
+            succeeded(result).step("guard pages")?;
+        }
+        Ok(())
     }
 
     /// Returns the address ranges whose mappings have changed since the earlier image `former`, in ascending
