@@ -34,7 +34,7 @@ use crate::session::{MemoryTask, Shared};
 /// Maximum size of a direct read from a guest's socket. A node can read sockets directly if home is on the
 /// same machine. `BUFFERS_MAX` and `BUFFER_BYTES_MAX` limit the number and size of the buffers pooled for
 /// such reads.
-const WRITE_BYTES_MAX: usize = 4 << 20;
+const DIRECT_READ_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
@@ -298,7 +298,7 @@ impl Streams {
         (count, how): (usize, ReadOptions),
         give: impl FnOnce(&[u8]) -> Result<(), i32>,
     ) -> Read {
-        let socket = connection.socket().filter(|_| count <= WRITE_BYTES_MAX);
+        let socket = connection.socket().filter(|_| count <= DIRECT_READ_BYTES_MAX);
         let Some(socket) = socket else {
             return Read::Forward;
         };
