@@ -89,7 +89,7 @@ fn suitable(
     nodes: &[(Place, String)],
     request: &DeviceRequest,
 ) -> Result<Vec<(Place, String)>, Failure> {
-    let mut reasons = String::new();
+    let mut reasons = Vec::new();
     for time_max in ASK_TIMES {
         let began = Instant::now();
         let states = client::nodes(runtime, nodes.to_vec(), time_max)?;
@@ -117,7 +117,7 @@ fn suitable(
             });
             match offer {
                 Ok(rank) => offers.push((rank, node.clone())),
-                Err(why) => reasons += &format!("\n  {}: {}", node.1, printable(&why)),
+                Err(why) => reasons.push((node.1.clone(), why)),
             }
         }
         offers.sort_by_key(|(rank, _)| *rank);
@@ -133,7 +133,16 @@ fn suitable(
                 .collect());
         }
     }
-    Err(Failure::internal(format!("no node can lend {request}:{reasons}")))
+    Err(unavailable(request, &reasons))
+}
+
+/// Returns the error for a `request` that no node can satisfy. `reasons` holds each node's name and reason.
+pub fn unavailable(request: &DeviceRequest, reasons: &[(String, String)]) -> Failure {
+    let mut text = format!("no node can lend {request}:");
+    for (node, why) in reasons {
+        text += &format!("\n  {node}: {}", printable(why));
+    }
+    Failure::internal(text)
 }
 
 /// Returns the devices of each node in `states`, or an empty list for a node that cannot be asked. `places`

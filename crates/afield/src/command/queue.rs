@@ -116,7 +116,7 @@ pub fn wait(
         command: words.join(" "),
         nodes: places,
         may_run_at_home: home_helps,
-        devices,
+        devices: devices.clone(),
         slice: Some(Duration::from_secs(settings.scheduling.slice_seconds.value))
             .filter(|slice| !slice.is_zero()),
         environment: Vec::new(),
@@ -137,6 +137,7 @@ pub fn wait(
                 "the queue is full ({limit} jobs): wait until some have started{remedy}"
             )))
         }
+        QueueStatus::NoDevices(reasons) => Err(super::devices::unavailable(&devices, &reasons)),
         QueueStatus::Removed | QueueStatus::Waits(..) => {
             Err(Failure::internal("removed from the queue without running"))
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
+use afield_home_sys::thread::lock;
 use afield_link::devices::{NAMES_MAX, Occupancy};
 use afield_proto::place::Place;
 use afield_proto::queue::QueueStatus;
@@ -29,7 +30,7 @@ struct Assignment {
 
 impl Assignments {
     /// Starts each job in `waiting` whose requested devices are free on `node`, in queue order. Removes the
-    /// started jobs from `waiting`.
+    /// started jobs from `waiting`. Fails the jobs whose devices no node can lend any longer.
     pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &(Place, String)) {
         let place = &node.0;
         let waits_here = |job: &&Arc<Job>| job.nodes.iter().any(|(other, _)| other == place);
@@ -42,19 +43,25 @@ impl Assignments {
             return;
         }
         let names: BTreeSet<&String> = jobs.iter().flat_map(|job| &job.request.devices.names).collect();
-        let Ok(mut inventory) = queue
-            .cluster
-            .devices(node, names.into_iter().take(NAMES_MAX).cloned().collect())
-        else {
+        let names: BTreeSet<String> = names.into_iter().take(NAMES_MAX).cloned().collect();
+        let Ok(mut inventory) = queue.cluster.devices(node, names.iter().cloned().collect()) else {
             return;
         };
         for held in self.0.iter().filter(|held| held.place == *place) {
             inventory.reserve(&held.units);
         }
         for job in jobs {
-            let Ok(chosen) = inventory.select(&job.request.devices) else {
-                continue;
+            let chosen = match inventory.select(&job.request.devices) {
+                Ok(chosen) => chosen,
+                Err(why) => {
+                    // The inventory may omit a device that did not fit into the query.
+                    if job.request.devices.names.iter().all(|name| names.contains(name)) {
+                        record_refusal(queue, &job, place, why);
+                    }
+                    continue;
+                }
             };
+            lock(&job.refusals).remove(place);
             let is_free = chosen.iter().all(|device| device.occupancy == Occupancy::Free);
             let devices = chosen.iter().map(|device| device.name.clone()).collect();
             let units: Vec<String> = chosen.iter().flat_map(|device| device.units.clone()).collect();
@@ -78,5 +85,20 @@ impl Assignments {
                 }
             }
         }
+    }
+}
+
+/// Records why the node at `place` cannot lend the devices of `job`, and fails the job once all its nodes have
+/// refused. An unreachable node has not refused, since it may come back.
+fn record_refusal(queue: &JobQueue, job: &Arc<Job>, place: &Place, why: String) {
+    let mut refusals = lock(&job.refusals);
+    refusals.insert(place.clone(), why);
+    let reason = |(place, name): &(Place, String)| Some((name.clone(), refusals.get(place)?.clone()));
+    let reasons: Option<Vec<_>> = job.nodes.iter().map(reason).collect();
+    drop(refusals);
+    if let Some(reasons) = reasons
+        && !queue.queues.remove(|other| Arc::ptr_eq(other, job)).is_empty()
+    {
+        job.finish(QueueStatus::NoDevices(reasons));
     }
 }

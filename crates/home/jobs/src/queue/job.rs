@@ -1,5 +1,6 @@
 //! A queued job, and the connection to the `afield run` command that waits for its turn.
 
+use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicI32, AtomicU64, Ordering};
@@ -30,6 +31,8 @@ pub(super) struct Job {
     pub(super) ticket: AtomicU64,
     /// The node on which the job has started, or `None` for home. A preempted job continues there.
     pub(super) machine: OnceLock<Option<Place>>,
+    /// The nodes that could not lend the job's devices when they were last asked, with the reason.
+    pub(super) refusals: Mutex<HashMap<Place, String>>,
     /// The connection to the `afield run --queue` command that submitted the job. `None` once the job has
     /// started or was removed.
     client: Mutex<Option<Client>>,
@@ -55,6 +58,7 @@ impl Job {
             since: SystemTime::now(),
             ticket: AtomicU64::default(),
             machine: OnceLock::new(),
+            refusals: Mutex::default(),
             client: Mutex::new(Some(Client {
                 socket,
                 reported: None,
