@@ -1,0 +1,261 @@
+//! Decodes a guest's request on an open file and starts the operation.
+
+use std::os::fd::{AsFd, AsRawFd};
+use std::sync::Arc;
+
+use afield_export::files::file_system_of;
+use afield_home_sys::signals::{self, Set};
+use afield_home_sys::thread::lock;
+use afield_home_sys::{message, object, proc};
+use afield_link::frame::PAYLOAD_BYTES_MAX;
+use afield_link::sys::Area;
+use afield_link::wire::{self, HandleHeader, HandleOp, WireError};
+use zerocopy::IntoBytes;
+
+use super::control::{lock_object, set_attributes};
+use super::{Operation, Outcome};
+use crate::Deputy;
+use crate::handles::{FileKind, Handle};
+use crate::rerun::effects;
+
+/// Maximum size of one read: the data must fit in a frame together with the reply header.
+const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
+
+impl Deputy {
+    /// Executes a guest's read, write or other operation on a file that this deputy holds open, on this
+    /// thread or a worker thread. The node gets a reply to every operation except `Close`.
+    pub(crate) fn begin_operation(self: &Arc<Self>, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
+        let (header, _) = wire::split::<HandleHeader>(&payload, "operation")?;
+        let header = *header;
+        let number = header.handle.get();
+        let Some(op) = HandleOp::from_wire(header.op.get()) else {
+            self.answer_operation(id, Err(libc::EINVAL), &[]);
+            return Ok(());
+        };
+        if op == HandleOp::Close {
+            let closed = lock(&self.handles).remove(number);
+            if let Some(handle) = closed {
+                self.readiness.forget(number, handle.file.as_fd());
+                self.retained.retain(number, &handle.file);
+                self.keep_if_stderr(number, handle.file);
+            }
+            return Ok(());
+        }
+        if op == HandleOp::Make {
+            let made = self.create_object(&payload)?;
+            self.answer_operation(id, made, &[]);
+            return Ok(());
+        }
+        let Some(handle) = lock(&self.handles).get(number) else {
+            self.answer_operation(id, Err(libc::EBADF), &[]);
+            return Ok(());
+        };
+        let moves = matches!(
+            op,
+            HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
+        );
+        if moves && let Some(errno) = handle.take_error() {
+            self.answer_operation(id, Err(errno), &[]);
+            return Ok(());
+        }
+        let shared = match self.shared_memory(&header, op, &handle) {
+            Ok(shared) => shared,
+            Err(errno) => {
+                self.answer_operation(id, Err(errno), &[]);
+                return Ok(());
+            }
+        };
+        let mut operation = Operation {
+            id,
+            op,
+            delivered: 0,
+            number,
+            shared,
+            handle,
+            offset: header.offset.get(),
+            argument: header.argument.get(),
+            size: (header.size.get() as usize).min(READ_BYTES_MAX),
+            nonblocking: header.flags.get() & libc::O_NONBLOCK as u32 != 0,
+            tty_signals: deliverable_tty_signals(header.flags.get()),
+            payload,
+        };
+        if let Some(replayed) = effects::before(&mut operation) {
+            self.answer_replayed(id, &operation, &replayed);
+            return Ok(());
+        }
+        match op {
+            _ if !crate::confinement::is_within_mode(op, &operation) => {
+                self.answer_operation(id, Err(libc::EACCES), &[])
+            }
+            HandleOp::Read => self.begin_read(operation),
+            HandleOp::Write => self.begin_write(operation),
+            HandleOp::Poll => self.poll(&operation),
+            HandleOp::Ioctl if operation.argument == libc::SIOCGIFCONF => {
+                match object::interfaces(operation.file(), operation.size) {
+                    Ok((length, list)) => self.answer_operation(id, Ok(length), &list),
+                    Err(errno) => self.answer_operation(id, Err(errno), &[]),
+                }
+            }
+            HandleOp::Ioctl => self.in_worker(operation, Deputy::control),
+            HandleOp::Sync => self.in_worker(operation, |_, worker, operation| {
+                let data_only = operation.argument == 1;
+                Outcome::plain(
+                    operation.transfer(worker, |flag| object::sync(flag, operation.file(), data_only)),
+                )
+            }),
+            HandleOp::Allocate => self.in_worker(operation, |_, worker, operation| {
+                let length = operation.data().first_chunk::<8>();
+                let result = length.ok_or(libc::EINVAL).and_then(|length| {
+                    let length = i64::from_le_bytes(*length);
+                    worker.wait(|flag| {
+                        object::allocate(
+                            flag,
+                            operation.file(),
+                            operation.argument,
+                            operation.offset,
+                            length,
+                        )
+                    })
+                });
+                result.map_or_else(
+                    |errno| Outcome::write_error(operation.file(), errno),
+                    |done| Outcome::plain(Ok(done)),
+                )
+            }),
+            HandleOp::Seek => {
+                let result = object::seek(operation.file(), operation.offset, operation.argument);
+                self.answer_operation(id, result, &[]);
+            }
+            HandleOp::Stat => match object::status(operation.file()) {
+                Ok(status) => self.answer_operation(id, Ok(0), &status),
+                Err(errno) => self.answer_operation(id, Err(errno), &[]),
+            },
+            HandleOp::FileSystem => match file_system_of(operation.file()) {
+                Ok(figures) => self.answer_operation(id, Ok(0), figures.as_bytes()),
+                Err(errno) => self.answer_operation(id, Err(errno.raw_os_error()), &[]),
+            },
+            HandleOp::SetFlags => {
+                let result = object::set_flags(operation.file(), operation.argument);
+                if result.is_ok() && operation.argument & libc::O_ASYNC as u64 != 0 {
+                    self.signals
+                        .register_async_fd(operation.file(), operation.offset as i32);
+                }
+                self.answer_operation(id, result, &[]);
+            }
+            HandleOp::GetFlags => self.answer_operation(id, object::flags(operation.file()), &[]),
+            HandleOp::SetAttributes => {
+                let outcome = match set_attributes(&operation) {
+                    Ok(()) => Outcome::plain(Ok(0)),
+                    Err(errno) => Outcome::write_error(operation.file(), errno.raw_os_error()),
+                };
+                self.reply_with_readiness(&operation, outcome);
+            }
+            HandleOp::Name => match proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())) {
+                Ok(name) => {
+                    self.answer_operation(id, Ok(name.len() as i64), &name);
+                }
+                Err(error) => {
+                    self.answer_operation(id, Err(error.raw_os_error().unwrap_or(libc::EIO)), &[]);
+                }
+            },
+            HandleOp::Lock => {
+                self.in_worker(operation, |_, worker, operation| lock_object(worker, operation))
+            }
+            HandleOp::Send => self.begin_send(operation)?,
+            HandleOp::Receive => self.begin_receive(operation)?,
+            HandleOp::Filter => self.filter(&operation),
+            HandleOp::PeerProcess => {
+                let result = if self.is_valid_new_handle(operation.argument) {
+                    object::peer_process(operation.file()).map(|process| {
+                        lock(&self.handles).insert(operation.argument, process);
+                        0
+                    })
+                } else {
+                    Err(libc::EINVAL)
+                };
+                self.answer_operation(id, result, &[]);
+            }
+            HandleOp::Reopen => {
+                let result = if self.is_valid_new_handle(operation.argument) {
+                    object::open_again(operation.file(), operation.offset as u32).map(|file| {
+                        lock(&self.handles).insert(operation.argument, file);
+                        0
+                    })
+                } else {
+                    Err(libc::EINVAL)
+                };
+                self.answer_operation(id, result, &[]);
+            }
+            HandleOp::Control => {
+                let mut memory = [0; 8];
+                if let Some(data) = operation.data().first_chunk::<8>() {
+                    memory = *data;
+                }
+                let result = message::control(
+                    operation.file(),
+                    operation.argument as i32,
+                    operation.offset,
+                    &mut memory,
+                );
+                self.answer_operation(id, result, &memory[..operation.size.min(8)]);
+            }
+            HandleOp::Seal => {
+                let result = self.seal(&operation, header.flags.get());
+                self.answer_operation(id, result, &[]);
+            }
+            // These are either translated into separate messages by the agent or already handled.
+            HandleOp::Open
+            | HandleOp::Share
+            | HandleOp::Close
+            | HandleOp::Consume
+            | HandleOp::Append
+            | HandleOp::Make => self.answer_operation(id, Err(libc::EINVAL), &[]),
+        }
+        Ok(())
+    }
+
+    /// Locates a guest's I/O buffer in the memory shared with the node. Returns `None` if the I/O does not
+    /// use shared memory. Fails with `EINVAL` if the buffer is out of bounds or the file is a regular file.
+    fn shared_memory(
+        &self,
+        header: &HandleHeader,
+        op: HandleOp,
+        handle: &Handle,
+    ) -> Result<Option<(Arc<Area>, usize, usize)>, i32> {
+        let (place, length) = (
+            header.area_offset.get() as usize,
+            header.area_length.get() as usize,
+        );
+        if length == 0 {
+            return Ok(None);
+        }
+        let moves = matches!(
+            op,
+            HandleOp::Read | HandleOp::Write | HandleOp::Send | HandleOp::Receive
+        );
+        if !moves || handle.kind == FileKind::Regular {
+            return Err(libc::EINVAL);
+        }
+        // The area is missing only if mapping it failed for lack of memory.
+        let area = lock(&self.area).clone().ok_or(libc::ENOMEM)?;
+        match area.slice(place, length) {
+            Some(_) => Ok(Some((area, place, length))),
+            None => Err(libc::EINVAL),
+        }
+    }
+}
+
+/// Returns which of `SIGTTIN` and `SIGTTOU` the guest's thread neither blocks nor ignores, according to the
+/// `flags` that the node sent with its I/O request.
+fn deliverable_tty_signals(flags: u32) -> Set {
+    let mut set = 0;
+    for (signal, deaf) in [
+        (libc::SIGTTIN, wire::tty_signals::SIGTTIN_MASKED),
+        (libc::SIGTTOU, wire::tty_signals::SIGTTOU_MASKED),
+    ] {
+        if flags & deaf == 0 {
+            set |= signals::only(signal);
+        }
+    }
+    set
+}

@@ -1,0 +1,226 @@
+//! I/O and control operations on the files that the deputy holds open for its guest.
+//!
+//! `dispatch` decodes a request and executes the simple ones. It passes the others to `read`, `write` and
+//! `control`. `open` adds files to the deputy's table.
+
+mod control;
+mod dispatch;
+mod open;
+mod read;
+mod write;
+
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
+
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::signals::{self, Set};
+use afield_link::sys::{Area, RawSlice, RawSliceMut};
+use afield_link::wire::{self, HandleHeader, HandleOp, reply_flags};
+
+use crate::Deputy;
+use crate::handles::{FileKind, Handle, is_socket};
+use crate::readiness::ReadinessSample;
+use crate::rerun::effects;
+use crate::workers::{Work, Worker};
+
+/// A guest's decoded request to read, write or control a file that its deputy holds open.
+pub(crate) struct Operation {
+    id: u64,
+    pub(crate) op: HandleOp,
+    number: u64,
+    pub(crate) handle: Handle,
+    /// Number of bytes to skip at the start of this write. The program has been restarted after a node
+    /// failure, and its earlier run already wrote them.
+    pub(crate) delivered: usize,
+    /// The file offset, or -1 to use the shared file position.
+    offset: i64,
+    pub(crate) argument: u64,
+    pub(crate) size: usize,
+    /// Whether the guest's descriptor has `O_NONBLOCK` set.
+    pub(crate) nonblocking: bool,
+    /// For terminals: which of `SIGTTIN` and `SIGTTOU` the caller neither blocks nor ignores.
+    tty_signals: Set,
+    /// The node's request as received: a `HandleHeader`, followed by any data, such as the bytes to write.
+    payload: Vec<u8>,
+    /// The memory shared with the node, and the offset and length of the guest's I/O buffer in it. `None` if
+    /// the data travels in the request or reply instead.
+    pub(crate) shared: Option<(Arc<Area>, usize, usize)>,
+}
+
+/// The result of a guest's read, write or other operation on a file that its deputy holds open.
+pub(crate) struct Outcome {
+    /// The return value or an errno.
+    pub(crate) result: Result<i64, i32>,
+    /// The bytes to return to the guest with the result, such as the data of a read.
+    pub(crate) data: Vec<u8>,
+    /// The [`reply_flags`] bits to send with the result, for example to make the node raise `SIGPIPE`.
+    pub(crate) notes: u32,
+}
+
+impl Outcome {
+    /// Creates an outcome without data.
+    pub(crate) fn plain(result: Result<i64, i32>) -> Self {
+        Self {
+            result,
+            data: Vec::new(),
+            notes: 0,
+        }
+    }
+
+    /// Creates the result of a guest's descriptor operation that failed with `errno`.
+    pub(crate) fn error(errno: i32) -> Self {
+        Self::plain(Err(errno))
+    }
+
+    /// Creates the outcome of a read that returned `data`.
+    fn read(data: Vec<u8>) -> Self {
+        Self {
+            result: Ok(data.len() as i64),
+            data,
+            notes: 0,
+        }
+    }
+
+    /// Creates the outcome of a failed write. An accompanying `SIGPIPE` or `SIGXFSZ` is dequeued and flagged
+    /// in the reply, so that the node raises it.
+    fn write_error(file: BorrowedFd<'_>, errno: i32) -> Self {
+        let (signal, note) = match errno {
+            libc::EPIPE if is_socket(file) => (libc::SIGPIPE, reply_flags::PIPE_SIGNAL | reply_flags::SOCKET),
+            libc::EPIPE => (libc::SIGPIPE, reply_flags::PIPE_SIGNAL),
+            libc::EFBIG => (libc::SIGXFSZ, reply_flags::SIZE_SIGNAL),
+            _ => return Self::error(errno),
+        };
+        let raised = signals::take_pending(signals::only(signal)).is_some();
+        Self {
+            notes: if raised { note } else { 0 },
+            ..Self::error(errno)
+        }
+    }
+}
+
+impl Operation {
+    pub(crate) fn data(&self) -> &[u8] {
+        &self.payload[size_of::<HandleHeader>()..]
+    }
+
+    pub(crate) fn file(&self) -> std::os::fd::BorrowedFd<'_> {
+        self.handle.file.as_fd()
+    }
+
+    /// Returns the data that the guest wants to write or send. It is either in memory shared with the node,
+    /// or else in `own`, the bytes that arrived with the request.
+    pub(crate) fn contents<'a>(&'a self, own: &'a [u8]) -> RawSlice<'a> {
+        let shared = self.shared.as_ref();
+        shared
+            .and_then(|(area, place, length)| area.slice(*place, *length))
+            .unwrap_or_else(|| own.into())
+    }
+
+    /// Returns the shared-memory destination buffer of a read or receive, if any.
+    pub(crate) fn shared_buffer(&self) -> Option<RawSliceMut<'_>> {
+        let (area, place, length) = self.shared.as_ref()?;
+        area.slice_mut(*place, *length)
+    }
+
+    /// Returns whether the operation's data is in shared memory.
+    pub(crate) fn is_shared(&self) -> bool {
+        self.shared.is_some()
+    }
+
+    /// Saves an error that followed a partial transfer, so that the next operation on the file returns it.
+    pub(crate) fn save_error(&self, errno: i32) {
+        self.handle.save_error(errno);
+    }
+
+    /// Returns the id of the file on which this operation acts. The id is a key into the deputy's table of
+    /// open files.
+    pub(crate) fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns the requested file offset, or -1 to use the shared file position.
+    pub(crate) fn offset(&self) -> i64 {
+        self.offset
+    }
+
+    /// Returns whether this operation's file is of kind `sort` and was created by the guest.
+    pub(crate) fn is_guest_created(&self, sort: FileKind) -> bool {
+        self.handle.guest_created && self.handle.kind == sort
+    }
+
+    fn position(&self) -> Option<i64> {
+        (self.offset >= 0).then_some(self.offset)
+    }
+
+    /// Runs a blocking read, write or sync. On a regular file the call is uninterruptible, because programs
+    /// rely on that and do not retry.
+    fn transfer<T>(&self, worker: &mut Worker<'_>, call: impl FnOnce(&Flag) -> T) -> T {
+        worker.wait(|flag| match self.handle.kind {
+            FileKind::Regular => call(&Flag::default()),
+            _ => call(flag),
+        })
+    }
+}
+
+impl Deputy {
+    /// Performs a guest's descriptor operation by calling `execute` on a worker thread, and sends the result
+    /// to the node. Calls `execute` again after a spurious `EINTR`.
+    pub(crate) fn in_worker(
+        self: &Arc<Self>,
+        operation: Operation,
+        mut execute: impl FnMut(&Deputy, &mut Worker<'_>, &Operation) -> Outcome + Send + 'static,
+    ) {
+        let id = operation.id;
+        self.submit_or_fail(
+            id,
+            Box::new(move |worker| {
+                let deputy = worker.deputy;
+                let outcome = loop {
+                    let catches = signals::caught_count();
+                    let outcome = execute(deputy, worker, &operation);
+                    if outcome.result != Err(libc::EINTR) || worker.cancelled() {
+                        break outcome;
+                    }
+                    if signals::caught_count() != catches {
+                        break Outcome::error(wire::RESTART);
+                    }
+                };
+                deputy.reply_with_readiness(&operation, outcome);
+            }),
+        );
+    }
+
+    /// Sends the node the result of a guest's descriptor operation, together with the poll events that are
+    /// now ready on the descriptor.
+    pub(crate) fn reply_with_readiness(&self, operation: &Operation, outcome: Outcome) {
+        effects::after(operation, &outcome);
+        let known = self
+            .readiness
+            .sample_for_reply(operation.number, operation.file());
+        let known = ReadinessSample {
+            notes: known.notes | outcome.notes,
+            ..known
+        };
+        self.answer_operation_with(operation.id, outcome.result, &outcome.data, known);
+    }
+
+    fn submit_or_fail(self: &Arc<Self>, id: u64, work: Work) {
+        if let Err(errno) = self.submit(id, work) {
+            self.answer_operation(id, Err(errno), &[]);
+        }
+    }
+
+    /// Runs `access`, which performs a guest's I/O or `ioctl` on an open file. If the file is a terminal, the
+    /// job-control signals `SIGTTIN` and `SIGTTOU` apply as they would to the guest.
+    fn with_terminal<T>(&self, operation: &Operation, access: impl FnOnce() -> T) -> T {
+        if operation.handle.kind != FileKind::Terminal {
+            return access();
+        }
+        self.signals.with_job_control(operation.tty_signals, access)
+    }
+}
+
+/// Returns whether the open file description at home has `O_NONBLOCK` set.
+pub(crate) fn is_nonblocking(file: std::os::fd::BorrowedFd<'_>) -> bool {
+    rustix::fs::fcntl_getfl(file).is_ok_and(|flags| flags.contains(rustix::fs::OFlags::NONBLOCK))
+}

@@ -1,0 +1,134 @@
+//! Writes to files, pipes, sockets and terminals, and writes back shared mappings.
+
+use std::sync::Arc;
+
+use afield_home_sys::interrupt::Flag;
+use afield_home_sys::stream::ready_for;
+use afield_home_sys::{object, signals};
+use afield_link::wire;
+use rustix::event::PollFlags;
+use rustix::fs::OFlags;
+
+use super::{Operation, Outcome};
+use crate::Deputy;
+use crate::handles::FileKind;
+use crate::workers::Worker;
+
+impl Deputy {
+    pub(super) fn begin_write(self: &Arc<Self>, operation: Operation) {
+        if operation.size == 1 {
+            // Write inline, so that the data is in the file before any later message takes effect.
+            return self.reply_with_readiness(&operation, write_back_mapped(&operation));
+        }
+        let delivered = operation.delivered;
+        if operation.handle.kind == FileKind::Terminal || delivered > 0 {
+            return self.write_in_worker(operation, delivered);
+        }
+        let data = operation.contents(operation.data());
+        let length = data.length();
+        let mut done = 0;
+        match object::write_now(operation.file(), data, operation.position()) {
+            Ok(count)
+                if count == length || operation.nonblocking && operation.handle.kind != FileKind::Regular =>
+            {
+                return self.reply_with_readiness(&operation, Outcome::plain(Ok(count as i64)));
+            }
+            Ok(count) => done = count,
+            Err(libc::EAGAIN | libc::EOPNOTSUPP) => {
+                if operation.nonblocking
+                    && operation.handle.kind != FileKind::Regular
+                    && ready_for(operation.file(), PollFlags::OUT).is_empty()
+                {
+                    return self.reply_with_readiness(&operation, Outcome::error(libc::EAGAIN));
+                }
+            }
+            Err(errno) => {
+                return self.reply_with_readiness(&operation, Outcome::write_error(operation.file(), errno));
+            }
+        }
+        self.write_in_worker(operation, done);
+    }
+
+    fn write_in_worker(self: &Arc<Self>, operation: Operation, done: usize) {
+        let id = operation.id;
+        self.submit_or_fail(
+            id,
+            Box::new(move |worker| {
+                let deputy = worker.deputy;
+                let outcome = deputy.write_all(worker, &operation, done);
+                deputy.reply_with_readiness(&operation, outcome);
+            }),
+        );
+    }
+
+    /// Writes all data like a blocking `write`, stopping early only on an error or interruption.
+    fn write_all(&self, worker: &mut Worker<'_>, operation: &Operation, mut done: usize) -> Outcome {
+        let data = operation.contents(operation.data());
+        loop {
+            let catches = signals::caught_count();
+            let position = operation.position().map(|offset| offset + done as i64);
+            let result = self.with_terminal(operation, || {
+                operation.transfer(worker, |flag| {
+                    let write =
+                        |flag: &Flag| object::write(flag, operation.file(), data.after(done), position);
+                    match write(flag) {
+                        // A signal only interrupts a write that waits. ZeroMQ aborts if one to an eventfd fails.
+                        Err(libc::EINTR)
+                            if operation.handle.kind != FileKind::Terminal
+                                && data.length() <= libc::PIPE_BUF
+                                && !ready_for(operation.file(), PollFlags::OUT).is_empty() =>
+                        {
+                            write(&Flag::default())
+                        }
+                        result => result,
+                    }
+                })
+            });
+            match result {
+                Ok(count) => {
+                    done += count;
+                    // A short write means the file is full or at a limit, which the guest's next write will
+                    // report.
+                    let whole = done == data.length() || count == 0;
+                    if whole || operation.nonblocking || worker.cancelled() {
+                        return Outcome::plain(Ok(done as i64));
+                    }
+                }
+                Err(libc::EINTR) if !worker.cancelled() && signals::caught_count() == catches => {}
+                Err(errno) if done > 0 => {
+                    operation.save_error(errno);
+                    // Discard the signal. The next write raises it again.
+                    let _ = Outcome::write_error(operation.file(), errno);
+                    return Outcome::plain(Ok(done as i64));
+                }
+                Err(libc::EINTR) if !worker.cancelled() => return Outcome::error(wire::RESTART),
+                Err(errno) => return Outcome::write_error(operation.file(), errno),
+            }
+        }
+    }
+}
+
+/// Writes back data from a shared mapping. Never extends the file, which may have been truncated since.
+fn write_back_mapped(operation: &Operation) -> Outcome {
+    let data = operation.contents(operation.data());
+    let length = data.length();
+    let flags = rustix::fs::fcntl_getfl(operation.file()).unwrap_or(OFlags::APPEND);
+    let Some(position) = operation.position().filter(|_| !flags.contains(OFlags::APPEND)) else {
+        // With `O_APPEND` the data would land at the end of the file.
+        return Outcome::error(libc::EIO);
+    };
+    let size = rustix::fs::fstat(operation.file()).map_or(0, |status| status.st_size);
+    let reaches = usize::try_from(size.saturating_sub(position)).unwrap_or(0);
+    let mut rest = data.truncate(length.min(reaches));
+    let mut position = position;
+    while rest.length() > 0 {
+        match object::write(&Flag::default(), operation.file(), rest, Some(position)) {
+            Ok(count) => {
+                rest = rest.after(count);
+                position += count as i64;
+            }
+            Err(errno) => return Outcome::write_error(operation.file(), errno),
+        }
+    }
+    Outcome::plain(Ok(length as i64))
+}
