@@ -13,7 +13,8 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::Failure;
 
-/// How long the process stays stopped. Only a gap above `GAP_NS` between two clock readings counts as a stop.
+/// Time between the benchmark's `SIGSTOP` and `SIGCONT`. The measured process detects the stop as a gap of
+/// more than `GAP_NS` between two clock readings.
 const PAUSE: Duration = Duration::from_millis(600);
 const GAP_NS: i64 = 250_000_000;
 

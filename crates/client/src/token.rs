@@ -162,8 +162,9 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// The message id of a local program's pending request for a fencing token. Likewise, `watch` identifies
-    /// the latest holder's pending request to be notified if the lock is lost.
+    /// The message id of the pending request for a fencing token. A local program sends this request to
+    /// acquire the distributed lock. The program then asks to be notified if the lock is lost; `watch` holds
+    /// the id of that second request.
     turn: Option<u64>,
     watch: Option<u64>,
     /// Whether home has begun to release the cached distributed lock. The release completes after the local

@@ -89,8 +89,8 @@ static SUITE_STARTED: LazyLock<u64> = LazyLock::new(|| {
 });
 
 impl Process {
-    /// Returns whether this process is in the process tree or the session of `ancestor`. Checking only the
-    /// session would miss a node daemon's children, which call `setsid`.
+    /// Returns whether this process is in `ancestor`'s process tree or session. Checking only the session
+    /// would miss a node daemon's children, which call `setsid`.
     pub fn is_below(&self, ancestor: i32) -> bool {
         let mut pid = self.pid;
         while pid > 1 && pid != ancestor {

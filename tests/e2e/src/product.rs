@@ -50,8 +50,10 @@ fn build() -> PathBuf {
     profile.join("afield")
 }
 
-/// Links or copies `file` into `folder` without opening it for writing in this process. A concurrent fork
-/// would inherit the descriptor, and executing the file would fail with `ETXTBSY`.
+/// Hard-links or copies the executable `file` into `folder`.
+///
+/// Copying is left to `cp`. If this process opened the copy for writing, a concurrent fork could inherit the
+/// descriptor, and executing the copy would fail with `ETXTBSY`.
 pub(crate) fn install(file: &Path, folder: &Path, name: &str) {
     let to = folder.join(name);
     if std::fs::hard_link(file, &to).is_err() {

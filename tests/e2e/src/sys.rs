@@ -63,7 +63,7 @@ fn check(result: i64) -> io::Result<()> {
     }
 }
 
-/// Writes `text` to `path` without allocating. If `id` is given, appends it and a count of 1, completing a
+/// Writes `text` to `path` without allocating. If `id` is given, writes `{text}{id} 1` instead, which forms a
 /// `uid_map` or `gid_map` line.
 fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
     let mut line = [0_u8; 32];

@@ -233,8 +233,8 @@ fn size(rows: u16, columns: u16) -> Winsize {
     }
 }
 
-/// Copies output from the pseudo-terminal master `from` to the screen emulator `to`, until the pipe `end` or
-/// the terminal's slave side is closed.
+/// Copies output from the pseudo-terminal master `from` to the screen emulator `to`. Stops when the
+/// terminal's slave side is closed, or when the test closes the pipe behind `end`.
 fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>) {
     let mut buffer = [0; 4096];
     loop {

@@ -2,9 +2,10 @@
 
 use afield_e2e::{Case, user_cases};
 
-/// Creates test files and the scripts `guest` and `home`. `home` sends commands to `guest` through a FIFO and
-/// waits for each to finish. On the command `look`, `guest` inspects the files twice, so that the second pass
-/// hits the node's cache.
+/// Setup script that creates test files and two shell scripts, `guest` and `home`.
+///
+/// `home` defines `say`, which sends a command to `guest` through a FIFO and waits for it to finish. `say
+/// look` makes `guest` inspect the files twice, so that the second pass hits the node's cache.
 const GUEST: &str = r#"
 mkdir d d/e; echo one > f; echo two > d/g; ln -s f l; mkfifo to from
 cat > look <<'END'
@@ -51,8 +52,9 @@ while True:
 END
 "#;
 
-/// Creates two Python scripts. One runs as a guest and modifies and stats files on command. The other sends
-/// the commands from home and reports file attributes on which the two disagree.
+/// Creates two Python scripts that compare a guest's view of file attributes with home's. One runs as a
+/// guest, and modifies and stats files on command. The other runs at home, sends the commands and reports any
+/// differences.
 const AFTER: &str = r#"
 cat > see.py <<'END'
 import os
@@ -266,8 +268,9 @@ user_cases! {
     names: home_changes("echo new > n; mv n f;; rm f;; mkdir f;; rmdir f; echo back > f;; ln f g;; echo both >> g;; rm g;; ln -sfn d/g l;; echo target >> d/g;; rm l;; echo file > l;; mv d moved;; echo x >> moved/g;; mkdir d; echo other > d/g;; rm -r moved;; mv d/g d/new;; ln -s new d/g; echo via >> d/new;; python3 -c 'import os; os.link(\"f\",\"d/hard\")';; echo by the other name >> d/hard");
     attributes: home_changes("chmod 640 f;; chmod +x f;; touch -d '2001-02-03 04:05:06 UTC' f;; touch -h -d '2002-02-03 04:05:06.5 UTC' f;; chmod 700 d;; chmod 755 d; chmod g-r d/g;; ln f g; rm g;; setfattr -n user.a -v b f 2>/dev/null").mask(without_directory_sizes);
     rights: Case::home("($AF bash guest > out) & . ./home; id -u > /dev/null; chmod 000 f; say look; chmod 644 f; say look; chmod 000 d; say look; chmod 755 d; say look; echo end >&3; wait; cat out; rm -rf out").setup(GUEST).mask(without_directory_sizes);
-    /// A guest's check for write access to a directory must follow `chmod` and `chattr +i` (root only) at
-    /// home. The node caches the result, and `chattr` raises no change notification.
+    /// A guest's `test -w` on a directory reflects `chmod` and `chattr +i` at home. This could fail because
+    /// the node caches the result, and `chattr` raises no change notification. Only root can run the `chattr`
+    /// part.
     no_longer_written: Case::home("mkdir d; mkfifo to from; ($AF sh -c 'while read x; do test -w d; a=$?; test -w d; echo $a $? > from; done < to') & exec 4>to; for step in : 'chattr +i d' 'chattr -i d' 'chmod 555 d' 'chmod 755 d'; do $step 2> /dev/null; echo >&4; cat from; done; exec 4>&-; wait; rm -r d to from");
     own_rights: Case::guest(". ./look; see; see; chmod 000 f; see; chmod 644 f; see; chmod 600 d; see; chmod 755 d; see; mkdir -m 000 p; ls p; stat p/x; chmod 755 p; echo x > p/x; cat p/x; chmod 000 p; cat p/x; chmod 755 p; rm -r p d").setup(GUEST).mask(without_directory_sizes);
     /// ACLs, extended attributes, link targets and birth times are prefetched for a whole directory and
@@ -300,15 +303,16 @@ user_cases! {
     /// A guest sees a file's new size and contents once notified by the writer. The writer runs at home and
     /// keeps working on the file meanwhile.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Home and a guest see each other's file changes as soon as they are notified. This holds for every kind
+    /// Home and a guest see each other's file changes once the writer reports them. This holds for every kind
     /// of change, even if more changes to the same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");
     /// Home and guests write to one SQLite database in WAL mode, whose index is a shared file mapping.
     database_with_shared_memory: database("wal");
-    /// A guest that needs pages of several files at once still makes progress while a process at home keeps
-    /// opening them. afield must treat each such open as a possible write.
+    /// A guest makes progress while a process at home keeps opening the guest's mapped files. afield must
+    /// treat each such open as a possible write. That could starve the guest, which needs pages of several
+    /// files at once.
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 

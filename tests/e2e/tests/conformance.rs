@@ -35,8 +35,8 @@ fn posix_conformance_with_scratch() {
     check("posix", &posix("--scratch"), MODE);
 }
 
-/// Runs the file system tester `fsx` twice: under `--scratch` on an existing file, which forces a copy on
-/// write, and under `--encrypt`.
+/// The file system tester `fsx` passes under `--scratch` and under `--encrypt`. The `--scratch` run uses an
+/// existing file, to force a copy on write.
 #[test]
 #[ignore = "long run"]
 fn files_changed_at_random_with_layers() {
@@ -64,11 +64,11 @@ fn fsx(seed: u32) -> Case {
     .seconds(240)
 }
 
-/// Builds a case that runs the POSIX file system tests `pjdfstest` as root.
+/// Builds a case that runs the POSIX file system tests `pjdfstest` as root. Documented differences are
+/// ignored: guests cannot mount or create device nodes, and libc does not know the hard link limit.
 ///
-/// Documented differences are ignored: guests cannot mount or create device nodes, and libc does not know the
-/// hard link limit. The job runs with `--stay`. Otherwise `mount` would migrate home and succeed, and
-/// `umount` would find the file system still in use by the node.
+/// `--stay` keeps the job on the node. Otherwise the `mount` command would migrate home and succeed. The
+/// following `umount` would then fail, because the node would still be using the file system.
 fn posix(options: &str) -> Case {
     let program = format!("{}/bin/pjdfstest", folder());
     let settings = "[features]\n[dummy_auth]\nentries = [[\"nobody\", \"nogroup\"], [\"daemon\", \"daemon\"], [\"bin\", \"bin\"]]\n\

@@ -120,8 +120,8 @@ fn node_loss_message(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Killing the node's session process ends it even if it is blocked invalidating a cached file that guests
-/// are reading.
+/// The node's session process can be killed while it is blocked invalidating a cached file. To provoke this,
+/// home keeps writing to a file that guests are reading.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
     let mut arena = Arena::new(mode);

@@ -33,8 +33,8 @@ cases! {
     full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]);
     file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true");
     file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?");
-    /// `RLIMIT_FSIZE` is checked against the file offset at home when a guest appends or shares a descriptor
-    /// with other writers.
+    /// `RLIMIT_FSIZE` applies when a guest appends to a file or shares a descriptor. In both cases, the limit
+    /// must be checked against the file offset at home.
     file_size_limit_on_appended: Case::home("head -c 7000 /dev/zero > f; ulimit -f 16; $AF seq 1 100000 >> f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; echo x; truncate -s 5000 /dev/stdout; head -c 200 /dev/zero; echo $?; truncate -s 9000 /dev/stdout; echo $? >&2' >> f; echo $?; stat -c %s f; (head -c 100 /dev/zero; $AF seq 1 100000; echo $?) > g; stat -c %s g");
     /// `RLIMIT_FSIZE` does not apply to pipes. Home's agent daemon is started before the limit is set,
     /// because it could not lift the limit without privileges.

@@ -146,8 +146,8 @@ fn inheritance(mode: Mode) {
     compare(mode, &["python3", "-c", INHERITANCE]);
 }
 
-/// A script that checks that deputies forked in advance for future children are invisible to `wait` and cause
-/// no `SIGCHLD`.
+/// A script that checks that pre-forked deputies are invisible to a program. Home forks them in advance for
+/// the program's future children. They must not affect `wait` or cause `SIGCHLD`.
 const WAITS: &str = r#"
 import os, signal, time
 told = []

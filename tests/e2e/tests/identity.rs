@@ -2,12 +2,17 @@
 
 use afield_e2e::{Case, cases, mask, user_cases};
 
-/// Shell prelude for testing how tools at home, such as `lsof`, see a guest's files.
+/// Shell prelude for testing how tools at home, such as `lsof`, see a guest's files. It starts a Python guest
+/// with pid `$S`, and defines these functions:
 ///
-/// It starts a Python guest with pid `$S`; `run LINE` makes the guest execute that line. Home sees the
-/// guest's open files about a second late, and `settled` waits for home to catch up. `shows FILE` waits until
-/// `fuser` reports the file as open, and `hides FILE` until it no longer does. `listed` prints the guest's
-/// descriptors, except the prelude's own (197 and up) and those that exist only on the node.
+/// `run LINE` makes the guest execute a line of Python.
+///
+/// `settled` waits until home's view of the guest's open files is current. That view lags by about a second.
+///
+/// `shows FILE` waits until `fuser` reports the file as open. `hides FILE` waits for the opposite.
+///
+/// `listed` prints the guest's descriptors. It omits the prelude's own (197 and up) and those that exist only
+/// on the node.
 const HELD: &str = r#"exec 2> /dev/null; echo text > f; mkdir d marks; mkfifo cmd; : > out
 cat > server.py <<'END'
 import os, socket, subprocess, sys, time

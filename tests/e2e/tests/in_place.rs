@@ -2,8 +2,9 @@
 
 use afield_e2e::{Case, cases};
 
-/// Defines `go PID PLACE…`, which moves a process to each of `node` or `home` in turn and then creates the
-/// file `enough`. The native run moves nothing.
+/// Defines the shell function `go PID PLACE…`, which migrates a process. The process visits each `PLACE`,
+/// either `node` or `home`, in turn. Afterwards, `go` creates the file `enough` to tell the test program to
+/// finish. In the native reference run, nothing is migrated.
 const GO: &str = r#"
 case $AF in *--on*) far=${AF#*--on }; far=${far%% *};; *) far=embedded;; esac
 go() {

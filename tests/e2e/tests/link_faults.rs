@@ -58,8 +58,8 @@ fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {
     }
 }
 
-/// Returns a failure message if the link between home and the node never had to reconnect, because a test of
-/// link faults then proves nothing.
+/// Checks that the link between home and the node has reconnected at least once. Otherwise a test of link
+/// faults proves nothing, and this returns a failure message.
 fn resumed(arena: &Arena) -> Vec<String> {
     let listed = arena.run(&arena.afield(&["ps", "--links", "--json"]));
     let text = String::from_utf8_lossy(&listed.stdout).into_owned();
@@ -133,8 +133,8 @@ fn tampered(mode: Mode) {
     check("tampered", case, mode, DAMAGED);
 }
 
-/// A connection drops traffic to the node, from the node, or both (as behind a NAT that has lost its
-/// mapping). This is detected on idle and on busy links.
+/// afield detects a connection that silently drops traffic, whether the link is idle or busy. The test drops
+/// traffic to the node, from the node, and in both directions, as a NAT does after losing its mapping.
 fn half_open(mode: Mode) {
     const FAULTS: [(&str, &[&str]); 3] = [("deaf", &["deaf"]), ("mute", &["mute"]), ("silent", &["silent"])];
     let scripts = [

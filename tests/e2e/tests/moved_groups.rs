@@ -3,8 +3,11 @@
 
 use afield_e2e::{Arena, Case, Ended, Mode, Place, Random, check_with, far_cases, rounds};
 
-/// `tour.py PID` waits for the file `begun`, migrates the process between home and two nodes, shuts down the
-/// node it ends on, and creates the file `enough`. The native run moves nothing.
+/// The script `tour.py PID`, which migrates a process between home and two nodes.
+///
+/// The script starts once the file `begun` exists. After the last migration, it shuts down the process's
+/// node, and creates the file `enough` to tell the test program to finish. In the native reference run,
+/// nothing is migrated.
 const TOUR: &str = r"
 import os, random, select, signal, subprocess, sys, time
 afield, *rest = os.environ['AF'].split() or ['']
@@ -158,8 +161,9 @@ fn data_loader() {
     python("data_loader", LOADER, "", &[]);
 }
 
-/// A program that uses tqdm, which creates a semaphore. With an argument it keeps changing `RLIMIT_CPU`,
-/// which invalidates every pre-copy, so the migration has to start over.
+/// A Python program that uses a semaphore, through the progress bar library tqdm. If given an argument, the
+/// program keeps changing `RLIMIT_CPU`. Each change invalidates a migration's pre-copy, so the migration has
+/// to start over.
 const PROGRESS_BAR: &str = r"
 import resource, time, tqdm
 for count in tqdm.tqdm(rounds(), file=open(os.devnull, 'w')):

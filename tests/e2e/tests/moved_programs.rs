@@ -217,8 +217,8 @@ file = os.open('data', os.O_RDWR); os.dup(file); fcntl.lockf(file, fcntl.LOCK_EX
 with subprocess.Popen('cat', stdin=subprocess.PIPE, pass_fds=[file]):
     open('gate', 'w').close(); open('gate2').read()";
 
-/// A record lock survives repeated migrations of its holder. Each migration changes which descriptors of the
-/// locked file the deputy holds, and closing any of those descriptors would release the lock.
+/// A record lock survives repeated migrations of its holder. The lock is at risk because each migration
+/// changes the deputy's descriptors for the locked file. Closing any one of them would release the lock.
 #[test]
 fn lock_over_many_moves() {
     let script = "echo text > data; mkfifo gate gate2; $AF python3 holder.py & p=$!; : < gate
@@ -442,8 +442,8 @@ def client():
         if is_last: return os.write(1, b'served\n')
 for _ in range(5): threading.Thread(target=client).start()";
 
-/// Migrates a tokio server started at home, then one started on a node, to cover runtime descriptors created
-/// by either kernel.
+/// Migrates a tokio server started at home, then one started on a node. This covers tokio's internal
+/// descriptors whether home's kernel or the node's created them.
 #[test]
 fn tokio() {
     let server = env!("CARGO_BIN_EXE_tokio-server");
@@ -489,8 +489,8 @@ for name in sys.stdin:
     while len(names) > 1500 and goes_on(): time.sleep(0.01)
 print(len(names), len(set(names)))";
 
-/// Migrates a running `find`, which needs stable device numbers. It compares them when it leaves a deep
-/// directory, and with `-xdev` when it enters one.
+/// Migrates a running `find`, which needs stable device numbers. `find` compares device numbers when it
+/// leaves a deep directory and, with `-xdev`, when it enters any directory.
 #[test]
 fn find() {
     let script = "for top in $(seq 20); do d=tree/$top/a/b/c/d/e/f/g; mkdir -p $d; seq -f $d/%0200g 100 | xargs touch; done

@@ -136,7 +136,8 @@ fn cpu_time_survives_further_moves() {
     check("cpu_time", &script(text).with_program("state_process"));
 }
 
-/// The program sleeps once it has reached its limit, so the node's kernel alone would never signal it.
+/// `RLIMIT_CPU` includes the CPU time that a guest used before migrating. The test program uses too little
+/// time on its new node for that kernel to send `SIGXCPU`. It then sleeps until afield sends the signal.
 #[test]
 fn the_cpu_limit_includes_time_on_earlier_machines() {
     let text = r#"

@@ -2,8 +2,10 @@
 
 use afield_e2e::{Case, Random, far_cases};
 
-/// Defines `go PID COUNT [--job]`, which moves a process or job to the other node and back `COUNT` times,
-/// then creates the file `enough`. With 0 it moves one way only. The native run moves nothing.
+/// Defines the shell function `go PID COUNT [--job]`, which migrates a process or job.
+///
+/// `go` moves it to the other node and back `COUNT` times, or one way only if `COUNT` is 0. It then creates
+/// the file `enough` to tell the test program to finish. In the native reference run, nothing is migrated.
 const GO: &str = r#"
 far=${AF#*--on }; far=${far%% *}
 go() {

@@ -22,8 +22,8 @@ fn against_peer(peer: &str, guest: &str) -> Case {
         .tools(&["python3"])
 }
 
-/// Builds a case in which the peer resets a busy connection while a guest thread is partway through `call`.
-/// Meanwhile another thread issues an ioctl on the socket.
+/// Builds a case in which a TCP peer resets a guest's busy connection. At that moment, one guest thread is
+/// partway through the Python code `call`, and another issues an ioctl on the socket.
 fn in_the_middle(call: &str) -> Case {
     against_peer(
         &format!("{ECHOES}; l.accept(); {RESET}"),

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place};
 
-/// Shell prelude: `start [PREFIX...]` runs the test program `other_machine` with pid `$p`, `ask WORD` sends
-/// it a command and prints the reply, and `stop` ends it and prints its exit status.
+/// Shell functions that control the test program `other_machine`. `start [PREFIX...]` runs the program and
+/// sets `$p` to its pid. `ask WORD` sends a command and prints the reply. `stop` ends the program and prints
+/// its exit status.
 const PRELUDE: &str = r#"
 exec 2>&1; PATH=$BIN:$PATH; mkfifo in out
 start() { "$@" other_machine < in > out & p=$!; exec 3> in 4< out; ask ready > /dev/null; }

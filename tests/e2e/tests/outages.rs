@@ -64,8 +64,8 @@ fn tcp_user() {
     arena.expect_clean();
 }
 
-/// A job started during a network outage shows a notice and waits for the node, provided that an earlier job
-/// is still running there. Otherwise the new job fails.
+/// Tests starting a job while its node is unreachable. If an earlier job is still running on that node, the
+/// new job shows a notice and waits. Otherwise the new job fails.
 #[test]
 fn a_job_begins_without_contact() {
     let mut arena = Arena::new(Mode {

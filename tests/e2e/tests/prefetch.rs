@@ -197,8 +197,8 @@ print(len(os.listdir('made')), os.listdir('made/in'), 'done', flush=True)
 END
 "#;
 
-/// When a guest fills a directory that it has just created, the node need not ask home whether each new name
-/// exists. Files that home adds there are still visible.
+/// Filling a new directory needs no lookups at home. A guest has just created the directory, so the node
+/// knows which names exist. The guest must still see files that home adds there.
 fn filled(arena: &mut Arena) {
     const FILES: u64 = 200;
     arena.start_node();

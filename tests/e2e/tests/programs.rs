@@ -16,8 +16,8 @@ user_cases! {
     ownership: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
     roots: Case::program("roots");
-    /// A guest that has reached `RLIMIT_NPROC` cannot `fork` but can still `execve`. The script calls `wait`
-    /// anyway, because root is exempt from the limit and does get a child.
+    /// A guest that has reached `RLIMIT_NPROC` cannot `fork` but can still `execve`. Root is exempt from the
+    /// limit, so the script calls `wait` in case the `fork` succeeds.
     last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; wait; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
 }
 

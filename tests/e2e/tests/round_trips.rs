@@ -38,15 +38,15 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
 /// count as failures.
 const RUNS: u32 = 3;
 
-/// Test commands, each with three limits on its round trips to home.
+/// Test commands, each with three limits on its round trips to home. The limits apply from the command's
+/// third run on.
 ///
-/// The limits apply from the third run on. The first is for cache misses and revalidations, excluding reads.
-/// The second is for modifications. The third is for forks, including the shell's; waiting for a child must
-/// cost no round trip.
+/// The first limit covers cache misses and revalidations, excluding reads. The second covers file
+/// modifications. The third covers forks, including the shell's; waiting for a child must cost no round trip.
 ///
 /// All but one of `gcc`'s round trips are inherently synchronous. `gcc` checks write access to the temporary
-/// directory, which can change without notification. It also creates, opens and removes a temporary file,
-/// removes and creates its output, and forks twice.
+/// directory, and that permission can change without notification. It creates, opens and removes a temporary
+/// file. It also removes and recreates its output, and forks twice.
 const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("python3 -c pass", 0, 0, 1),
     ("git -C tree status", 1, 4, 1),
@@ -66,9 +66,10 @@ const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ),
 ];
 
-/// Maximum read round trips for a command whose files are already cached. It allows for data that the command
-/// wrote, and for pages that the node's kernel has evicted (constantly on VMs with `kdamond`). A run with an
-/// empty cache reads far more.
+/// Maximum round trips for file reads by a command whose files are already cached.
+///
+/// The limit is not zero because the command may read back data that it wrote. The node's kernel may also
+/// evict pages, and does so constantly on VMs with `kdamond`. A run with an empty cache needs far more reads.
 const READS_MAX: u64 = FILES / 4;
 
 /// Idle period between runs, longer than home keeps an unused file open.
@@ -292,11 +293,11 @@ fn walked(mode: Mode) {
 /// byte and writes them one at a time.
 const LINES: usize = 2000;
 
-/// Maximum round trips in the test of small reads and writes.
+/// Maximum round trips in the test of small reads and writes. A guest shell makes about 13,000 such calls on
+/// descriptors inherited from home.
 ///
-/// A guest shell makes about 13,000 such calls on descriptors inherited from home. The limit is high because
-/// each call costs a round trip at first. That ends once home has recognized the access pattern and found no
-/// other reader.
+/// The limit is high because of the warm-up. Each call costs a round trip until home has recognized the
+/// access pattern and found no other reader.
 const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
@@ -347,8 +348,8 @@ fn sequential_read(mode: Mode) {
     });
 }
 
-/// Runs `script` after `setup` and passes its `afield explain` report to `inspect` while the shell is still
-/// alive.
+/// Runs `script` on the node and passes the job's `afield explain` report to `inspect`. The script `setup`
+/// runs first, at home. The report is taken before the job's shell exits.
 fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -375,9 +375,11 @@ rm -r run picture.png
 
 /// Script that tests System V shared memory between an X server and the viewer `feh`.
 ///
-/// The script first fills home's low segment IDs with empty segments. A program that attaches a segment on
-/// the wrong machine then sees zeros. `feh` is killed repeatedly, because it can miss a signal that arrives
-/// just before it blocks.
+/// The script first creates empty segments to occupy home's low segment IDs. If a program attaches a segment
+/// on the wrong machine, it then sees zeros and the test fails.
+///
+/// To end `feh`, the script signals it repeatedly, because `feh` can miss a signal that arrives just before
+/// it blocks.
 const X11: &str = r#"
 numbers=$(for i in {1..100}; do ipcmk -M 400000; done | sed 's/.* //')
 shoot() { xwd -root -silent | tail -c 480000 > $1; }

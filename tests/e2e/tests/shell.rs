@@ -35,8 +35,8 @@ cases! {
     functions_and_arithmetic: Case::guest("f() { [ $1 -le 1 ] && echo 1 && return; echo $(($1 * $(f $(($1 - 1))))); }; f 6");
     trap_exit: Case::guest("trap 'echo bye' EXIT; echo hello; exit 3");
     trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never");
-    /// A trapped signal interrupts the shell's `wait`. It is sent only once `sh` is in `sigsuspend`, since an
-    /// earlier one would not interrupt it.
+    /// A trapped signal interrupts the shell's `wait`. The test sends the signal only once `sh` is in
+    /// `sigsuspend`, because an earlier signal would not interrupt the `wait`.
     trap_in_wait: Case::guest("trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; exec sleep 1) & wait $!; echo $?; wait; echo done");
     trap_of_child: Case::guest_bash("exec 2> /dev/null; set -m; trap 'echo child' CHLD; true & wait; trap - CHLD; echo end");
     background_and_wait: Case::guest("(exit 3) & a=$!; (exit 4) & b=$!; wait $b; echo $?; wait $a; echo $?; wait; echo $?");
@@ -46,11 +46,12 @@ cases! {
     /// Waiting for the child to disappear first makes the output deterministic.
     kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?");
     kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?");
-    /// A signal to a process group also kills children that are just being forked.
+    /// A signal to a process group also kills children that are just being forked. A survivor would keep the
+    /// output pipe open and hang the test.
     ///
-    /// A survivor would keep the output pipe open and hang the test. The test uses Python because bash and
-    /// perl can lose such signals. bash's children lose them between `fork` and `exec`, and perl's miss those
-    /// that arrive while perl blocks signals for `fork`.
+    /// The test uses Python because bash and perl can themselves lose such a signal. A child of bash can lose
+    /// it between `fork` and `exec`. A child of perl misses a signal that arrives while perl has signals
+    /// blocked for `fork`.
     kill_groups: Case::guest("python3 groups.py | uniq -c").setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n")).tools(&["python3"]);
     stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
     /// `/dev/stdin` and `/dev/stdout` reopen a regular file with an independent offset.
@@ -58,8 +59,8 @@ cases! {
     /// A guest shell consumes only its own lines from a pipe that it shares with home's shell and with its
     /// children.
     standard_input_shared: Case::home_bash("seq 9 | (read a; $AF sh -c 'read b; sh -c \"read c; echo child \\$c\"; read d; echo $b $d'; read e; echo $a $e; $AF cat)");
-    /// A guest `sh` reads its script from a pipe. `cat` writes it all at once: bash would write it line by
-    /// line, and how much `sh` reads would depend on timing.
+    /// A guest `sh` reads its script from a pipe. The test uses `cat` to write the whole script at once. A
+    /// bash builtin would write line by line, so the amount that `sh` reads would depend on timing.
     script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
     /// Lines that several guests write to the same standard output stay intact, even if that output is read
     /// slowly.
@@ -67,8 +68,8 @@ cases! {
     standard_output_full: Case::home_bash("$AF head -c 3000000 /dev/zero | dd bs=100 status=none | wc -c; $AF yes | head -n 1; echo ${PIPESTATUS[@]}; ($AF seq 2000; echo home; $AF sh -c 'echo a; echo b >&2; echo c') > f 2>&1; tail -n 5 f; ($AF seq 3) >> f; cksum < f");
     /// While a guest runs an executable, opening it for writing at home fails with `ETXTBSY`.
     ///
-    /// The test polls `/proc` to wait for the guest to start. Polling by opening the file for writing could
-    /// prevent home from write-protecting it.
+    /// The test waits for the guest to start by polling `/proc`. It cannot simply retry the open, because an
+    /// open for writing could prevent home from write-protecting the file.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
     /// A nested `afield run` executes its program on the caller's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");
@@ -76,7 +77,8 @@ cases! {
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
-    /// `execve` succeeds even if an ignored signal arrives while it waits for home to close a locked file.
+    /// An ignored signal does not make a guest's `execve` fail. The signal arrives while the `execve` is
+    /// waiting for home to close a locked file.
     exec_while_signalled: Case::home_bash("$AF perl again.pl $((15 * SCALE)) & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
         .setup("echo 'use Fcntl q(:flock); $n = shift; $n or exit 7; open F, q(>>f) or die; flock F, LOCK_EX; syswrite F, 1; exec $^X, $0, $n - 1' > again.pl").tools(&["perl"]);
     exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?");

@@ -346,12 +346,14 @@ cases! {
 }
 
 cases! {
-    /// `ip` in a guest shows home's addresses and routes. The test ignores the `tentative` flag, which is set
-    /// briefly during duplicate address detection, and errors about home's named network namespaces, which
-    /// guests cannot access (docs/compatibility.md).
+    /// `ip` in a guest shows home's addresses and routes.
+    ///
+    /// The test ignores the `tentative` flag, which is set briefly during duplicate address detection. It
+    /// also ignores errors about home's named network namespaces, which guests cannot access
+    /// (docs/compatibility.md).
     ip_tool: Case::guest("(ip -o addr; ip route; ip -6 route; ip -o link | cut -d: -f1,2; ip neigh show nud permanent; ip rule) 2>&1 | grep -v '^Error: Peer netns' | sed 's/ tentative//'").setup(CABLE_IS_UP).tools(&["ip"]);
-    /// Home's socket tables show the guest's pid and name. A child shares the socket until it calls `execve`,
-    /// so the check waits for the child to exit.
+    /// `ss` at home shows a guest's pid and name as the owner of its socket. The check waits for the guest's
+    /// child to exit, because that child also holds the socket between `fork` and `execve`.
     shown_by_ss: Case::home("mkfifo go; $AF python3 -c 'import socket, subprocess, os\ns = socket.socket(); s.bind((\"127.0.0.1\", 0)); s.listen(5)\nprint(subprocess.run([\"ss\", \"-Hltnp\", \"sport = \" + str(s.getsockname()[1])], stdout=-1, text=True).stdout.split(\"users\")[1].replace(str(os.getpid()), \"PID\").split(\",fd\")[0], flush=True)\nopen(\"port\", \"w\").write(str(s.getsockname()[1])); open(\"pid\", \"w\").write(str(os.getpid()))\nopen(\"go\").read()' & while ! [ -s pid ]; do sleep 0.01; done; ss -Hltnp \"sport = $(cat port)\" | sed \"s/pid=$(cat pid),fd=[0-9]*/PID/; s/.*users//\"; p=$(printf :%04X $(cat port)); grep -c \"^ *[0-9]*: [0-9A-F]*$p \" /proc/net/tcp; grep -c \"^ *[0-9]*: [0-9A-F]*$p \" /proc/$(cat pid)/net/tcp; echo > go; wait; rm go port pid").tools(&["ss", "python3"]);
     left_to_a_child: Case::home("$AF python3 left.py serve > served 2>&1 & python3 left.py call; wait; cat served; rm port").setup(&format!("cat > left.py <<'END'\n{LEFT}\nEND\n")).tools(&["python3", "ss"]).seconds(60);
     proc_net: Case::guest("head -n 1 /proc/net/tcp /proc/net/udp /proc/net/unix /proc/self/net/tcp; grep -c : /proc/net/dev; cat /proc/sys/net/ipv4/ip_local_port_range; cat /proc/sys/net/core/somaxconn; hostname");

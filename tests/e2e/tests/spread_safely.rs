@@ -4,9 +4,10 @@ use afield_e2e::{Arena, Mode, Place, need};
 
 use crate::limits::output;
 
-/// Defines `sent NAME COMMAND…`, which repeats a command until program `NAME` has started on a node, and
-/// prints each distinct output line once. Repeating is needed because a node is used only once it is
-/// connected and has free capacity.
+/// Defines the shell function `sent NAME COMMAND…`, which forces program `NAME` onto a node.
+///
+/// afield uses a node only once it is connected and has free capacity. So `sent` repeats the command until
+/// `NAME` has started on a node. It prints each distinct output line once.
 const FUNCTIONS: &str = r#"
 set -eo pipefail
 starts() { afield log | grep -E ' start +[0-9]+ on ' | grep -cw -- "$1" || :; }

@@ -22,8 +22,8 @@ cases! {
     /// the daemon could not raise the hard limits once they are lowered.
     limits_changed: Case::home_bash("$AF true; ulimit -n 100; ulimit -S -s 4096; ulimit -c unlimited; ulimit -f 1000; ulimit -t 100; $AF bash -c 'ulimit -a; ulimit -Ha'");
     few_descriptors: Case::home_bash("ulimit -S -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
-    /// A guest runs with a hard limit of 10 descriptors. `$AF true` first starts home's agent daemon, which
-    /// can neither start under that limit nor raise it.
+    /// A guest runs with a hard limit of 10 descriptors. The test first runs `$AF true` to start the agent,
+    /// because the agent could neither start under that limit nor raise it.
     low_hard_descriptor_limit: Case::home_bash("$AF true; ulimit -n 10; $AF bash -c 'ulimit -n; ulimit -Hn; exec 9</dev/null; exec 5</dev/null; echo ok; (true 10</dev/null) 2>/dev/null || echo no more'");
     nohup: Case::home("$AF nohup sh -c 'kill -HUP $$; echo alive' 2>/dev/null; trap '' INT QUIT; $AF sh -c 'kill -INT $$; kill -QUIT $$; echo alive too'");
     ignored_signals: Case::home("trap '' USR1 TERM; $AF sh -c 'grep SigIgn /proc/self/status; kill $$; kill -USR1 $$; echo alive'");
@@ -61,7 +61,8 @@ cases! {
     shared_output_append: Case::home("for i in 1 2 3 4; do (for j in 1 2 3 4 5 6 7 8 9 10; do echo $i-$j; done >> f) & $AF sh -c 'for j in 1 2 3 4 5 6 7 8 9 10; do echo g'$i'-$j; done' >> f & done; wait; wc -l < f; sort f | md5sum").volatile("f");
     read_write_input: Case::home("$AF sh -c 'read a; echo new >&0; echo $a' 0<> f; cat f").setup("printf 'line1\nline2\nline3\n' > f");
     output_to_pipe_of_home: Case::home("$AF seq 1 100000 | md5sum; seq 1 100000 | $AF md5sum; $AF seq 1 1000 | $AF sort -rn | $AF head -n 3");
-    /// With jobs starting concurrently, messages that arrive for a deputy during its startup are not lost.
+    /// Messages that arrive while a deputy is starting are not lost. The test provokes this by starting jobs
+    /// concurrently.
     pipes_one_after_the_other: Case::home("for i in $(seq $((10 * SCALE))); do $AF seq 1 1000 | $AF sort -rn | $AF head -n 1; done; for i in $(seq $((10 * SCALE))); do $AF cat < f | $AF wc -c & done; wait").setup("seq 1 100 > f");
     two_to_one: Case::home("$AF sh -c 'echo out; echo err >&2; echo out2' 2>&1 | cat; $AF sh -c 'echo out; echo err >&2; echo out2' > f 2>&1; cat f");
     broken_pipe_at_home: Case::home_bash("$AF yes | head -n 1; echo ${PIPESTATUS[@]}; $AF sh -c 'trap \"\" PIPE; yes 2>&1 >&3 | cut -c1-60 >&2' 3>&1 2>err | head -n 1; cat err");

@@ -58,8 +58,8 @@ fn row_name(probe: &str) -> &str {
 
 /// Runs the migration tests for one category of process state.
 ///
-/// With `user`, runs the tests that need no privileges, as an ordinary user. Otherwise runs the remaining
-/// tests as root, or all tests with `--include-ignored`.
+/// If `user` is set, an ordinary user runs the tests that need no privileges. Otherwise root runs the tests
+/// that do need them. With `--include-ignored`, root runs the unprivileged tests too.
 fn check_area(area: &str, program: &'static str, user: bool) {
     let mode = Mode {
         place: Place::Tcp,

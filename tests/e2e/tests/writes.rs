@@ -38,8 +38,8 @@ cases! {
     read_only: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
 }
 
-/// A guest sets modes, times and owners on new files while writing them, and both it and home check the
-/// results. (Reads at home do not invalidate a guest's cached atime.)
+/// Script in which a guest sets modes, times and owners on files while writing them. Both the guest and home
+/// check the results. Note that reads at home do not invalidate a guest's cached atime.
 const SET_ATTRIBUTES: &str = r#"
 mkfifo to from; cat > guest.py <<'END'
 import os, sys
@@ -114,10 +114,10 @@ done
 exec 4>&-; wait $!; echo $?; rm to from guest.py
 "#;
 
-/// Builds a case that checks that home sees a guest's writes to a mapped file.
+/// Builds a case in which home must see a guest's writes to a mapped file.
 ///
-/// After writing, the guest notifies a shell at home; `way` selects how. That shell runs the command `hears`
-/// to wait for the notification, then reads the file immediately.
+/// After writing, the guest notifies a shell at home, which immediately reads the file. `way` selects how the
+/// guest sends the notification, and `hears` is the shell command that waits for it.
 fn mapped_write_case(way: &str, hears: &str) -> Case {
     let script = format!(
         "head -c 8200 /dev/zero > mapped; : > log; mkfifo to; got=0; trap 'got=1' USR1; \

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Script that compares the results of compiling a file natively and on a node.
+/// Script that compiles a file natively and on a node, and compares the results.
 ///
-/// It repeats the compilation under `--spread` until gcc runs on the node. That gcc pauses before the
-/// assembler until the file `go` exists.
+/// It repeats the compilation under `--spread` until gcc runs on a node. Before starting the assembler, that
+/// gcc pauses until the file `go` exists.
 ///
-/// Tests customize the script with two shell functions. `at_home` is called with the pid of the gcc on the
-/// node. `in_copy` is used if afield starts a second copy of that gcc: the copy calls it before each step and
-/// does not pause.
+/// Each test supplies two shell functions. The script calls `at_home` with the pid of the gcc on the node. If
+/// afield starts a second copy of that gcc, the copy does not pause, but calls `in_copy` before each
+/// compilation step.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash

@@ -123,10 +123,11 @@ cmp native remote
     );
 }
 
-/// Tracing home's agent daemon must not make a guest's program also run at home.
+/// Tracing the agent must not make a guest's program run at home too.
 ///
-/// To write-protect the program's file, the agent executes it in a child and keeps that child stopped with
-/// ptrace. Under `strace -f` the ptrace call fails, so nothing would stop the child.
+/// To write-protect a guest's executable, the agent executes the file in a child that it keeps stopped with
+/// ptrace. If `strace -f` is already tracing that child, the ptrace call fails. The child must then not
+/// execute the file, because nothing would stop it.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(
@@ -141,8 +142,8 @@ kill $!; wait $! || true
     );
 }
 
-/// A compiler reads a cached header file with only two FUSE requests, `OPEN` and `RELEASE`. The test counts
-/// requests by the write calls of the node's FUSE server, which makes one per reply.
+/// A compiler reads a cached header file with only two FUSE requests, `OPEN` and `RELEASE`. The node's FUSE
+/// server makes one write system call per reply, so the test counts those writes.
 #[test]
 fn a_cached_header_takes_two_requests() {
     check(

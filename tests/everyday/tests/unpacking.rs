@@ -185,10 +185,10 @@ fn after_a_lost_race_a_rerun_gets_the_real_error() {
     lose_race("--retry 1", 2);
 }
 
-/// Makes a guest `tar` lose a race with home to create a file.
+/// Makes a process at home create a file just before a guest `tar` does.
 ///
-/// Usually the node reports success to `tar` before learning of the conflict, and the job later fails with
-/// `late_status`. Otherwise `tar` itself gets `EEXIST`.
+/// Usually the node reports success to `tar` before learning of the conflict. The job must then fail later,
+/// with exit status `late_status`. If the node learns in time, `tar` itself gets `EEXIST`.
 fn lose_race(options: &str, late_status: i32) {
     let Some(mut arena) = arena(true) else { return };
     arena.start_delay(Duration::from_millis(10));

@@ -6,9 +6,14 @@ use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need};
 
-/// Shell functions for the test scripts. `fails TEXT COMMAND…` expects the command to fail and print `TEXT`.
-/// `grant LINE` appends a setting to home's configuration for the restricted node. `reader COMMAND…` starts a
-/// job with that command prefix, and `ask` checks whether the job can see `~/.ssh/id`.
+/// Shell functions for the tests of restricted nodes.
+///
+/// `fails TEXT COMMAND…` expects the command to fail and print `TEXT`.
+///
+/// `grant LINE` appends a setting to home's configuration for the restricted node.
+///
+/// `reader PREFIX…` starts a job that looks for `~/.ssh/id` on request. `ask visible` or `ask hidden` asserts
+/// what that job finds.
 const PRELUDE: &str = r#"
 mkdir ~/.ssh; echo secret > ~/.ssh/id
 fails() { text=$1; shift; if out=$("$@" 2>&1); then exit 1; fi; echo "$out" | grep -qF -- "$text"; }

@@ -30,8 +30,8 @@ pub fn check(name: &str, place: Place, script: &str, expected: &str) {
     arena.expect_clean();
 }
 
-/// Turns `name: script => output;` into tests that compare the script's output with `output`: `name::tcp`,
-/// and `name::embedded`, which runs only with `--include-ignored`.
+/// Generates tests that compare a script's output with a fixed text. Each entry `name: script => output;`
+/// produces `name::tcp` and `name::embedded`. The latter runs only with `--include-ignored`.
 macro_rules! transcripts {
     ($($(#[$attribute:meta])* $name:ident: $script:expr => $expected:expr;)*) => { $(
         mod $name {

@@ -38,8 +38,8 @@ fn scenario(words: &str, user: bool) {
     arena.run(&job).expect_exit(0);
 }
 
-/// Generates two tests per checkpoint scenario: one as an unprivileged user and one as root. Root differs in
-/// needing no namespaces; that test runs only with `--include-ignored`.
+/// Generates two tests per checkpoint scenario: one as an unprivileged user and one as root. Root is a
+/// separate case because it needs no namespaces. The root test runs only with `--include-ignored`.
 macro_rules! scenarios {
     ($($(#[$attribute:meta])* $name:ident: $words:literal;)*) => { $(
         mod $name {

@@ -67,7 +67,8 @@ fn signal(pid: i32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(pid).unwrap(), signal);
 }
 
-/// Returns the pid of a node's session process that has a guest for which `is_wanted` holds.
+/// Finds a guest that satisfies `is_wanted`. Returns the pid of the node's session process that hosts the
+/// guest.
 fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i32> {
     // The guests of a killed session outlive it briefly, so the first match may have no session.
     arena
@@ -95,8 +96,8 @@ fn thread_states(pid: i32) -> String {
         .collect()
 }
 
-/// Injects `fault` by signalling home's agent daemon or the node's session process. `session` is the pid of
-/// the latter. If that process gets `SIGSTOP`, its pid is returned so that the caller can resume it.
+/// Injects `fault` by signalling the agent or the node's session process, whose pid is `session`. Returns
+/// `Some(session)` if the signal was `SIGSTOP`, so that the caller can resume the process later.
 fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     match fault {
         Fault::KillSession => signal(session, Signal::KILL),
@@ -116,8 +117,8 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
 
 /// Writes the script under test to the file `program`, and creates the launcher `spread`.
 ///
-/// `spread COMMAND` runs the command in a `--spread` job. To make sure that a node is ready, the job first
-/// repeats a trial run of `program` until one starts on a node.
+/// `spread COMMAND` runs the command in a `--spread` job, once a node is ready. It waits by running
+/// `./program probe` until one run is placed on a node.
 fn install(arena: &Arena, program: &str) {
     let program = format!("#!/bin/sh\n[ \"$1\" != probe ] || exec \"$A\" ps\n{PRELUDE}\n{program}\n");
     let spread = r#"AFIELD_GO=program AFIELD_STAY=cat,grep,seq,sleep exec "$A" run --spread $2 bash -c "until ./program probe | grep running > /dev/null; do :; done; $1""#;
@@ -329,8 +330,8 @@ fn retries_are_limited() {
     arena.expect_clean();
 }
 
-/// Cuts off a node while three jobs on it write files. The `--retry` job is rerun at home, the job that holds
-/// an `afield lock` loses it, and the third resumes when the node returns.
+/// Tests three jobs that are writing files when their node is cut off. A `--retry` job is rerun at home. A
+/// job that holds an `afield lock` loses the lock. An ordinary job resumes when the node returns.
 #[test]
 fn an_outage_fences_only_what_home_has_given_up() {
     let mut arena = cluster(1);

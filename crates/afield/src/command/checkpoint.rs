@@ -46,9 +46,11 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// Adjusts a command's `pid` and `options` if they refer to a restored process. The user may give the pid of
-/// that process or of its waiting `afield restore`. Afterwards, `pid` is the restored process's own pid, and
-/// `options` selects that process's daemon.
+/// Redirects a command to a process that was restored from a checkpoint. The user may name either that
+/// process or the `afield restore` that waits for it. Sets `pid` to the restored process's own pid, and makes
+/// `options` select the agent that serves the process. Changes nothing for other processes.
+///
+/// If the restored process has its own namespaces, this forks and returns only in a child inside them.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
     let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
     *pid = inner;

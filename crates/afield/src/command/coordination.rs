@@ -136,7 +136,7 @@ pub fn token_lock_request(
     Ok((here, line.finish()))
 }
 
-/// Connects in parallel to the server for distributed locks and mailboxes on each node in `names`.
+/// Connects to the lock and mailbox servers of the named nodes, in parallel.
 pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<Hub, Error>>, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
     let nodes = find_all(options, names)?;

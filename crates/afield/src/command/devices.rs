@@ -16,9 +16,9 @@ use super::{nodes, queue, run};
 use crate::config::{Options, Settings, Source, Target};
 use crate::failure::Failure;
 
-/// Timeouts of the first and second search for a node with a job's devices. The second search runs if no node
-/// has offered the devices, or if a slow node may have a better GPU. A node can be slow because the first ssh
-/// login copies afield to it.
+/// Timeouts of the two attempts to find a node with the requested devices. The second attempt is made if no
+/// node has offered the devices, or if a node that has not yet replied may have a better GPU. A reply can be
+/// slow because the first ssh login copies afield to the node.
 const ASK_TIMES: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(30)];
 
 /// Chooses a node for a job that needs devices. Returns the node, its name and the devices to request from

@@ -59,8 +59,8 @@ impl Event {
         }
     }
 
-    /// If this event records the end of a process, returns the exit code (`word` is `exit`) or the number of
-    /// the fatal signal (`word` is `signal`).
+    /// Parses the exit code or fatal signal number from a process's `end` event. Pass `"exit"` or `"signal"`
+    /// as `word` to choose which. Returns `None` for other events, or if the process ended in another way.
     fn outcome(&self, word: &str) -> Option<u8> {
         let outcome = self.text.split(": ").nth(1).filter(|_| self.kind == "end")?;
         outcome

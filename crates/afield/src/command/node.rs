@@ -145,8 +145,8 @@ fn cache_policy(settings: &Settings) -> Policy {
     }
 }
 
-/// Runs on a node when home logs in by ssh, and relays standard input and output to the user's node daemon.
-/// First reports success or failure to home in lines that begin with `afield-bootstrap`.
+/// Relays standard input and output to the user's node daemon. Home runs this on the node after logging in by
+/// ssh. Before relaying, it reports success or failure in lines that begin with `afield-bootstrap`.
 pub fn bridge(mut options: Options, home: &str, apart: Option<&str>) -> Result<u8, Failure> {
     let (settings, mistake) = match Settings::load(&options) {
         Ok(settings) => (settings, None),

@@ -123,8 +123,8 @@ impl Registries<'_> {
     }
 }
 
-/// Returns the first successful reply among those of `count` service registries. If all fail, returns an
-/// error, preferably from a registry that was reachable.
+/// Waits for the first successful reply from any of `count` service registries. If all fail, prefers the
+/// error from a reachable registry.
 fn first<T>(answers: &Receiver<Result<T, Failure>>, count: usize) -> Result<T, Failure> {
     let mut trouble = Failure::from(Error::Closed);
     for answer in answers.iter().take(count) {

@@ -78,10 +78,10 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
     rerun::give_up(&why, &name, "its nodes keep failing");
 }
 
-/// Restarts a job that needs devices, after a failure. The new node must provide the devices in `request`,
-/// the user's original selection. If `priority` is set, the job first waits in the job queue again.
+/// Restarts a failed job on a node that provides the devices in `request`. These are the devices that the
+/// user originally asked for. If `priority` is set, the job first waits in the job queue again.
 ///
-/// The job keeps its node if that node runs on home itself or is launched by a command such as `srun`.
+/// The job keeps its node if that node runs on the home machine or is launched by a command such as `srun`.
 pub fn run_again_with_devices(
     mut job: Job,
     candidates: &[(Place, String)],

@@ -131,8 +131,8 @@ pub fn is_nested(options: &Options) -> Result<bool, Failure> {
     Ok(is_nested)
 }
 
-/// If any of a job's `nodes` has `restrict = true`, sets `TMPDIR` to a directory at home that such nodes are
-/// allowed to use.
+/// Points `TMPDIR` to a directory at home that restricted nodes may use. Does nothing unless one of the job's
+/// `nodes` has `restrict = true`.
 pub fn share_temporary<'a>(
     settings: &Settings,
     mut nodes: impl Iterator<Item = &'a Place>,

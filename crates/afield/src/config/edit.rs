@@ -17,8 +17,8 @@ pub fn add_node(path: &Path, name: &str, keys: &[(&str, String)]) -> Result<(), 
     })
 }
 
-/// Removes the table of the node `name` and, if `with_default` is set, an `on` key that selects it. Returns
-/// whether the file has changed.
+/// Removes the node `name` from the configuration file, and returns whether the file changed. With
+/// `with_default`, also removes the `on` key if that key makes this node the default.
 pub fn remove_node(path: &Path, name: &str, with_default: bool) -> Result<bool, ConfigError> {
     files::change_with(path, OthersAccess::Anything, |text| {
         let new = without_node(path, text, name, with_default)?;

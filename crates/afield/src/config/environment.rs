@@ -14,8 +14,8 @@ pub(super) fn folder(environment: Environment<'_>) -> PathBuf {
     folder_in(environment, "XDG_CONFIG_HOME", ".config", "/etc")
 }
 
-/// Returns the `afield` subdirectory of a base directory. The base is the path in the environment variable
-/// `variable`, else `of_home` relative to `$HOME`, else `without`.
+/// Returns afield's subdirectory of an XDG base directory. The environment variable `variable` gives the
+/// base. The first fallback is the path `of_home` below `$HOME`, and the second is the path `without`.
 pub(super) fn folder_in(
     environment: Environment<'_>,
     variable: &str,

@@ -1,4 +1,5 @@
-//! Names in log filters that stand for other crates or modules, such as `afield_home` and `afield_node`.
+//! Aliases for use in log filters. An alias, such as `afield_home` or `afield_node`, stands for one or more
+//! other crates or modules.
 
 use tracing_subscriber::filter::Targets;
 

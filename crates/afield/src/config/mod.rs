@@ -225,8 +225,8 @@ pub enum Target {
 }
 
 impl Target {
-    /// Returns the nodes on which a job with this target may run, each with a name derived from the
-    /// user-supplied `name`. The list is empty for home.
+    /// Lists the nodes that this target stands for, with their names. A single node is called `name`; the
+    /// nodes of a pool are called `name.1`, `name.2` and so on. The list is empty if the target is home.
     pub fn places(self, name: &str) -> Vec<(Place, String)> {
         match self {
             Self::Home => Vec::new(),

@@ -13,8 +13,8 @@ const TABLES_OF_NAMES: [&str; 1] = ["node"];
 /// The smallest positive size that is accepted without a unit.
 pub const BARE_SIZE_MIN: u64 = 1024;
 
-/// Converts the keys of `table` and of the tables below it to lower case. `holds_names` exempts the keys of
-/// `table` itself.
+/// Converts the keys of a TOML table to lower case, recursively. If `holds_names` is set, the top-level keys
+/// are user-chosen names and keep their case.
 pub fn fold_case(table: &mut DeTable<'_>, holds_names: bool) -> Result<(), Invalid> {
     for (mut key, mut value) in std::mem::take(table) {
         if !holds_names {

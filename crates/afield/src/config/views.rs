@@ -80,8 +80,8 @@ fn is_same_node(one: &Place, other: &Place) -> bool {
 }
 
 impl Settings {
-    /// Loads the configuration that a process with this `environment` (`NAME=value` entries) would see. Only
-    /// the runtime directory is taken from `agent`, the command-line options of home's daemon.
+    /// Loads the configuration as seen by a process with the given `environment` (`NAME=value` entries).
+    /// `agent` holds the agent's command-line options, of which only the runtime directory is used.
     pub fn of_environment(environment: &[Vec<u8>], agent: &Options) -> Result<Self, ConfigError> {
         let options = Options {
             runtime_dir: agent.runtime_dir.clone(),
@@ -90,8 +90,8 @@ impl Settings {
         Self::resolve(&options, &|name| variable(environment, name).map(Into::into))
     }
 
-    /// Returns the access allowed to the node at `place`, if the configuration restricts that node under any
-    /// of its names.
+    /// Returns what the node `place` may access at home, or `None` if it is unrestricted. A node can be
+    /// configured under several names; `restrict = true` under any of them restricts it.
     pub fn grant(&self, place: &Place) -> Option<Grant> {
         let mut loaded = None;
         let (name, rights) = self.restricted.iter().find(|(name, _)| {

@@ -22,8 +22,8 @@ use crate::config::Settings;
 use crate::failure::error_text;
 use crate::sys::{fuse, namespaces, notify, process, trace};
 
-/// The name of the `afield doctor` check for user namespaces. Other checks depend on this feature. If one
-/// fails for lack of it, the error message starts with this name and a colon.
+/// The name of the `afield doctor` check for user namespaces. When another check cannot create a user
+/// namespace, its error message starts with this name and a colon.
 pub const USER_NAMESPACE: &str = "user namespace";
 const FUSE_DEVICE: &str = "/dev/fuse";
 

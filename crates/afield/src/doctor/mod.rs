@@ -41,8 +41,8 @@ pub struct Check {
     probe: Box<dyn FnOnce() -> Result<String, String>>,
     /// The kinds of system restriction that can make this feature's probe fail, most specific first.
     causes: &'static [Prevents],
-    /// The advice to show if the probe fails and none of the restrictions in `causes` is found on this
-    /// machine.
+    /// The fallback advice for a failed probe. It is shown if this machine has none of the restrictions
+    /// listed in `causes`.
     remedy: String,
 }
 

@@ -1,4 +1,5 @@
-//! Unpacking and compiling with each file-system layer, against the same job without layers.
+//! Benchmarks the cost of file-system options such as `--scratch` and `--encrypt`. Unpacking and compiling
+//! are timed with and without each option.
 
 use std::fs;
 use std::io::{self, Write as _};

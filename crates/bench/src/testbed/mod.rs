@@ -167,7 +167,8 @@ fn in_thread<T: Send>(work: impl FnOnce() -> io::Result<T> + Send) -> io::Result
     })
 }
 
-/// Home and its nodes, each of which runs a node daemon. Everything is torn down on drop, in field order.
+/// A simulated home and its nodes, with a daemon running on each node. Everything is torn down on drop, in
+/// field order.
 pub struct Testbed {
     pub cluster: Cluster,
     pub home: Machine,
@@ -298,8 +299,8 @@ impl Testbed {
 pub struct Usage {
     pub home_cpu: f64,
     pub node_cpu: f64,
-    /// The part of `node_cpu` used by long-running processes, such as afield's daemons. It counts the
-    /// processes that outlive the workload.
+    /// CPU seconds used on the nodes by processes that outlive the workload. These are daemons such as
+    /// afield's. The time is also included in `node_cpu`.
     pub node_overhead: Option<f64>,
     pub bytes_to_nodes: u64,
     pub bytes_from_nodes: u64,

@@ -83,8 +83,8 @@ pub struct Options {
     pub runtime: RuntimeDir,
     /// Time without a job after which the agent exits; zero disables the timeout.
     pub idle: Duration,
-    /// Arguments that run this executable as an embedded node, such as `["node", "--embedded-fd"]`. The
-    /// link's descriptor number is appended.
+    /// Arguments that make this executable run as a node on the home machine. An example is `["node",
+    /// "--embedded-fd"]`. The agent appends the descriptor number of the node's socket to home.
     pub node_arguments: Vec<OsString>,
     /// Number of threads that read and serve a node's requests, per connection.
     pub readers: usize,
@@ -145,9 +145,9 @@ pub enum AgentError {
 
 /// A message to the agent's main thread.
 enum Event {
-    /// Wakes the main thread after a node connection with isolation settings has been opened. Examples of
-    /// such settings are `--hide` and `restrict = true`. The main thread checks these connections
-    /// periodically and closes unused ones.
+    /// Wakes the main thread so that it starts checking for unused node connections. Sent after opening a
+    /// connection with isolation settings, such as `--hide` or `restrict = true`. The main thread
+    /// periodically closes such connections if they are unused.
     ViewInUse,
     /// Asks the main thread to start a node on the home machine itself, connected through the given socket.
     /// The node's pid is sent back on the channel.
@@ -206,8 +206,8 @@ struct Agent {
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
-    /// The file access history's change count at the last save. The history is used for prefetching, and is
-    /// saved again only if it has changed.
+    /// A change counter that avoids saving an unchanged file access history. It holds the history's number of
+    /// changes as of the last save. Home uses the history to prefetch files to nodes.
     saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
@@ -230,9 +230,9 @@ struct AgentState {
     /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
     /// starts.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// The supervisor's pid for each process that has migrated home. Keyed by the process's pid and [start
-    /// time](afield_home_sys::proc::start_time). A supervisor chooses a machine at each `execve`. The map is
-    /// needed because this supervisor cannot be found among the process's ancestors.
+    /// Maps each process that has migrated home to the pid of its supervisor. A supervisor is a helper
+    /// process that chooses a machine at each `execve`. These supervisors cannot be found by searching a
+    /// process's ancestors. The key is the process's pid and [start time](afield_home_sys::proc::start_time).
     supervised: HashMap<(u32, u64), u32>,
     /// Connections of the clients that asked the agent to stop. They are held open so that EOF signals the
     /// agent's exit.
@@ -724,8 +724,8 @@ impl Agent {
     }
 }
 
-/// Kills and reaps a child: a login command such as ssh, or a node running at home, whose sandbox dies with
-/// it.
+/// Kills and reaps a child of the agent. The child is either a login command such as ssh, or a node process
+/// on the home machine. Killing a node process also destroys its sandbox.
 fn end_node(node: &mut Child) {
     let _ = node.kill();
     let _ = node.wait();

@@ -73,9 +73,8 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread to serve a local client of home's daemon. `jailer` is set if the client used the
-    /// private socket of a sandboxed `--spread` job. It is then the connection to that job's scheduler
-    /// process.
+    /// Spawns a thread to serve a local client of the agent. If the client came through the private socket of
+    /// a sandboxed `--spread` job, `jailer` is the connection to that job's supervisor process.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {

@@ -84,8 +84,9 @@ impl Agent {
             .collect()
     }
 
-    /// Closes the connections that carry no guests, on the nodes matched by `is_selected`. Does nothing while
-    /// a job is starting or a `--spread` job is running, since either may be about to start a guest.
+    /// Closes idle connections to the nodes matched by `is_selected`. A connection is idle if it has no
+    /// guests. Does nothing while a job is starting or a `--spread` job is running, since either may be about
+    /// to start a guest.
     fn disconnect_idle(&self, is_selected: impl Fn(&Place) -> bool) {
         let state = lock(&self.state);
         if state.starting > 0 || !state.supervisors.is_empty() {
@@ -99,8 +100,8 @@ impl Agent {
         }
     }
 
-    /// Makes this daemon exit after the last node daemon that uses it. A background thread does the waiting.
-    /// Has no effect unless this daemon is the lock and mailbox server of `afield node --share`.
+    /// Spawns a thread that stops this agent once no node daemon uses it. `afield node --share` runs an agent
+    /// as its lock and mailbox server. In any other agent, this does nothing.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

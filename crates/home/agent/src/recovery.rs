@@ -31,9 +31,9 @@ use crate::stats::explain::Job;
 /// build would hang, since no user watches its individual programs.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Delay before home acts on a restartable guest's close of an inherited descriptor. The close may just be
-/// part of the guest's exit, so the deputy keeps the descriptor open. After this delay, home checks whether
-/// the guest still runs.
+/// Delay before home checks whether a guest still runs after closing an inherited descriptor. The close may
+/// just be part of the guest's exit. Meanwhile the deputy keeps the descriptor open, in case the job must be
+/// restarted.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
 /// Delay before home reports that a restartable program died of `SIGKILL` on a node. The whole node may be
@@ -47,11 +47,11 @@ pub struct JobRecovery {
     /// The handle of the job's inherited standard error. When a guest's distributed lock expires, home blocks
     /// the guest's writes. Standard error is exempt, so that the guest can report the problem.
     pub stderr: OnceLock<u64>,
-    /// The pids of all of the job's processes, including exited ones. A file opened by an exited process may
-    /// still be open in a descendant.
+    /// The pids of the job's processes, used to block their file changes before a restart. Exited processes
+    /// are included, because a file that one of them opened may still be open in a descendant.
     pids: Mutex<HashSet<u32>>,
-    /// When home noticed that the job's first process had closed inherited descriptors. The deputy keeps them
-    /// open for now, in case the job must be restarted.
+    /// The time when home noticed that the job's first process had closed inherited descriptors. The deputy
+    /// keeps them open for now, in case the job must be restarted.
     closed: Mutex<Option<Instant>>,
     /// The withheld exit status of the job's first process, if it died of `SIGKILL`. The whole node may have
     /// died with the process. The `Instant` is when home next checks whether the node is alive.
@@ -87,8 +87,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Adds handlers to the file server's `chain` that log guests' file changes, so that they can be undone
-    /// after a node fails.
+    /// Adds logging of guests' file changes to the file server's handler `chain`. The log lets home undo the
+    /// changes after a node fails.
     pub fn record(&self, mut chain: Chain) -> Chain {
         let recorders = Arc::clone(&self.recorders);
         let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
@@ -303,9 +303,9 @@ fn confirm_evictions(session: &Arc<Session>) {
     }
 }
 
-/// Completes the deferred closing of a job's inherited descriptors. When the job's first process closes one,
-/// its deputy keeps it open in case the program must restart. Once the node confirms that the process still
-/// runs, the deputy is told to close the descriptor.
+/// Tells a deputy to close the inherited descriptors that its guest has already closed. The deputy of a job's
+/// first process keeps them open in case the job must restart. They are closed only after the node confirms
+/// that the guest still runs.
 fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
         return;
@@ -344,8 +344,9 @@ pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
     })
 }
 
-/// Delivers the withheld `SIGKILL` exit status of a job's first process. First checks that the node still
-/// answers. If the whole node has died, the job should restart instead.
+/// Reports that a job's first process died of `SIGKILL`, provided that its node still answers. Home withholds
+/// this exit status at first, because the whole node may have died. In that case the job should restart
+/// instead.
 fn confirm_kill(session: &Arc<Session>, job: &Job) {
     let exit = match &mut *lock(&job.recovery.killed) {
         Some((exit, due)) if *due <= Instant::now() => {
@@ -363,8 +364,9 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
     });
 }
 
-/// Records that the deputy of guest `pid` was killed. This has released the guest's file locks, but on an
-/// unreachable node the guest may keep running. In that case, home rejects the guest's later file changes.
+/// Records that the deputy of guest `pid` was killed. The deputy's death releases the guest's file locks, but
+/// on an unreachable node the guest may keep running. In that case, home rejects the guest's later file
+/// changes.
 pub(crate) fn deputy_killed(session: &Session, pid: u32) {
     lock(&session.recovery.orphans).push((pid, Instant::now()));
     fence_orphans(session);
@@ -385,9 +387,9 @@ fn fence_orphans(session: &Session) {
     orphans.retain(|(_, killed)| killed.elapsed() <= silent);
 }
 
-/// Disables transparent restart of a job before one of its guests migrates home. Returns `false` if the guest
-/// is already gone. Its deputy may then be restarting the program after a node failure, so the migration must
-/// not proceed.
+/// Returns whether a guest may migrate home, and if so disables its job's automatic restart. Returns `false`
+/// if the guest is already gone from its node. The deputy may then be restarting the program after a node
+/// failure.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {

@@ -1,9 +1,8 @@
-//! Selects the connection to a node that matches a job's *view*: its isolation settings, such as `--hide` and
-//! `--scratch`.
+//! Selects a job's connection to a node according to the job's isolation settings.
 //!
-//! Each view has its own connection, and applies to all processes that use that connection. A process that
-//! has run on an untrusted node may contain code from that node, so it keeps that node's access limits
-//! wherever it migrates.
+//! A set of such settings, for example `--hide` and `--scratch`, is called a *view*. Each view has its own
+//! connection, and applies to all processes on that connection. An untrusted node may inject code into its
+//! guests, so they keep that node's access limits wherever they migrate.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -91,9 +90,9 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns the configured access limits of the node at `place`, if any. Reads the configuration of home's
-    /// daemon and, unless `environment` is empty, that of the client with this environment. If both set
-    /// limits, the client's apply.
+    /// Returns the configured access limits of the node at `place`, if any. Both the agent's configuration
+    /// and the client's are read; if both set limits, the client's apply. The client's `environment` locates
+    /// its configuration, which is skipped if `environment` is empty.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;
@@ -137,8 +136,8 @@ impl Agent {
         self.view_on(place, view, &[], || None) != *view
     }
 
-    /// Adds the target node's configured access limits to a request to start a job. A job with such limits,
-    /// or with options such as `--scratch`, is also barred from starting natively at home.
+    /// Adds the target node's configured access limits to a new job's `request`. If the job has such limits,
+    /// or options such as `--scratch`, also forbids starting it natively at home.
     pub(crate) fn apply_view(&self, pid: u32, request: &mut RunRequest) {
         let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
         let environment = &request.spawn.environment;
@@ -170,9 +169,9 @@ impl Agent {
         }
     }
 
-    /// Closes idle node connections that are no longer wanted. Jobs with options such as `--hide` or
-    /// `--scratch` get their own connections, which expire. An idle unrestricted connection is also closed if
-    /// its node now has `restrict = true`.
+    /// Closes idle connections to nodes when they have expired. Jobs with options such as `--hide` or
+    /// `--scratch` get separate connections, which expire after use. An unrestricted connection expires if
+    /// its node has since been configured with `restrict = true`.
     ///
     /// Returns the time until the next check, if one is needed soon.
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {

@@ -364,8 +364,8 @@ impl Reader {
         in_file(&self.path, decode())
     }
 
-    /// Reads one process's memory or one file's contents from the checkpoint. `stream` is the tag on its
-    /// records, and `range` limits the records' [indices](Writer::position). Each record's data is passed to
+    /// Reads one process's memory or one file's contents from the checkpoint. Selects the records that are
+    /// tagged with `stream` and have [indices](Writer::position) in `range`. Passes each record's data to
     /// `sink`, in order.
     pub fn read<E: From<FileError>>(
         &self,

@@ -116,8 +116,8 @@ impl EffectLog {
         log
     }
 
-    /// Starts a new checkpoint interval: the next time the job opens any file for appending, the file's
-    /// length is logged again. Call while the job is stopped for a checkpoint.
+    /// Starts a new checkpoint interval in the log of file appends. A file's length is logged only once per
+    /// interval, when the job first opens it for appending. Call while the job is stopped for a checkpoint.
     pub fn mark(&self) {
         lock(&self.state).recent.clear();
     }
@@ -139,10 +139,10 @@ impl EffectLog {
         Ok(())
     }
 
-    /// Deletes a job's log of file appends and its periodic checkpoint when the job ends.
+    /// Deletes a finished job's periodic checkpoint and log of file appends.
     ///
-    /// The checkpoint stays if the schedule says to keep it. It is also left for the user if the log is
-    /// already gone, which means that the job lost its node and did not resume.
+    /// The checkpoint is kept if the schedule says so, or if the log is already gone. A missing log means
+    /// that the job lost its node and did not resume, so the user may still need the checkpoint.
     pub fn finish(&self) {
         if fs::remove_file(&self.path).is_ok() && !self.schedule.is_kept {
             let _ = fs::remove_file(&self.schedule.file);

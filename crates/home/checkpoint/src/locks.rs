@@ -48,7 +48,8 @@ impl Lock {
         })
     }
 
-    /// Takes the lock. Waits briefly, because a saved guest holds its locks until its node has ended it.
+    /// Takes this saved lock on `file`, retrying briefly if there is a conflict. The checkpointed guest may
+    /// still hold the lock, until its node has terminated it.
     pub fn take(&self, file: BorrowedFd<'_>) -> std::io::Result<()> {
         const RELEASE_TIME_MAX: Duration = Duration::from_secs(2);
         let (operation, access) = match self.is_exclusive {

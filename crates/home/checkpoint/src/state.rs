@@ -22,8 +22,8 @@ use crate::sockets::Socket;
 pub struct State {
     /// The time at which the processes were stopped for the checkpoint, in microseconds since the Unix epoch.
     pub taken_us: u64,
-    /// The pid of the process whose checkpoint was requested, or of its topmost saved ancestor. `afield
-    /// restore` exits with this process's status.
+    /// The pid of the process that the user asked to checkpoint. If ancestors of that process were saved too,
+    /// this is the topmost ancestor's pid instead. `afield restore` exits with this process's status.
     pub root: u32,
     /// The saved processes. Parents precede their children.
     pub processes: Vec<Process>,
@@ -59,8 +59,8 @@ pub struct Process {
     /// The descriptor table, in ascending order.
     pub(crate) descriptors: Vec<(u32, Target)>,
     pub(crate) closed_on_exec: Vec<u32>,
-    /// The process's POSIX record locks, each with the number of the descriptor on which a restore takes the
-    /// lock again.
+    /// The process's POSIX record locks, as `(descriptor number, lock)`. A restore takes each lock again
+    /// through that descriptor.
     pub(crate) locks: Vec<(u32, Lock)>,
     /// For each file that the process has mapped, its index in `State::files`; `None` for shared memory.
     pub(crate) mapped: Vec<Option<usize>>,
@@ -68,15 +68,15 @@ pub struct Process {
     pub(crate) image: Image,
 }
 
-/// The indices of the checkpoint file's records that hold one process's memory. Other records may lie in
-/// between; this process's are tagged with its pid.
+/// Locates one process's memory in the checkpoint file, by record index. The process's records are tagged
+/// with its pid, and may be interleaved with other records.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct MemoryRecords {
     /// The index of the first record in the checkpoint file from which this process's memory is restored. The
     /// process's earlier records are obsolete.
     pub first: u64,
-    /// The index in the checkpoint file of the first memory record written after the process stopped. Earlier
-    /// records were copied while it ran, and may contain pages that it has since freed.
+    /// The index of the first memory record written after the process stopped for the checkpoint. Earlier
+    /// records were copied from the running process, so they may contain pages that were later freed.
     pub stopped: u64,
 }
 
@@ -94,7 +94,8 @@ pub(crate) enum Target {
     /// An open file description in home's kernel, which several processes may share. Holds its index in
     /// `State::descriptions`.
     Description(usize),
-    /// A file that is reopened on the machine that runs the process.
+    /// A file to reopen wherever the process is restored, at home or on a node. `file` is an index into
+    /// `State::files`.
     File { file: usize, flags: u32, offset: i64 },
     /// One end of a pipe, socket pair or similar object that no other process has open. `object` is its index
     /// in `State::objects`, and `end` is 0 or 1.
@@ -107,8 +108,8 @@ pub(crate) enum Target {
 /// An open file description in home's kernel.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Description {
-    /// The file's device and inode number. A deputy that restores its job after a node failure uses them to
-    /// find the files that it still has open.
+    /// The file's device and inode number. After a node failure, the deputy may still have the file open; the
+    /// restore recognizes the file by these numbers.
     pub identity: (u64, u64),
     pub flags: u32,
     /// `flock` and open file description locks.
@@ -160,9 +161,9 @@ pub(crate) struct SavedFile {
     /// The number that tags the checkpoint records holding this file's contents. `None` if the contents were
     /// not saved.
     pub copy: Option<u64>,
-    /// The pid and start time of an ancestor process that also wrote to this file. This is the job's topmost
-    /// ancestor with the file as standard output or error. The file may then be a calling script's log, which
-    /// a restore must not truncate.
+    /// The job's topmost ancestor that has this file as standard output or error. Holds the ancestor's pid
+    /// and start time. If there is such an ancestor, the file may be a calling script's log, which a restore
+    /// must not truncate.
     pub sharer: Option<(u32, u64)>,
 }
 
@@ -188,9 +189,9 @@ impl SavedFile {
 }
 
 impl State {
-    /// Returns which standard stream (0, 1 or 2) the checkpointed open file `description` was. The answer
-    /// comes from the first saved process that used the file as a standard stream. A terminal is usually
-    /// several streams at once; the result is then `preferred`, if that is one of them.
+    /// Returns which standard stream (0, 1 or 2) referred to the checkpointed open file `description`. If
+    /// several processes used the file as a standard stream, the first one decides. If several streams match,
+    /// as is usual for a terminal, `preferred` takes priority.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
         self.processes.iter().find_map(|process| {
             let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);

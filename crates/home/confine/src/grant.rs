@@ -12,8 +12,8 @@ use afield_view::{Access, Restriction, Rules, View};
 
 use crate::paths::{SYSTEM, protection, resolve};
 
-/// The entries of home's `/dev` that are visible to an untrusted node (`restrict = true`). It cannot open the
-/// terminals in `pts`.
+/// The entries of home's `/dev` that are visible to an untrusted node (`restrict = true`). The node can see
+/// `pts`, but cannot open the terminals in it.
 pub(crate) const DEVICES: &str = "null zero full random urandom tty ptmx pts fd stdin stdout stderr";
 
 /// The temporary directories that all programs share.
@@ -22,9 +22,9 @@ const TEMPORARY: [&str; 3] = ["/tmp", "/var/tmp", "/dev/shm"];
 /// The start of the name of a directory that [`temporary_directory`] creates.
 const TEMPORARY_PREFIX: &str = "afield-tmp-";
 
-/// The toolchains that are installed outside the system directories. Each entry holds the environment
-/// variable that locates the toolchain, its default path under `$HOME`, and those of its subpaths that
-/// contain no credentials.
+/// The toolchains that are installed outside the system directories. Each entry is `(variable, default,
+/// subpaths)`. The environment variable locates the toolchain, and `default` is the fallback path under
+/// `$HOME`. `subpaths` lists the parts of the toolchain that contain no credentials.
 const TOOLCHAINS: [(&str, Option<&str>, &str); 8] = [
     ("RUSTUP_HOME", Some(".rustup"), "."),
     (
@@ -54,7 +54,8 @@ pub struct Grant {
     pub protected: Rules,
 }
 
-/// The working directory and environment of a job, from which its working tree and toolchain are derived.
+/// A job's working directory and environment. Home uses them to find the source tree and toolchains that an
+/// untrusted node may access.
 #[derive(Debug, Clone)]
 pub struct Origin {
     pub directory: PathBuf,
@@ -80,8 +81,8 @@ impl Origin {
         }
     }
 
-    /// Returns the job's `TMPDIR` if afield chose it, creating the directory if necessary.
-    /// [`temporary_directory`] chooses such directories for sharing with untrusted nodes.
+    /// Returns the job's `TMPDIR` if that path came from [`temporary_directory`]. Such a directory is meant
+    /// to be shared with untrusted nodes. Creates the directory if it is missing.
     pub fn own_temporary(&self) -> Option<PathBuf> {
         create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
     }
@@ -93,7 +94,7 @@ impl Origin {
     }
 
     /// Returns `$HOME` and the system's temporary directories, such as `/tmp`. By default, an untrusted node
-    /// never gets access to the whole of such a directory or of its ancestors.
+    /// may access only parts of these directories and of their ancestors.
     fn shared_directories(&self) -> Vec<PathBuf> {
         let homes = self.path("HOME").into_iter().chain(std::env::home_dir());
         let others = TEMPORARY.into_iter().chain(["/run/user"]).map(PathBuf::from);
@@ -300,9 +301,9 @@ fn is_own_temporary(path: &Path) -> bool {
 /// Creates a `TMPDIR` for jobs that use untrusted nodes. Jobs started in the same source tree share one such
 /// directory.
 ///
-/// Those nodes may access the whole directory: a compiler driver at home creates files there, and the
-/// compiler on a node must write them. `runtime` identifies home's daemon, which removes the directory at
-/// exit if it is empty.
+/// The nodes may access the whole directory, because a compiler on a node must write to files that the
+/// compiler driver created at home. `runtime` identifies the agent. When the agent exits, it removes the
+/// directory unless files remain there.
 pub fn temporary_directory(runtime: &Path) -> io::Result<PathBuf> {
     let origin = Origin::of_process(std::process::id());
     let mut path = origin

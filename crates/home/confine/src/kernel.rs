@@ -14,11 +14,11 @@ use landlock::{
     RulesetCreatedAttr, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
-/// Uses Landlock to limit this process and its future children to the paths that `view` allows, and to forbid
-/// executing programs. Returns whether the kernel supports Landlock.
+/// Uses Landlock to limit this process to the paths that `view` allows. Also forbids executing programs.
+/// Future children inherit these limits. Returns whether the kernel supports Landlock.
 ///
-/// `open` lists the regular files that the process holds and may reopen. `runtime` is the directory of home's
-/// daemon.
+/// The process may still reopen the regular files in `open`, and reach the agent through the directory
+/// `runtime`.
 pub fn restrict_self(view: &View, open: &[BorrowedFd<'_>], runtime: &Path) -> Result<bool, RulesetError> {
     let of_job = view.rules.iter().map(|rules| (rules, &[][..]));
     let of_nodes = view

@@ -15,8 +15,8 @@ use crate::processes::{Job, Recipients};
 const PROCEDURES: &str = "fork forked unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
     notice vacate evict farewell released ping descriptors ignores reap opened";
 
-/// The `ioctl` commands that a confined job may use. Among the missing ones is `TIOCSTI`, which types commands into the
-/// user's shell.
+/// The `ioctl` commands allowed to a job with access limits. `TIOCSTI`, for example, is left out because it
+/// could type commands into the user's shell.
 const IOCTLS: &[u64] = &[
     libc::TCGETS,
     libc::TCSETS,
@@ -80,8 +80,8 @@ pub fn allows_procedure(name: &str) -> bool {
     PROCEDURES.split(' ').any(|allowed| allowed == name)
 }
 
-/// How home's daemon completes a guest's call after the access check has passed. The call is a system call or
-/// an operation on a descriptor.
+/// What the agent does with a guest's request after the access check has passed. The request is a system call
+/// or an operation on a descriptor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Forward the guest's system call or descriptor operation to its deputy.
@@ -289,8 +289,8 @@ impl Filter<'_> {
         }
     }
 
-    /// Checks whether a confined job may use a socket address; the path of a UNIX socket is checked
-    /// elsewhere. Checking only the creation of sockets would miss inherited ones.
+    /// Checks whether a job's access rules allow it to use a socket address. Checking only at socket creation
+    /// would miss inherited sockets. The path of a UNIX socket is checked elsewhere.
     fn address(&self, address: &[u8]) -> Result<(), i32> {
         match u16::read_from_prefix(address).map(|(family, rest)| (i32::from(family), rest)) {
             Ok((libc::AF_UNIX, [0, ..])) => self
@@ -328,9 +328,9 @@ impl Filter<'_> {
         }
     }
 
-    /// Checks the target of a guest's call that reads or sets resource limits or scheduling. A job on an
-    /// untrusted node may target only its own processes. `is_process` is false if `pid` names a process group
-    /// or a user.
+    /// Checks whether a guest may read or set the resource limits or scheduling of `pid`. A job on an
+    /// untrusted node may do so only for its own processes. `is_process` is false if `pid` names a process
+    /// group or a user.
     fn subject(&self, is_process: bool, pid: i32) -> Result<(), i32> {
         if !self.guard.view().is_restricted() || is_process && self.job.contains(pid)? {
             return Ok(());

@@ -12,7 +12,7 @@ use afield_link::message::{self, PassedDescriptor};
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The start of a `struct sockaddr_un`.
+/// The first two bytes of a `struct sockaddr_un`: the address family `AF_UNIX`.
 pub const UNIX_FAMILY: [u8; 2] = (libc::AF_UNIX as u16).to_ne_bytes();
 
 /// What a guest's forwarded system call does with a path argument.
@@ -40,8 +40,8 @@ pub struct Target<'a> {
     pub purpose: Purpose,
 }
 
-/// A callback that maps a path argument of a forwarded request to the path that the deputy should use, or
-/// rejects it with an errno.
+/// A callback that translates one path argument of a guest's forwarded call. It returns the path for the
+/// deputy to use, or an errno to reject the call.
 pub type Replace<'a> = dyn FnMut(Target<'_>) -> Result<Vec<u8>, i32> + 'a;
 
 /// Replaces the path arguments of a guest's forwarded system call or descriptor operation. `replace` supplies

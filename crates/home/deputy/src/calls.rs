@@ -64,8 +64,8 @@ impl Deputy {
         Ok(())
     }
 
-    /// Returns whether `handle` may identify a newly opened file: it must be unused and in the range that the
-    /// node allocates from.
+    /// Returns whether `handle` is a valid id for a newly opened file. The node chooses the id, which must be
+    /// unused and in the node's range.
     pub(crate) fn is_valid_new_handle(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
@@ -91,8 +91,8 @@ impl Deputy {
         }
     }
 
-    /// Reports the job's inherited connections, pipes and writable files to the agent, as candidates for
-    /// read-ahead and write-behind.
+    /// Offers the job's inherited files to the agent for read-ahead and write buffering. Connections, pipes
+    /// and writable files qualify.
     pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
@@ -107,8 +107,9 @@ impl Deputy {
         }
     }
 
-    /// Offers the connected socket `file` to home's daemon for read-ahead. Only TCP sockets and guest-created
-    /// (`own`) UNIX stream sockets qualify. Call before the guest learns of the connection.
+    /// Offers the connected socket `file` to the agent for read-ahead. TCP sockets qualify. UNIX stream
+    /// sockets qualify only with `own`, which means that the guest created the socket. Call before the guest
+    /// learns of the connection.
     pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
         use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
         if sockopt::socket_type(file) != Ok(SocketType::STREAM) {

@@ -73,15 +73,15 @@ impl ResolvedPaths {
     }
 }
 
-/// Returns whether this deputy has served a guest with access limits or options such as `--scratch`. If so,
-/// it must not execute the job's program natively.
+/// Returns whether this deputy has served a guest with access limits or other isolation settings. `--scratch`
+/// is one such setting. If true, the deputy must not execute the job's program natively.
 pub fn is_confined() -> bool {
     IS_CONFINED.load(Ordering::Relaxed)
 }
 
-/// Returns the isolation settings for starting a job, normally `requested`. A restarted job keeps the
-/// settings of its earlier confined run, except for the assigned devices. The access limits of the nodes used
-/// in that run thus still apply.
+/// Returns the isolation settings for starting a job, normally `requested`. A restarted job instead keeps the
+/// settings of its earlier run, so that the access limits of its earlier nodes still apply. The assigned
+/// devices always come from `requested`.
 pub(crate) fn effective_view(requested: &View) -> View {
     let earlier = lock(&STATE).as_ref().map(|state| state.view.clone());
     View {
@@ -209,9 +209,11 @@ pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     result
 }
 
-/// Returns whether a descriptor's access mode permits reopening the file or changing its attributes. The
-/// kernel checks only the user's permissions, so a guest could otherwise reopen a read-only descriptor for
-/// writing. Always true for other operations, and for guests without access limits.
+/// Returns whether a guest may reopen a descriptor's file or change the file's attributes. The answer depends
+/// on the descriptor's access mode. The kernel checks only the user's permissions, so it would let a guest
+/// reopen a read-only descriptor for writing.
+///
+/// Always true for other operations, and for guests without access limits.
 pub(crate) fn is_within_mode(op: HandleOp, operation: &Operation) -> bool {
     if !matches!(op, HandleOp::Reopen | HandleOp::SetAttributes) || !is_confined() {
         return true;

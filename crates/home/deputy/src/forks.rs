@@ -132,9 +132,9 @@ impl Deputy {
         });
     }
 
-    /// Sends the guest a `SIGCHLD` that may have been lost. The deputy discards the `SIGCHLD` of children
-    /// hidden from the guest, but the kernel may have merged another child's `SIGCHLD` into the discarded
-    /// one. `swallowed` says whether a signal was discarded; if not, this does nothing.
+    /// Sends the guest a `SIGCHLD` that may have been lost. The deputy discards `SIGCHLD` signals from
+    /// children that are hidden from the guest. Pending signals coalesce, so another child's `SIGCHLD` may be
+    /// lost with them. Does nothing unless `swallowed` says that a signal was discarded.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

@@ -133,9 +133,9 @@ impl Handles {
         Some(removed)
     }
 
-    /// Keeps the unused descriptor `file` open, because closing it would release the guest's record locks. It
-    /// stays open until the guest closes a descriptor of the same regular file. If this table has no such
-    /// descriptor, `file` is closed now.
+    /// Keeps the unused descriptor `file` open, since closing it would release the guest's record locks.
+    /// `file` is closed when the guest closes any descriptor of the same regular file. If this table holds no
+    /// such descriptor, `file` is closed at once.
     pub fn pin(&mut self, file: Arc<OwnedFd>) {
         if self.has_file(file.as_fd()) {
             self.pinned.push(file);

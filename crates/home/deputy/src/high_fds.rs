@@ -9,7 +9,7 @@ use rustix::process::{Resource, getrlimit};
 const FIRST: u64 = 220;
 
 /// Number of descriptor slots for the deputy's internal use when `RLIMIT_NOFILE` is low. Internal descriptors
-/// normally start at `FIRST`; under a low limit, they take the last slots below the limit.
+/// normally start at `FIRST`. If that leaves too few slots, they start this far below the limit.
 const COUNT_MAX: u64 = 24;
 
 /// Moves a descriptor to the high-numbered internal range, close-on-exec. Returns the original on failure.

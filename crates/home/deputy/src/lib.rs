@@ -113,8 +113,9 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that warns home's daemon of signals or epoll events still to be forwarded. The deputy
-    /// increments it before dequeuing them, so that the daemon does not let later events overtake them.
+    /// An eventfd that tells the agent to expect signals or epoll events from this deputy. The deputy
+    /// increments the counter before dequeuing such events. The agent then keeps newer events from reaching
+    /// the guest first.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -129,8 +130,8 @@ pub struct Deputy {
     /// A lock that pauses the deputy's worker threads. Each worker holds it for reading except while blocked
     /// in a system call, so a thread that holds it for writing is the only one running deputy code.
     quiesce_lock: RwLock<()>,
-    /// Whether the process descends from a raw fork that bypassed libc, leaving libc's thread bookkeeping
-    /// incomplete.
+    /// Whether this deputy or an ancestor was forked by a raw system call, bypassing libc. If so, libc's
+    /// records of the process's threads are incomplete.
     raw_forked: bool,
     /// The job's command name and standard error, for messages to the user. Set only in the deputy of the
     /// job's first process.
@@ -139,7 +140,8 @@ pub struct Deputy {
     retained: rerun::initial::RetainedFiles,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
-    /// A directory in which the deputy's own core dump cannot overwrite the guest's.
+    /// The agent's runtime directory. The deputy dumps core there, so that its dump cannot overwrite the
+    /// guest's.
     dump_directory: Arc<PathBuf>,
 }
 
@@ -262,8 +264,9 @@ impl Deputy {
         })
     }
 
-    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. The daemon
-    /// is told when this starts and ends, so that it does not let newer events reach the guest first.
+    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to the agent. Notifies the
+    /// agent before and after. In between, the agent holds back newer events, so that the guest receives all
+    /// events in order.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

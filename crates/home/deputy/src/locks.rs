@@ -38,8 +38,8 @@ impl LockFiles {
     /// Updates the FUSE inode IDs of the guest's record-locked files after a migration. `nodes` holds `(old,
     /// new)` pairs.
     ///
-    /// Removes and returns the descriptors that are left without an ID. The guest no longer reaches those
-    /// files through FUSE: it uses them through the deputy, or not at all.
+    /// Removes and returns the descriptors that get no new ID. The guest now uses those files through the
+    /// deputy instead of FUSE, or no longer uses them.
     pub fn renumber(&mut self, nodes: &[(u64, u64)]) -> Vec<Arc<OwnedFd>> {
         let mut unknown = Vec::new();
         for ((node, access), file) in std::mem::take(&mut self.files) {

@@ -11,8 +11,8 @@ use crate::Deputy;
 /// Maximum time to wait for the lost guest's interrupted calls to return.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The deputy of a job's first process, after its node or home's daemon has failed. The job can be restarted
-/// in this process, which keeps its pid, parent and open files, and blocks all signals.
+/// A job's first deputy, after the node or the agent has failed. The deputy still has its pid, parent and
+/// open files, so the job can be restarted in the same process. All signals are blocked.
 #[derive(Debug)]
 pub struct Loss {
     pub(crate) deputy: Arc<Deputy>,

@@ -33,13 +33,14 @@ const RESERVED_DESCRIPTORS: usize = 64;
 #[derive(Debug, Default)]
 pub struct Mirror {
     guest: BTreeMap<u32, DescriptorTarget>,
-    /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`, keyed by the guest's
-    /// descriptor number. Their own numbers may differ.
+    /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`. The key is the guest's
+    /// descriptor number. The deputy uses the same number if it is free.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
-    /// The guest's descriptor numbers that the deputy has yet to make visible to `lsof`.
+    /// The guest's descriptor numbers that `lsof` does not show yet. To show each file, the deputy must ask
+    /// the agent for an `O_PATH` descriptor.
     missing: BTreeSet<u32>,
-    /// The guest's descriptor number and file that the deputy will next make visible to `lsof`. Set while the
-    /// deputy waits for home's daemon to send an `O_PATH` descriptor of that file.
+    /// The guest's file for which the deputy awaits an `O_PATH` descriptor from the agent. The number is the
+    /// guest's descriptor number. The deputy needs the descriptor so that `lsof` shows the file.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
@@ -75,9 +76,9 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Makes one of the guest's open files visible to `lsof`, then requests the next. `way` is the `O_PATH`
-    /// descriptor that the deputy asked home's daemon for. It is dropped if no longer needed, as when the
-    /// guest has closed the file meanwhile.
+    /// Handles the agent's reply to a request for an `O_PATH` descriptor of a guest's file. The deputy keeps
+    /// the descriptor, `way`, so that `lsof` shows the file. `way` is dropped if no longer needed, as when
+    /// the guest has closed the file meanwhile. The next file is then requested.
     pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)
@@ -113,8 +114,8 @@ impl Mirror {
         shown < most && lock(&deputy.handles).count() + shown + RESERVED_DESCRIPTORS < limit
     }
 
-    /// Moves the files that the deputy holds open for the guest to the descriptor numbers that the guest uses
-    /// for them.
+    /// Renumbers the deputy's descriptors to match the guest's. Tools such as `lsof` then show each file
+    /// under the number that the guest uses.
     fn move_objects(&mut self, deputy: &Deputy) {
         let mut numbers: HashMap<u64, Vec<u32>> = HashMap::new();
         for (&number, &held) in &self.guest {

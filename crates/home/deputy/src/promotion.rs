@@ -1,8 +1,9 @@
-//! Promotion: moving kernel objects that a guest created on its node to home. Recreates pipes, socket pairs,
-//! eventfds and memfds, and equivalents of a guest's timerfds and signalfds.
+//! Moves kernel objects that a guest created on its node to home ("promotion"). This is needed when the guest
+//! passes such an object to a process at home.
 //!
-//! Promotion is needed when a guest passes such an object to a process at home. The number of objects is
-//! bounded by the deputy's descriptor limit, and their contents by the frame size.
+//! The deputy recreates pipes, socket pairs, eventfds and memfds, and creates equivalents of timerfds and
+//! signalfds. The deputy's descriptor limit bounds the number of objects, and the frame size bounds their
+//! contents.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 

@@ -20,8 +20,9 @@ use rustix::event::{PollFlags, Timespec, epoll};
 
 use crate::move_to_high_fd;
 
-/// Maximum number of files watched for one guest. Further files are queried on every poll and get no wakeups;
-/// no realistic program waits on so many descriptors.
+/// Maximum number of files that the deputy watches with epoll for one guest. For further files, the node must
+/// ask on every poll, and their events do not wake the guest. No realistic program waits on so many
+/// descriptors.
 const WATCHED_MAX: usize = 1 << 20;
 
 const EVENTS: usize = 64;
@@ -48,7 +49,8 @@ struct Watched {
 struct Watch {
     /// The poll events on this file that the deputy reports to the node when they occur.
     armed: PollFlags,
-    /// Whether the watch is edge-triggered, reporting every occurrence of every event.
+    /// Whether epoll watches the file in edge-triggered mode. If so, the node is notified each time any poll
+    /// event occurs.
     edge: bool,
 }
 
@@ -90,8 +92,8 @@ impl Readiness {
             .is_some_and(|epoll| !ready_for(epoll, PollFlags::IN).is_empty())
     }
 
-    /// Polls `file` for the guest. With `notify`, the node is notified later when `events` that are not ready
-    /// yet occur. With `edge`, the node is notified of every event on the file from now on.
+    /// Polls `file` for the guest, without blocking. `notify` asks for a message to the node when one of
+    /// `events` becomes ready later. `edge` asks for a message on every future event.
     pub fn poll(
         &self,
         handle: u64,
@@ -134,11 +136,11 @@ impl Readiness {
         self.arm_missing(&mut watched, handle, file, ready)
     }
 
-    /// Makes epoll watch `file` for the events that were not `ready` at its last poll. An event that has
-    /// occurred since then fires at once.
+    /// Makes epoll watch `file` for the events missing from `ready`, the latest poll result. An event that
+    /// has occurred since that poll fires at once.
     ///
-    /// Returns `ready` with a sequence number, for sending to the node. The result is empty if the connection
-    /// is broken or cannot be watched.
+    /// Returns `ready` with a sequence number, for sending to the node. The result is empty if `file` is a
+    /// broken connection or cannot be watched.
     fn arm_missing(
         &self,
         watched: &mut Watched,
@@ -197,8 +199,8 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the deputy sends the node unsolicited poll events for the file `handle`. It does so
-    /// for files that a guest opened, unless home's daemon polls them instead.
+    /// Returns whether the deputy reports poll events on the file `handle` without being asked. This applies
+    /// to files that a guest opened, except those that the agent polls.
     fn is_pushed(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }

@@ -49,11 +49,11 @@ pub(crate) struct Restore {
 }
 
 impl Restore {
-    /// Opens the guest's files and forks a process to test the guest's migration home. Returns the deputy's
+    /// Opens the guest's files and forks a trial process to test migrating home. Returns the deputy's
     /// credentials and a socket to the trial process, or a description of what failed.
     ///
-    /// When ready, the trial process writes its pid to the socket and waits for one byte. It then executes
-    /// the guest's program, and writes an errno if that fails.
+    /// The trial process writes its pid to the socket and waits for one byte. It then executes the guest's
+    /// program, and writes an errno if that fails.
     pub(crate) fn prepare(
         &mut self,
         deputy: &Deputy,
@@ -156,9 +156,10 @@ struct PreparedExec {
     /// All of the deputy's descriptors of files with record locks. Closing or overwriting any of them would
     /// release the locks.
     pinned: Vec<Arc<OwnedFd>>,
-    /// Descriptors to open last when a guest migrates home, because their files have record locks. Moving or
-    /// closing such a descriptor would drop the locks, so each is opened directly at its final number. An
-    /// entry holds that number, the guest's descriptor state and an `O_PATH` descriptor of the file.
+    /// Files with record locks, which are opened last when a guest migrates home. Each must be opened
+    /// directly at its final descriptor number, because closing a temporary descriptor would release the
+    /// locks. An entry holds that number, the guest's descriptor state and an `O_PATH` descriptor of the
+    /// file.
     late: Vec<(RawFd, Inherited, OwnedFd)>,
     program: CString,
     /// A descriptor number above all those needed for the restored program's open and mapped files.
@@ -289,9 +290,9 @@ impl PreparedExec {
         Ok(())
     }
 
-    /// Finds the deputy's existing descriptor for a file on which the guest holds record locks. A guest that
-    /// migrates home reuses this descriptor, since closing it would release the locks. `is_open` means that
-    /// the guest has the file `object` open, not just mapped.
+    /// Finds the deputy's descriptor for the guest's file `object`, if the file has record locks. A guest
+    /// that migrates home must reuse this descriptor, since closing it would release the locks. `is_open` is
+    /// true if `object` is an open descriptor, and false if it is a mapped file.
     fn find_locked(
         &self,
         deputy: &Deputy,
@@ -352,11 +353,11 @@ impl PreparedExec {
         }
     }
 
-    /// Executes the program of a guest that is migrating home, after setting up its descriptors. Returns the
-    /// errno on failure.
+    /// Sets up the descriptors of a guest that is migrating home, and executes its program. Returns the errno
+    /// on failure.
     ///
-    /// Only the child process that tests the migration passes `own`, its socket to home's daemon. That socket
-    /// stays open until the exec.
+    /// A trial process tests this step before the deputy runs it. The trial process passes its socket to the
+    /// agent as `own`, to keep the socket open until the exec. The deputy passes `None`.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);
@@ -410,8 +411,8 @@ impl PreparedExec {
     }
 }
 
-/// Copies `O_NONBLOCK` and `O_APPEND`, which the node tracked while the guest ran there, from `of_guest` to
-/// the open file at home.
+/// Copies `O_NONBLOCK` and `O_APPEND` from the guest's flags, `of_guest`, to `file`. While the guest ran on a
+/// node, changes to these two flags did not reach home.
 fn restore_flags(file: BorrowedFd<'_>, of_guest: u32) -> Result<(), Errno> {
     let nodes = OFlags::NONBLOCK | OFlags::APPEND;
     let flags = (rustix::fs::fcntl_getfl(file)? - nodes) | (OFlags::from_bits_retain(of_guest) & nodes);
@@ -428,7 +429,7 @@ fn access_of(file: &OwnedFd) -> u32 {
     flags & libc::O_ACCMODE as u32
 }
 
-/// Opens the file of an `O_PATH` descriptor.
+/// Reopens the `O_PATH` descriptor `path` with a guest's open `flags`, and seeks to `offset`.
 fn reopen(path: &OwnedFd, flags: u32, offset: i64) -> Result<OwnedFd, Errno> {
     let way = format!("/proc/self/fd/{}", path.as_raw_fd());
     let kept = PRESERVED_FLAGS | (libc::O_DIRECTORY | libc::O_PATH | libc::O_SYNC | libc::O_DSYNC) as u32;

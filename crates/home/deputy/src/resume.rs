@@ -13,8 +13,9 @@ use afield_proto::runtime::RuntimeDir;
 use crate::loss::Loss;
 
 impl Loss {
-    /// Re-executes afield in this deputy, keeping its files open, to restore the job's last periodic
-    /// checkpoint. Returns if there is no checkpoint, or if the user has stopped home's daemon.
+    /// Re-executes afield in this deputy to restore the job's last periodic checkpoint. The guest's files
+    /// stay open across the exec. Returns without restoring if there is no checkpoint, or if the user has
+    /// stopped the agent.
     pub(crate) fn resume_from_checkpoint(&self) {
         let deputy = &self.deputy;
         let runtime = RuntimeDir::at(&**deputy.dump_directory);

@@ -43,7 +43,8 @@ pub struct SignalDescriptor {
 
 /// The `si_code` values of I/O readiness signals: `POLL_IN` to `POLL_HUP`.
 const READY_CODES: std::ops::RangeInclusive<i32> = 1..=6;
-/// Signals whose `si_code` never indicates I/O readiness, even if its value is in `READY_CODES`.
+/// Signals, such as `SIGCHLD`, that define their own `si_code` values. Those values overlap with
+/// `READY_CODES` but do not indicate I/O readiness.
 const NON_IO_SIGNALS: Set = only(libc::SIGCHLD)
     | only(libc::SIGILL)
     | only(libc::SIGFPE)
@@ -114,7 +115,8 @@ impl SignalDescriptor {
         }
     }
 
-    /// Records the guest's descriptor `number` for `file`, to be reported in `si_fd` of `O_ASYNC` signals.
+    /// Records that the guest knows `file` as descriptor `number`. `O_ASYNC` signals must carry this number
+    /// in `si_fd`, not the deputy's.
     pub fn register_async_fd(&self, file: BorrowedFd<'_>, number: i32) {
         lock(&self.guest_fds).insert(file.as_raw_fd(), number);
     }
@@ -135,10 +137,10 @@ impl SignalDescriptor {
         }
     }
 
-    /// Runs `access`, a system call on a terminal, with `SIGTTIN` and `SIGTTOU` unblocked if they are in
-    /// `catch`. The signal mask determines whether the kernel signals, refuses or allows access from the
-    /// background. Meanwhile the unblocked signals go to a handler instead of the `signalfd`, so that they
-    /// interrupt the call.
+    /// Runs `access`, a system call on a terminal, under the guest's job-control signal mask. `catch` says
+    /// which of `SIGTTIN` and `SIGTTOU` to unblock. The mask determines whether a background process is
+    /// signalled, refused or allowed access. The unblocked signals go to a handler instead of the `signalfd`,
+    /// so that they interrupt the call.
     pub fn with_job_control<T>(&self, catch: Set, access: impl FnOnce() -> T) -> T {
         let catch = catch & BACKGROUND;
         if catch == 0 {
@@ -152,9 +154,9 @@ impl SignalDescriptor {
         result
     }
 
-    /// Updates the counts of threads that have `SIGTTIN` and `SIGTTOU` unblocked. `catch` selects the
-    /// signals, and `change` increments or decrements a count. While a signal's count is non-zero, the signal
-    /// goes to a handler instead of the `signalfd`.
+    /// Updates the counts of threads that have `SIGTTIN` or `SIGTTOU` unblocked. Applies `change` to the
+    /// count of each signal in `catch`. While a signal's count is non-zero, the signal goes to a handler
+    /// instead of the `signalfd`.
     fn count_users(&self, catch: Set, change: impl Fn(&mut u32)) {
         let mut users = lock(&self.job_control);
         let mut caught = 0;
@@ -180,7 +182,8 @@ impl SignalDescriptor {
     }
 }
 
-/// The guest's dispositions of the signals whose disposition affects home's kernel.
+/// The guest's signal dispositions, as far as home's kernel needs them. For example, ignoring `SIGCHLD`
+/// changes how the kernel reaps the deputy's children.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct Dispositions {
     /// The signals that the guest ignores.
@@ -215,7 +218,8 @@ impl Dispositions {
             .map_err(|error| error.raw_os_error().unwrap_or(libc::EINVAL))
     }
 
-    /// Sets whether `signal` is ignored. `kept` holds the `SA_*` flags that affect home's kernel.
+    /// Sets the deputy's disposition of `signal` to `SIG_IGN` or `SIG_DFL`, on the guest's behalf. `kept`
+    /// holds the guest's `SA_*` flags that matter to home's kernel, such as `SA_NOCLDSTOP`.
     pub fn set_ignored(&mut self, signal: i32, ignore: bool, kept: i32) -> std::io::Result<()> {
         if signal == libc::SIGCHLD {
             self.sigchld_flags = kept;

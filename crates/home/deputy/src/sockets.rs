@@ -381,8 +381,9 @@ impl SendState {
 }
 
 impl ReceiveState {
-    /// Receives as many of the socket messages that the guest asked for as possible. `additional` holds
-    /// `MSG_*` flags to add to the guest's. `Step::Done` carries the errno to report if nothing was received.
+    /// Continues a guest's socket receive, reading as many of the requested messages as possible.
+    /// `additional` holds extra `MSG_*` flags. The errno in `Step::Done` is reported only if no message was
+    /// received.
     fn advance(
         &mut self,
         operation: &Operation,

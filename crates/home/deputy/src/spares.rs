@@ -100,8 +100,8 @@ struct IdleSpare {
     spares: HashMap<u32, OwnedFd>,
 }
 
-/// Forks a deputy for a future child of the guest. It closes all inherited descriptors except its two sockets
-/// and the one of `/proc`.
+/// Forks a deputy for a future child of the guest. The new deputy closes all descriptors except three:
+/// `/proc`, a socket to the agent, and a socket to the parent deputy.
 fn fork_spare() -> Result<SpareFork, i32> {
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
@@ -213,8 +213,8 @@ impl IdleSpare {
         Ok(false)
     }
 
-    /// Pre-forks a child of this deputy, which is itself pre-forked and still idle. The child will be needed
-    /// if this deputy's future guest forks. Its pid goes to home's daemon in reply to request `id`.
+    /// Makes this idle pre-forked deputy pre-fork a child of its own. The child will be needed if this
+    /// deputy's future guest forks. Answers the agent's request `id` with the child's pid.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {

@@ -82,9 +82,9 @@ impl Terminal {
         })
     }
 
-    /// Enables canonical mode and echo in the terminal settings that afield restores after a failure. Used
-    /// when a running program migrates to a node. The program may already have changed the settings, so the
-    /// originals are unknown.
+    /// Enables canonical mode and echo in these saved terminal settings. afield restores the saved settings
+    /// after a failure. A program that migrates from home may already have changed the terminal, so the
+    /// original settings must be guessed.
     pub fn with_canonical_mode(mut self) -> Self {
         let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
         let input = libc::ICRNL | libc::IXON;

@@ -38,8 +38,8 @@ impl Deputy {
         Some(left).filter(|left| !left.is_zero())
     }
 
-    /// Prints a message to standard error if this is the job's first process and standard error is open or
-    /// was closed only just now.
+    /// Prints a message to the job's standard error. Only the deputy of the job's first process prints
+    /// anything. Printing still works briefly after the guest has closed standard error.
     pub(crate) fn print_to_user(&self, text: &str) {
         let Some(stderr) = self.stderr() else {
             return;
@@ -52,8 +52,9 @@ impl Deputy {
         }
     }
 
-    /// Prints a message about a node's outage to the job's standard error. Does nothing if that is the job's
-    /// terminal, which gets the message separately, or if the write would block.
+    /// Prints a message about a node's outage to the job's standard error. Does nothing if the write would
+    /// block. Also does nothing if standard error is a terminal and the job has a controlling terminal, which
+    /// gets the message separately.
     pub(crate) fn print_outage(&self, text: &str) {
         let stderr = self.stderr().and_then(|stderr| lock(&self.handles).get(stderr));
         // Blocking on a full pipe would keep the job from leaving its node.

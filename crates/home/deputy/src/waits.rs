@@ -29,7 +29,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_millis(100);
 
 const EINTR: i64 = -(libc::EINTR as i64);
 
-/// The deputy's children that are deputies themselves.
+/// Tracks a deputy's child deputies, which serve the children of its guest.
 #[derive(Debug, Default)]
 pub struct Children {
     table: Mutex<ChildTable>,
@@ -40,8 +40,8 @@ pub struct Children {
 struct ChildTable {
     /// Children not yet reaped, with their resource usage once they are about to exit.
     usages: HashMap<u32, Option<Usage>>,
-    /// Child deputies to hide from the guest's `wait`, such as those of cancelled forks. A pid stays here
-    /// after it is reaped, because a thread consults this set only after its `wait` has returned.
+    /// Child deputies to hide from the guest's `wait`, such as those of cancelled forks. Reaped children stay
+    /// in the set, because the deputy checks a pid only after its own `wait` has returned that pid.
     hidden: HashSet<u32>,
     /// For each unreaped child, the `si_code` of its last `SIGCHLD` and whether the deputy synthesized that
     /// signal.
@@ -59,9 +59,9 @@ impl Children {
         known.usages.insert(pid, None);
     }
 
-    /// Records a `SIGCHLD` from home's kernel, and returns whether to forward it to the guest. The result is
-    /// `false` if the deputy has already sent a [synthesized copy](Self::should_synthesize). Other signals
-    /// are always forwarded.
+    /// Returns whether to forward a signal from home's kernel to the guest. A `SIGCHLD` is recorded, and is
+    /// not forwarded if the deputy has already sent a [synthesized copy](Self::should_synthesize). Other
+    /// signals are always forwarded.
     pub fn record_signal(&self, info: &[u8; INFO_BYTES]) -> bool {
         let Some((pid, code)) = parse_sigchld(info) else {
             return true;
@@ -207,7 +207,8 @@ enum WaitOutcome {
     Result(i64),
     /// The wait call reaped a child. Holds the call's return value and the child's pid.
     Ended(i64, u32),
-    /// The wait call returned a child of the deputy that the guest's program does not know about.
+    /// The wait call reported a child that must stay hidden from the guest. A cancelled fork leaves such a
+    /// child.
     Hidden,
 }
 

@@ -1,10 +1,11 @@
-//! The identity and epoch of this home.
+//! Identifies home and each run of its agent to nodes.
 //!
-//! Each agent is an incarnation of its home, with a higher epoch than all its predecessors. A node that sees
-//! a new epoch terminates whatever older ones left behind. A home is identified by an agent's runtime
-//! directory during one boot. After a reboot the next agent is a different home, and the old guests end with
-//! their link. The epoch therefore need not be synced to disk before use: a machine crash cannot revive an
-//! old one.
+//! Each start of the agent increments a counter, the epoch. When a node sees a higher epoch, it terminates
+//! whatever earlier agents left behind.
+//!
+//! Home has a random id, which is valid for one runtime directory until the next reboot. After a reboot,
+//! nodes see a different home, and the old guests end with their connection. A machine crash therefore cannot
+//! cause an id and epoch to be reused, so the epoch need not be synced to disk.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -31,8 +32,9 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// Assigns this run of home's daemon its epoch number. The number is higher than that of every earlier
-    /// daemon in the same runtime `directory` since boot, so nodes can recognize a restart.
+    /// Increments the count of agent starts (the epoch), and assigns the result to this agent. Nodes
+    /// recognize a restarted agent by its higher epoch. The count is stored in the runtime `directory`, and
+    /// lasts until the next reboot.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
         // A process keeps its first incarnation.
@@ -52,8 +54,9 @@ impl Incarnation {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// Increments the count of daemon starts (the epoch) stored in `directory`. If the stored count is
-    /// unusable or has a boot id other than `boot`, counting restarts at 1 and home gets a new random id.
+    /// Increments the count of agent starts (the epoch) stored in `directory`. `boot` is the kernel's current
+    /// boot id. After a reboot, or if the stored count is unusable, counting restarts at 1 and home gets a
+    /// new random id.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();

@@ -42,8 +42,8 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connect timeout for a reconnect. It is shorter because further attempts follow.
 const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Time for which every attempt to reconnect must be refused before home considers a node gone. A single
-/// refusal proves nothing, since a tunnel or proxy in front of a running node may be restarting.
+/// How long a node may keep refusing reconnections before home considers it gone. A single refusal proves
+/// nothing, since a tunnel or proxy in front of a running node may be restarting.
 const REFUSED_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Timeout for mutual authentication.
@@ -249,8 +249,9 @@ impl Dialer {
         Ok((stream, peer))
     }
 
-    /// Opens a new connection to the node to resume `session`. `refused_since` is the time at which the
-    /// current run of `ECONNREFUSED` failures began. If the run lasts too long, the node is considered gone.
+    /// Opens a new connection to the node to resume `session`. `refused_since` records when consecutive
+    /// attempts began failing with `ECONNREFUSED`. If the refusals last too long, the node is considered
+    /// gone.
     fn reconnect(
         &self,
         session: SessionId,
@@ -389,8 +390,8 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
 }
 
 /// Redeems a node's invitation, so that the node authorizes home's key. Home sends the invitation's secret,
-/// with `remark` as a label for the key. Tries the invitation's addresses in turn, and returns the first at
-/// which the node answered.
+/// with `remark` as a label for the key. An invitation can list several addresses; this tries them in turn
+/// and returns the one that worked.
 pub fn redeem(
     invitation: &Invitation,
     name: &str,
@@ -456,12 +457,11 @@ pub struct EmbeddedLink {
     pub fd_channel: FdChannel,
 }
 
-/// Creates the socket pair that connects home's daemon to a node process on the same machine. The first two
-/// bytes sent to the node each carry a descriptor: a memfd to share, and a socket for passing further
-/// descriptors.
+/// Creates the socket pair between the agent and a node on the same machine.
 ///
-/// If the memfd cannot be created, all data goes through the socket pair. That happens under an
-/// `RLIMIT_FSIZE` that the daemon cannot raise.
+/// Also sends the node two descriptors, each attached to one byte: a memfd to share, then a socket for
+/// passing further descriptors. Creating the memfd fails under an `RLIMIT_FSIZE` that the agent cannot raise.
+/// All data then goes through the socket pair.
 pub fn embedded_link() -> io::Result<EmbeddedLink> {
     let (ours, theirs) = UnixStream::pair()?;
     let area = match Area::create() {

@@ -1,4 +1,5 @@
-//! Parses home's mount table and determines which file systems a node must present separately.
+//! Parses home's mount table and lists its file systems and mount points. Nodes use the list to show guests
+//! each file system as a separate device.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -186,15 +187,16 @@ impl MountSnapshot {
         &self.systems.names
     }
 
-    /// Returns the device numbers of the file systems that guests see as separate devices. The node supports
-    /// only `count` of them, so these are the first `count` announced to it, in order.
+    /// Returns the device numbers of the first `count` file systems announced to the node. `count` is how
+    /// many file systems the node can show to guests as separate devices.
     pub fn separate_devices(&self, count: u32) -> Vec<u64> {
         let devices = self.systems.devices.iter();
         devices.take(count as usize).copied().collect()
     }
 }
 
-/// Maps the last component of each mount point to whether accessing it may block indefinitely.
+/// The last path components of home's mount points. The value is true if a mount with that name may block
+/// indefinitely, as NFS or FUSE can.
 pub type MountNames = HashMap<Box<[u8]>, bool>;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -220,7 +222,7 @@ fn device(mount: &Mount<'_>) -> Option<u64> {
 
 impl FileSystems {
     /// Builds the list of home's file systems from the text of `mountinfo`. `before` holds the device numbers
-    /// of the previous list, which keep their positions.
+    /// from the previous list. A file system that is still mounted keeps its index.
     fn of(list: &[u8], before: &[u64], device: impl Fn(&Mount<'_>) -> Option<u64>) -> Self {
         let mounts: Vec<_> = parse(list).collect();
         let mut children: HashMap<u32, Vec<&Mount<'_>>> = HashMap::new();

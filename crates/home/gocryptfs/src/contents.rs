@@ -69,7 +69,8 @@ fn context(id: &FileId, number: u64) -> [u8; 24] {
 pub struct Plaintext<'a> {
     /// The ciphers of the directory tree that contains the file.
     pub cipher: &'a Cipher,
-    /// The encrypted file, which must be readable even if it is only written to.
+    /// The encrypted file. It must be open for reading even for writes, because changing part of a block
+    /// requires reading the block.
     pub storage: &'a dyn Storage,
 }
 
@@ -123,7 +124,7 @@ impl Plaintext<'_> {
         self.store(&stored, block_offset(first))
     }
 
-    /// Shortens the plaintext, or extends it with a hole.
+    /// Sets the plaintext size to `new`, like `ftruncate`. Growing the file creates a hole.
     pub fn set_size(&self, new: u64) -> Result<()> {
         if new == 0 {
             return self.storage.set_size(0);
@@ -146,8 +147,10 @@ impl Plaintext<'_> {
         self.storage.set_size(block_offset(last) + stored.len() as u64)
     }
 
-    /// Writes whole encrypted blocks. The part that extends the file goes first and is undone on failure, so
-    /// that a full disk does not leave the former last block half overwritten.
+    /// Writes whole encrypted blocks at `offset`.
+    ///
+    /// The bytes beyond the end of the file are written first, and are removed again if that write fails. A
+    /// full disk therefore cannot leave an existing block half overwritten.
     fn store(&self, blocks: &[u8], offset: u64) -> Result<()> {
         let end = self.storage.size()?;
         let (inside, beyond) = blocks.split_at(end.saturating_sub(offset).min(blocks.len() as u64) as usize);

@@ -64,7 +64,8 @@ fn read_all(file: &Plaintext<'_>) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Returns a seeded generator of numbers below its argument.
+/// Returns a pseudorandom number generator seeded with `state`. Calling the generator with `n` yields a
+/// number in `0..n`.
 fn generator(mut state: u64) -> impl FnMut(u64) -> u64 {
     move |bound| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -14,10 +14,11 @@ use afield_link::secure::{Fingerprint, Identity};
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// The distributed locks that this home keeps until another home wants them.
+/// The distributed locks cached at this home. A cached lock stays acquired until another home wants it, and
+/// is managed by its own thread.
 ///
-/// Maps each lock's local name to a count of client requests. The lock's thread checks the count before
-/// exiting, to notice a request that has just arrived.
+/// Maps each lock's local name to a request counter. The thread does not exit if the counter has changed,
+/// because a new client then relies on the thread.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 
@@ -29,11 +30,12 @@ struct Authority {
 }
 
 impl CachedLocks {
-    /// Starts the thread that caches a distributed lock, unless it is already running. The thread acquires
-    /// the lock from nodes, and keeps it for local programs until another home wants it.
+    /// Starts the thread that caches a distributed lock, unless that thread is already running. The thread
+    /// acquires the lock from the nodes that act as lock servers. It then keeps the lock for local programs
+    /// until another home wants it.
     ///
     /// `line` is the request from [`afield_client::TokenLock`]: `travel HERE name=THERE
-    /// nodes=ADDRESS/KEY,...`. `HERE` is the lock's name at home, and `THERE` its name on the nodes.
+    /// nodes=ADDRESS/KEY,...`. `HERE` is the lock's name at home, and `THERE` is its name on the nodes.
     pub fn start_caching(&self, line: Line<'_>, runtime: PathBuf, identity: Identity) -> Result<(), String> {
         let here = line.name().map_err(|error| error.to_string())?.into_owned();
         let there = line.value("name").unwrap_or_default().into_owned();

@@ -38,13 +38,14 @@ use super::client::{Client, Role};
 use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
 
-/// Number of messages that home relays before a mailbox switches to direct node-to-node delivery. If home has
-/// to resume relaying, the threshold doubles. The raised threshold is ignored after the sender or receiver
-/// has migrated.
+/// Number of messages that home relays before a mailbox first switches to direct node-to-node delivery.
+///
+/// If home has to resume relaying, the next switch waits until the total of relayed messages has doubled.
+/// That backoff is skipped if the sender or receiver has migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Timeout for a step in switching a mailbox to direct node-to-node delivery. It applies to two steps
-/// separately: waiting until no message is in flight, and waiting for the receiver's node to confirm.
+/// Timeout for a step in switching a mailbox to direct node-to-node delivery. Home first waits until no
+/// message is in flight, then for the receiver's node to confirm. Each wait may last this long.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of barrier messages queued for one node. Nodes send each other barriers through home, so
@@ -57,9 +58,11 @@ const MARKS_MAX: usize = 4096;
 pub struct CircuitMessage {
     /// The ID of home's session with the node that sent this report.
     pub session: u64,
-    /// The ID of the connection that this report concerns. Depending on `event`, this is a node-to-node
-    /// connection or a guest's mailbox connection. Mailbox connections are numbered in pairs: `2 * n` for the
-    /// sender and `2 * n + 1` for the receiver, where `n` is their `Circuit`'s number.
+    /// The ID of the connection on which the node is reporting. Depending on `event`, this is a node-to-node
+    /// connection or a guest's connection to a mailbox.
+    ///
+    /// For the `Circuit` with number `n`, the sending guest's connection has ID `2 * n` and the receiving
+    /// guest's has `2 * n + 1`.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -96,9 +99,10 @@ type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
-    /// Number of barriers waiting to be sent to this node, at most `MARKS_MAX`. Barriers keep direct
-    /// node-to-node messages from overtaking traffic through home. The queue's other messages need no limit,
-    /// since there are only a few per mailbox.
+    /// Number of barrier messages queued for this node, at most `MARKS_MAX`. Barriers keep direct
+    /// node-to-node messages from overtaking traffic through home.
+    ///
+    /// Other queued messages need no limit, since there are only a few per mailbox.
     marks: Arc<AtomicUsize>,
 }
 
@@ -134,8 +138,9 @@ enum Stage {
     /// Home has asked the sending guest's node to take over that guest's connection to the mailbox. The node
     /// has not confirmed yet.
     Beginning,
-    /// The sender's node has taken over the sender's mailbox connection. Home hands over the receiver's
-    /// connection next, once no message is in flight. Holds the time at which this stage began.
+    /// The sender is ready for direct node-to-node delivery, but the receiver is not yet. The sender's node
+    /// has been serving its mailbox connection since the given time. Once no message is in flight, home asks
+    /// the receiver's node to do the same.
     Front(Instant),
     /// Home has asked the receiver's node to take over the receiver's mailbox connection. The node has not
     /// confirmed yet. Holds the time of the request.
@@ -203,9 +208,11 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Forwards the barrier `mark` from another node to the node of `session`. The receiving node holds later
-    /// node-to-node messages until the barrier arrives. If too many barriers are queued, this one is dropped
-    /// and the held messages are lost.
+    /// Forwards barrier number `mark` from another node to the node of `session`.
+    ///
+    /// Barriers keep direct node-to-node messages from overtaking traffic through home: the receiving node
+    /// delays those messages until the barrier arrives. If too many barriers are queued, this one is dropped
+    /// and the delayed messages are lost.
     fn mark(&self, session: &Weak<dyn Session>, way: u64, mark: u64) {
         self.with_send_queue(session, |orders| {
             let waiting = Arc::clone(&orders.marks);
@@ -367,8 +374,8 @@ impl Service {
         Some(())
     }
 
-    /// Asks a guest's node to take over the guest's connection to a mailbox. `index` is 0 for the sending
-    /// guest and 1 for the receiving guest.
+    /// Asks a node to serve a guest's mailbox connection, so that messages can bypass home. `index` is 0 for
+    /// the sending guest and 1 for the receiving guest.
     fn lend_endpoint(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {

@@ -67,8 +67,8 @@ pub(super) struct Client {
     pub mailbox: Option<Arc<str>>,
     /// Number of mailbox messages that home has relayed from or to this client.
     pub messages: u64,
-    /// Number of messages after which home lets the nodes deliver this client's mailbox messages directly,
-    /// bypassing home.
+    /// The threshold for switching this client's mailbox to direct node-to-node delivery. Home attempts the
+    /// switch when `messages` reaches this value.
     pub messages_min: u64,
     /// Home's session with the node that most recently took over this client's connection to a mailbox.
     pub lent_to: Option<Weak<dyn Session>>,
@@ -132,8 +132,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this client has migrated since a node last served its mailbox connection. `session`
-    /// belongs to the node on which the client runs now.
+    /// Returns true if this client has migrated since it last used direct node-to-node delivery. `session`
+    /// identifies the client's current node.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -230,8 +230,8 @@ impl Client {
         }
     }
 
-    /// If a mailbox receiver disconnected after reading a message, returns the `done` request that
-    /// acknowledges the message on its behalf.
+    /// Returns a `done` request that acknowledges a disconnected receiver's last mailbox message. Returns
+    /// `None` unless the receiver has read a message that is still unacknowledged.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .unacknowledged
@@ -321,9 +321,10 @@ impl Client {
         }
     }
 
-    /// Returns whether the client disconnected with unread data. On a close, the kernel signals the hangup,
-    /// sets `ECONNRESET` and drops the data, in that order. So this checks for the data first and for the
-    /// error second.
+    /// Returns whether the client disconnected with unread data.
+    ///
+    /// When the client closes its socket, the kernel signals the hangup, then sets `ECONNRESET`, then drops
+    /// the data. Checking for the data first and the error second therefore finds at least one of them.
     fn has_left_unread(&self) -> bool {
         has_unread(self.socket.as_fd()) || sockopt::socket_error(&self.socket) == Ok(Err(Errno::CONNRESET))
     }
@@ -384,8 +385,9 @@ mod tests {
         assert_eq!(buffer[..count], [2]);
     }
 
-    /// If a receiver disconnects without reading a mailbox message, the message stays available to other
-    /// receivers, however early home notices the disconnect.
+    /// A mailbox message stays unacknowledged if its receiver disconnects without reading it. Other receivers
+    /// can then get the message. This must hold even if home sees the hangup while `close` is still in
+    /// progress.
     #[test]
     fn unread_messages_are_not_acknowledged_on_exit() {
         let mut buffer = [0; 8];

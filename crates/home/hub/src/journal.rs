@@ -15,9 +15,10 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Number of queued reports from one node at which home drops its read receipts. Read receipts for mailbox
-/// messages are only logged, and the limit keeps one node from crowding out others. Reports that control
-/// direct node-to-node delivery have the higher limit `MESSAGES_MAX`.
+/// Per-node queue length at which home drops further read receipts for mailbox messages. Receipts are only
+/// logged, and the limit keeps one node from crowding out others.
+///
+/// A node's other reports control direct node-to-node delivery, and have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 

@@ -50,8 +50,9 @@ use tokens::Tokens;
 /// Name of the main coordination socket in the agent's runtime directory.
 const SOCKET: &str = "hub.sock";
 
-/// Name of the file that exists while home's daemon may have granted locks. Finding it at startup means that
-/// the previous daemon was killed.
+/// Name of the file that reveals an unclean exit of the agent. The agent creates the file at startup and
+/// removes it on exit. A leftover file means that programs may still hold locks granted by the previous
+/// agent.
 const MARKER_FILE: &str = "hub.open";
 
 /// Maximum number of concurrent connections to home's lock and message service.
@@ -383,9 +384,11 @@ impl Service {
         }
     }
 
-    /// Performs the I/O needed for a client's lock or mailbox request `line`. Examples are reserving fencing
-    /// tokens on disk and creating a mailbox's sockets. Returns the reply, or `None` if the request must
-    /// still go to the lock and mailbox state machine.
+    /// Performs any I/O that a client's lock or mailbox request `line` needs. Examples are reserving fencing
+    /// tokens on disk and creating a mailbox's sockets.
+    ///
+    /// Returns the reply if this completes or fails the request. On `None`, the caller must pass the request
+    /// to the state machine in `self.hub`.
     fn prepare(&mut self, now: Now, line: &str) -> Option<String> {
         let least = match line.split(' ').next() {
             Some("lock") if self.hub.wants_tokens() && self.closed_until.is_none() => 0,

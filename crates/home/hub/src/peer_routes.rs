@@ -86,9 +86,11 @@ impl PeerRoutes {
         None
     }
 
-    /// Looks up the node-to-node connection `number` on behalf of one of its ends, `session`. Returns the
-    /// connection, both nodes' names, and the session of the opposite end. Returns `None` if `session` is not
-    /// one of the ends.
+    /// Looks up the node-to-node connection with ID `number`. Returns the connection, both nodes' names, and
+    /// home's session with the peer node.
+    ///
+    /// `session` identifies the node whose peer is wanted. Returns `None` if that node is not an end of the
+    /// connection.
     fn find(
         &mut self,
         number: u64,

@@ -1,8 +1,8 @@
 //! Gives a job its own `/tmp`: `--private-tmp`.
 //!
-//! The layer substitutes a new directory, and removes it when the job's last session ends. Names, attributes,
-//! locks and sockets are at home, so they work across nodes like any others. The files are marked as private,
-//! which lets the job's node keep their data.
+//! This layer redirects `/tmp` to a new directory at home, which is removed when the job's last session with
+//! a node ends. Names, attributes, locks and sockets are stored at home, so they work across nodes as usual.
+//! File data may stay on the node, because the files are marked as private to the job.
 
 use std::borrow::Cow;
 use std::ffi::{CString, OsStr};
@@ -26,7 +26,8 @@ static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Removes the private temporary files of all jobs. Call before exiting, when sessions may not have been dropped.
+/// Removes the private `/tmp` directories of all jobs. The agent must call this before exiting, because the
+/// destructors that normally remove them may not run.
 pub fn remove_private_files() {
     remove_stores(|_| true);
 }
@@ -48,7 +49,8 @@ pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
 #[derive(Debug)]
 struct Private {
     stored: File,
-    /// Home's real `/tmp`, if this file is the root of the job's private `/tmp`; otherwise `None`.
+    /// Home's real `/tmp`, which the job's private `/tmp` hides. Set only for the private `/tmp` directory
+    /// itself, not for the files in it.
     covered: Option<File>,
 }
 
@@ -64,8 +66,8 @@ impl Object for Private {
     }
 }
 
-/// Propagates membership in the job's private `/tmp` from `directory` to its child `stored`. Outside the
-/// private `/tmp`, returns `stored` unchanged.
+/// Marks `stored` as belonging to the job's private `/tmp` if its parent `directory` does. Otherwise returns
+/// `stored` unchanged.
 fn inherit(directory: &File, stored: File) -> File {
     match directory.is_private() {
         true => Arc::new(Private {
@@ -88,8 +90,8 @@ fn same_side(one: &File, other: &File) -> Result<()> {
 #[derive(Debug)]
 struct Redirect {
     settings: PrivateTmp,
-    /// The directory that the job sees as `/tmp`. It has the mode of `/tmp`, and its parent keeps other users
-    /// out.
+    /// The directory that the job sees as `/tmp`. Like `/tmp`, it is world-writable, but other users cannot
+    /// access its parent directory.
     root: File,
     root_path: PathBuf,
     /// An `flock` on the directory that contains the job's private `/tmp`. It keeps other afield daemons from
@@ -320,8 +322,8 @@ impl Layer for Redirect {
     }
 }
 
-/// Reports a file as fully allocated. Its data may be on the node, and `tar --sparse` would take a file without
-/// blocks to be all zeros.
+/// Raises the block count in `stat` so that the file does not look sparse. A file whose data is stored only
+/// on the node has no blocks at home, so `tar --sparse` would treat it as all zeros.
 fn without_holes(mut stat: Statx) -> Statx {
     stat.stx_blocks = stat.stx_blocks.max(stat.stx_size.div_ceil(512));
     stat

@@ -1,7 +1,9 @@
-//! Refuses changes outside the writable paths: `--read-only`, hidden files, and a restricted node's grant.
+//! The file-system layer that refuses changes outside a job's writable paths. It enforces `--read-only`,
+//! protects hidden files, and limits a restricted node to the paths that it may write.
 //!
-//! Rules apply to paths, so no request may carry a file from one rule to another. A hard link needs write
-//! access at both ends, and a directory that contains a protected path cannot be renamed or replaced.
+//! Rules apply to paths, so a job must not evade them by giving a file a new path. A hard link needs write
+//! access to both the old and the new path. A directory that contains a protected path cannot be renamed or
+//! replaced.
 
 use std::borrow::Cow;
 use std::ffi::CStr;
@@ -39,9 +41,9 @@ fn is_directory(stat: &Statx) -> bool {
 }
 
 impl ReadOnly {
-    /// Makes a file's read-only hard links count as a separate inode. It does so by changing the mount ID in
-    /// `stat`. Otherwise, the first name looked up would decide whether the file is writable through all of
-    /// its names.
+    /// Changes the mount ID in `stat` if `path` is a read-only hard link. The file's read-only and writable
+    /// names then count as two inodes. Otherwise, the first name looked up would decide whether all of them
+    /// are writable.
     fn separate(&self, mut stat: Statx, path: impl FnOnce() -> Result<PathBuf>) -> Result<Statx> {
         if stat.stx_nlink > 1 && !is_directory(&stat) && self.guard.access(&path()?) < Access::Write {
             stat.stx_mnt_id |= SEPARATE_MOUNT;

@@ -19,7 +19,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Converts the name of a directory entry into a path component.
+/// Converts a file name from `CStr` to `OsStr`.
 pub(crate) fn component(name: &CStr) -> &OsStr {
     OsStr::from_bytes(name.to_bytes())
 }
@@ -40,7 +40,8 @@ impl<T: Located> Location<T> {
 }
 
 impl<T: Located> Drop for Location<T> {
-    /// Releases the ancestors in a loop, because recursion could overflow the stack in a deep tree.
+    /// Drops the chain of parent directories iteratively. A recursive drop could overflow the stack in a deep
+    /// tree.
     fn drop(&mut self) {
         let mut next = lock(&self.0).take();
         while let Some(parent) = next.and_then(|(parent, _)| Arc::into_inner(parent)) {
@@ -106,8 +107,10 @@ impl<T: Located> Table<T> {
         new
     }
 
-    /// Records that `file` is now reached as `name` in `parent`. Fails with `ESTALE` if `file` would become
-    /// its own ancestor. That can happen when renames at home have made the recorded parents stale.
+    /// Sets the recorded parent directory and name of `file`.
+    ///
+    /// Fails with `ESTALE` if `file` would become its own ancestor. That can happen when renames at home have
+    /// made the recorded parents stale.
     pub fn locate(&self, file: &Arc<T>, parent: &Arc<T>, name: &CStr) -> Result<()> {
         let _serialized = lock(&self.0);
         if parent.ancestors().any(|ancestor| Arc::ptr_eq(&ancestor, file)) {

@@ -74,8 +74,8 @@ pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     Ok(processes)
 }
 
-/// Queries the `known` nodes, followed by every other node that one of the user's agents is using. An agent
-/// must be running unless `known` is empty.
+/// Returns the state of the `known` nodes and of all other nodes in use. All of the user's agents are asked,
+/// and the `known` nodes come first. Fails if no agent is running, unless `known` is empty.
 pub fn nodes(
     runtime: &RuntimeDir,
     mut known: Vec<(Place, String)>,

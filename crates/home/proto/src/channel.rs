@@ -315,8 +315,7 @@ impl Outgoing {
         self.held = true;
     }
 
-    /// Resumes sending on a suspended channel. The given frame is sent before those that were queued
-    /// meanwhile.
+    /// Sends a frame ahead of all queued frames, and ends the pause begun by `hold`.
     pub fn send_first(
         &mut self,
         socket: BorrowedFd<'_>,

@@ -70,8 +70,9 @@ pub struct NewDeputy {
     pub pid: u32,
     /// The process's descriptors, as a serialized `Inventory` (defined in `afield-deputy`).
     pub inventory: Vec<u8>,
-    /// Addresses and values of the words in the guest's memory that may be the owner field of a mutex or
-    /// other lock. They may need patching if the restored threads get new IDs.
+    /// The suspected owner fields of locks in the guest's memory, as addresses and thread IDs. A mutex, for
+    /// example, stores its owner's thread ID. If the restored thread gets a new ID, that field may need
+    /// patching.
     pub lock_owners: Vec<(u64, u32)>,
 }
 
@@ -128,7 +129,8 @@ pub fn now_us() -> u64 {
         .map_or(0, |time| time.as_micros() as u64)
 }
 
-/// Returns the path of the file that exists while the job of process `pid` can resume from a checkpoint.
+/// Returns the path of the file that describes how to resume job `pid`. The file exists only while the job
+/// can be resumed from a checkpoint.
 pub fn resume_file(runtime: &RuntimeDir, pid: u32) -> PathBuf {
     let start = afield_home_sys::proc::start_time(pid).unwrap_or_default();
     runtime.path().join(format!("resume.{pid}.{start}"))

@@ -183,10 +183,11 @@ pub fn devices(
     }
 }
 
-/// Queues a job with home's daemon, which must be running, and blocks until the job may start or is removed
-/// or refused. Calls `waits` whenever the job's position or the queue's length changes.
+/// Queues a job, and blocks until it may start or is removed or refused. Calls `waits` whenever the job's
+/// position or the queue's length changes. Requires a running agent.
 ///
-/// The caller must then run the job in its own process, not in a child.
+/// The queue identifies the job by the caller's pid, so the job must run in the calling process, not in a
+/// child.
 pub fn await_turn(
     runtime: &RuntimeDir,
     queue_request: QueueRequest,
@@ -339,8 +340,8 @@ pub fn measure(
     }
 }
 
-/// Migrates a process to a node or to home, reporting progress to `watcher`. If the caller exits first, the
-/// process stays where it is.
+/// Migrates a process to a node or to home, reporting progress to `watcher`. The migration is cancelled if
+/// the caller exits before it completes.
 pub fn move_to(
     runtime: &RuntimeDir,
     pid: u32,

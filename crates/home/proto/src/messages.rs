@@ -82,8 +82,9 @@ pub enum Request {
         nodes: Vec<(Place, String)>,
         /// The job's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
-        /// The job's sandbox at home, needed if the job uses untrusted nodes. Holds the access rules and a
-        /// directory. Home's daemon creates a socket there for the sandboxed processes.
+        /// The sandbox for the job's processes at home, needed if the job uses untrusted nodes. The first
+        /// field holds the access rules. The second is the directory for the socket through which the
+        /// sandboxed processes reach the agent.
         jail: Option<(Box<View>, std::path::PathBuf)>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
@@ -157,7 +158,8 @@ pub struct RunRequest {
     pub place: Place,
     /// The node's name as given by the user.
     pub place_name: String,
-    /// Whether the user chose the node for this job explicitly, rather than as a default.
+    /// True if the job's node was selected explicitly, for example with `--on` or `--queue`. False if the job
+    /// uses the default node.
     pub is_named: bool,
     /// Number of nodes to choose from, if `place` is a shell command. Such a command can provide several
     /// nodes, and the job may run on any of them.
@@ -180,14 +182,14 @@ pub struct RunRequest {
     /// Whether the client can restart the job as the child of a supervisor process. Migrating a job home
     /// requires ptrace, which some systems allow only to a process's ancestors.
     pub may_have_parent: bool,
-    /// The job's supervisor, if it is the job's parent process. As the parent, it may trace the job in order
-    /// to migrate it home.
+    /// The afield process that supervises the job as its parent, if any. Migrating the job home requires
+    /// ptrace, which some systems allow only to ancestors.
     ///
-    /// If set, the client follows this request with an empty frame that carries a socket. On that socket,
-    /// home's daemon tells the supervisor which processes migrate home.
+    /// If this is set, the client next sends an empty frame with a socket attached. The agent uses that
+    /// socket to tell the supervisor which processes migrate home.
     pub parent: Option<ParentSupervisor>,
-    /// True if this request carries a descriptor of the job's working directory, which is needed when no path
-    /// leads to that directory.
+    /// True if a descriptor of the job's working directory is attached to this request. The agent needs the
+    /// descriptor when the directory cannot be reached by path.
     pub directory: bool,
     /// The program to start. The client numbers the handles of its open files from 0, and home's daemon
     /// shifts them into a newly allocated range. The daemon also replaces the pid with the client's.
@@ -256,13 +258,14 @@ pub enum ToSupervisor {
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
     MissingInstruction(u32),
-    /// The program with this pid, or a descendant, shares memory or IPC objects. That requires running at
-    /// home, so the supervisor starts the program's later runs there.
+    /// The program with this pid, or a descendant, shares memory or IPC objects. Such a program must run at
+    /// home, so the job's supervisor will start it at home next time.
     Shares(u32),
-    /// Reports the resource usage of an exiting guest whose parent runs at home. The supervisor must add it
-    /// to the child usage that the guest's ancestors see.
+    /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see
+    /// usage on a node. The job's supervisor must therefore add it to the totals that the guest's ancestors
+    /// see for their children.
     Charge {
-        /// Pid and start time of the process, then of each ancestor.
+        /// The pid and start time of the exiting guest, followed by those of each ancestor.
         lineage: Vec<(u32, u64)>,
         /// The exiting process's resource usage, including that of the children it has reaped.
         usage: Usage,
@@ -286,7 +289,7 @@ pub struct Capacity {
     pub round_trip: Option<Duration>,
     /// The node's load, once reported.
     pub load: Option<Load>,
-    /// The speed of home's CPUs, on the same scale as the node's.
+    /// The speed of home's CPUs, for comparison with the speed that the node reports.
     pub home_speed: f64,
 }
 
@@ -323,8 +326,9 @@ pub struct RemoteProgress {
     pub pid: u32,
     /// The CPU time of the program's own process.
     pub cpu: Duration,
-    /// The CPU time of the program and its descendants. A slow program may be replaced by a duplicate run on
-    /// another machine; this is `None` if that is not possible.
+    /// The CPU time of the program and its descendants, if the program may be duplicated. afield can race a
+    /// slow program against a duplicate on another machine. `None` if that is ruled out, for example by side
+    /// effects that cannot be undone.
     pub repeatable_cpu: Option<Duration>,
 }
 
@@ -449,7 +453,8 @@ pub enum ToDeputy {
         /// The child's resource usage.
         usage: Usage,
     },
-    /// A child has migrated home and is no longer a deputy, so only home's kernel accounts for its usage.
+    /// Tells the deputy that one of its guest's children has migrated home. The child is now an ordinary
+    /// process, so only home's kernel accounts for its resource usage.
     ChildIsHome {
         /// The child's pid.
         pid: u32,
@@ -493,7 +498,7 @@ pub enum ToDeputy {
     /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
     /// [`FromDeputy::Unlocked`] (same `id`).
     Unlock {
-        /// The FUSE inode ID of the file whose record locks are to be released.
+        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
         node: u64,
     },
     /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
@@ -610,8 +615,8 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the pre-forked deputy's
     /// channel is attached.
     Spare(Result<u32, i32>),
-    /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy has been assigned to the guest's new child. The
-    /// parent's deputy sends this after forwarding all signals that it has received so far.
+    /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy now serves the guest's new child. Before
+    /// replying, the parent's deputy forwards all signals that it has received so far.
     Activated {
         /// The child's pid.
         pid: u32,
@@ -622,8 +627,8 @@ pub enum FromDeputy {
     EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
-    /// The deputy has finished forwarding a batch of signals and readiness events. It announces each batch to
-    /// home's daemon by incrementing an `eventfd`; this message marks the batch's end.
+    /// The deputy has finished forwarding a batch of signals and readiness events. It announced the batch
+    /// earlier by incrementing an `eventfd` shared with the agent.
     EventsFlushed,
     /// The deputy has created an epoll instance, because its guest has started polling files at home. The
     /// epoll descriptor is attached; it is readable while readiness events are pending.
@@ -636,8 +641,7 @@ pub enum FromDeputy {
         handle: u64,
         /// The ready events, as `POLL*` bits.
         events: u32,
-        /// The sequence number of the deputy's poll that found these events. It distinguishes newer readiness
-        /// reports from older ones.
+        /// A sequence number that distinguishes the deputy's newer readiness reports from older ones.
         sequence: u32,
     },
     /// Reply to [`ToDeputy::Share`] (same `id`). On success the descriptor is attached.
@@ -658,18 +662,20 @@ pub enum FromDeputy {
         /// The inherited file's handle.
         handle: u64,
     },
-    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the descriptor and current state of a guest's
-    /// connection. Home's daemon now polls the connection instead of the deputy. A writable non-socket is the
-    /// exception: the deputy keeps polling it.
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the open file's descriptor and current state. From
+    /// now on, the agent polls the file and the deputy does not. As an exception, the deputy keeps polling a
+    /// writable file that is not a socket.
     ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
     /// Reply to [`ToDeputy::Unlock`] (same `id`).
     Unlocked,
-    /// Request an `O_PATH` descriptor of a file that the guest has open through the file service. Answered by
-    /// [`ToDeputy::PathFd`]. Only one request may be outstanding.
+    /// Requests an `O_PATH` descriptor of a file that the guest has open through FUSE. The deputy holds the
+    /// descriptor so that tools such as `lsof` show the file.
+    ///
+    /// Answered by [`ToDeputy::PathFd`]. Only one request may be outstanding.
     RequestPathFd {
-        /// The FUSE inode ID of the file whose record locks are to be released.
+        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
         node: u64,
     },
     /// The deputy has reaped a child for its guest. The child's resource usage now counts toward the guest's
@@ -681,8 +687,8 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::PrepareRestore`], which prepares a guest's migration home. Carries the deputy's
     /// credentials or an error message.
     ///
-    /// The restore is first tried out in a child of the deputy. On success, this message also carries a
-    /// socket connected to that child.
+    /// On success, a socket connected to a child of the deputy is attached. The agent uses that child for a
+    /// dry run of the restore.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
@@ -709,8 +715,9 @@ impl FromDeputy {
 /// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// The guest's open descriptors. The deputy has already received the files as `O_PATH` descriptors, one
-    /// per `RestoreFile` message. A file's `node` field is its index in that sequence.
+    /// The guest's open descriptors, which the deputy must recreate. Each file was sent earlier as an
+    /// `O_PATH` descriptor in a `RestoreFile` message. Here, a file's `node` field holds the index of that
+    /// message instead of an inode ID.
     pub descriptors: Vec<Descriptor>,
     /// The files that the guest has mapped, encoded like `descriptors`. The deputy opens them at consecutive
     /// descriptor numbers above the guest's own. `afield_deputy::restore::first_mapped` gives the first
@@ -731,13 +738,13 @@ pub struct RestoreSpec {
     pub locked: Vec<u64>,
 }
 
-/// A supervisor that is the parent of a job's first process. As an ancestor, it may use ptrace to migrate the
-/// job home.
+/// An afield process that supervises a job as its parent. Migrating the job home requires ptrace, which some
+/// systems allow only to a process's ancestors.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
     /// The supervisor's pid.
     pub pid: u32,
-    /// A random token for bypassing the job's seccomp filters. They do not intercept an `execve` that has
-    /// this value as its fourth argument.
+    /// A random token that exempts an `execve` from interception. The job's seccomp filters normally pass
+    /// each `execve` to the supervisor. They skip a call that has this token as its fourth argument.
     pub pass: u64,
 }

@@ -42,8 +42,8 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
-    /// Returns this address with node number `instance` selected. Only a `Shell` command can provide several
-    /// nodes, so other addresses are returned unchanged.
+    /// Returns the address of node number `instance` among those that one shell command provides. An address
+    /// other than `Shell` names a single node, and is returned unchanged.
     pub fn instance(&self, instance: u32) -> Self {
         match self {
             Self::Shell(shell) => Self::Shell(Shell {

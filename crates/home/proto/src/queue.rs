@@ -17,7 +17,8 @@ pub struct QueueRequest {
     pub nodes: Vec<(Place, String)>,
     /// The job may also run at home.
     pub may_run_at_home: bool,
-    /// Devices that the job waits for instead of a CPU.
+    /// The devices, such as GPUs, that the job needs. A job that requests devices waits for them instead of
+    /// for a free CPU.
     pub devices: afield_link::devices::DeviceRequest,
     /// The time slice: the running time after which waiting jobs of the same priority preempt this job.
     pub slice: Option<Duration>,
@@ -32,7 +33,8 @@ pub enum QueueStatus {
     Waits(Position),
     /// The job may start on the given node, or at home if `None`.
     Begin(Option<(Place, String)>),
-    /// The job may start on this node, with the devices of these names.
+    /// The job may start on `node`. `devices` names the devices, such as GPUs, that the queue has assigned to
+    /// the job.
     BeginWithDevices {
         node: (Place, String),
         devices: Vec<String>,
@@ -53,7 +55,8 @@ pub struct Position {
     pub before: u32,
     /// Total number of jobs in the queue.
     pub length: u32,
-    /// Set if none of the machines on which the job may run accepts jobs: a message that says why.
+    /// A message that explains why the job cannot start. Set if none of its candidate machines currently
+    /// accepts jobs.
     pub trouble: Option<String>,
 }
 

@@ -119,8 +119,8 @@ pub struct Explained {
     pub node: String,
     /// A message that explains why the process cannot migrate. Set if its job uses devices on the node.
     pub pinned: Option<String>,
-    /// Set if the job was started at home because the program was slow on the requested node before. Holds
-    /// that node's name, and how long the program then waited for replies from home.
+    /// Set if the job was started at home instead of on the requested node. That happens when a similar job
+    /// on that node spent too long waiting for home. Holds the node's name and that waiting time.
     pub instead_of: Option<(String, Duration)>,
     /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
@@ -168,9 +168,9 @@ pub struct Platform {
     pub missing: Features,
     /// CPU features that the node has and home lacks.
     pub extra: Features,
-    /// Why a program that was started at home cannot move to the node.
+    /// Any CPU difference that keeps programs started at home from migrating to the node.
     pub outbound: Option<Hazard>,
-    /// Why a program that was started on the node cannot move home.
+    /// Any CPU difference that keeps programs started on the node from migrating home.
     pub inbound: Option<Hazard>,
 }
 

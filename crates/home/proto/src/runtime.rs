@@ -138,8 +138,8 @@ impl RuntimeDir {
         fs::write(self.path.join("view"), own_view())
     }
 
-    /// Removes this runtime directory if it belongs to one particular mount namespace and root. Such a
-    /// directory might never be used again. Home's daemon calls this on exit.
+    /// Removes this runtime directory if it is a `view-*` subdirectory. Such a subdirectory serves one mount
+    /// namespace and root, and might never be needed again. The agent calls this on exit.
     pub fn remove_if_view_specific(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
@@ -157,9 +157,8 @@ impl RuntimeDir {
         self.path.join("agent.lock")
     }
 
-    /// Returns the path of the lock file that keeps this directory's daemon running. Each `afield node
-    /// --share` process holds a shared lock on it. If the file exists, the daemon exits when the last lock is
-    /// released.
+    /// Returns the path of a lock file that controls the agent's lifetime. Each `afield node --share` process
+    /// holds a shared lock on the file. If the file exists, the agent exits when the last lock is released.
     pub fn owners_lock(&self) -> PathBuf {
         self.path.join("owners.lock")
     }
@@ -169,8 +168,8 @@ impl RuntimeDir {
         self.path.join("agent.log")
     }
 
-    /// Returns the path of the ssh control socket for `url`, used for connections that required prompting the
-    /// user.
+    /// Returns the path of the ssh control socket for `url`. The agent cannot show login prompts. If one is
+    /// needed, the client logs in on its terminal, and the agent reuses that connection through this socket.
     pub fn ssh_connection(&self, url: &str) -> PathBuf {
         let mut hasher = DefaultHasher::new();
         url.hash(&mut hasher);
@@ -189,8 +188,8 @@ impl RuntimeDir {
         entries.filter(is_one).map(|entry| entry.path()).collect()
     }
 
-    /// Returns the directory for the core dump of deputy `pid`. When a guest dumps core, its deputy must do
-    /// so too, so that the parent's wait status shows a core dump.
+    /// Returns the directory for the core dump of deputy `pid`. When a guest dumps core, its deputy does too,
+    /// so that `wait` in the parent reports a core dump.
     pub fn dump_of(&self, pid: u32) -> PathBuf {
         self.path.join(format!("{DUMP_PREFIX}{pid}"))
     }

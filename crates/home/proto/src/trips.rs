@@ -3,9 +3,9 @@
 //! Home counts a round trip before sending the reply, so the count is up to date when the reply arrives.
 //! Messages for which the node awaits no reply (closed files, forgotten inodes, guest exits) are not counted.
 //!
-//! The causes are a cache *miss* on the node, a *revalidation* of cached data, a *synchronous change*, and a
-//! *home call*. A job retains the counts of its exited processes and can be queried for a while after it
-//! ends.
+//! There are four causes: a cache miss on the node, a revalidation of cached data, a synchronous change to a
+//! file, and a system call executed at home. A job's counts include its exited processes, and remain
+//! available for a while after the job ends.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

@@ -5,8 +5,8 @@ use afield_abi::syscalls::{self, nr};
 
 use crate::{Journal, Severity};
 
-/// System calls that do not prevent running a program again: queries, and calls whose effects stay within the
-/// program.
+/// System calls that a restarted program may safely repeat. They either only query state or affect only the
+/// program itself.
 #[rustfmt::skip]
 const HARMLESS: &[u32] = &[
     nr::WAIT4, nr::WAITID, nr::PIDFD_OPEN, nr::GETPPID, nr::GETPGID, nr::GETPGRP, nr::GETSID, nr::SETPGID,
@@ -29,8 +29,8 @@ pub fn is_query(request: libc::Ioctl) -> bool {
 }
 
 impl Journal {
-    /// Records whether a system call that a deputy has executed had a side effect that restarting the program
-    /// would repeat. `result` is the return value or negative errno.
+    /// Rules out an automatic restart if a completed system call had a side effect. Restarting the program
+    /// after a node failure would repeat the effect. `result` is the call's return value or negative errno.
     pub fn record_call(&self, number: u32, arguments: &[u64; 6], result: i64) {
         let continues = number == nr::CONNECT && matches!(-result as i32, libc::EINPROGRESS | libc::EINTR);
         if result < 0 && !continues || HARMLESS.contains(&number) {

@@ -33,9 +33,11 @@ struct State {
 }
 
 impl Fence {
-    /// Bars a guest that has lost its deputy, but may still be running on the node, from changing home's
-    /// files. Also closes its writable or locked files, which releases their locks and avoids `ETXTBSY` on an
-    /// executable that it was writing.
+    /// Bars guest `pid` from changing home's files, and closes its writable or locked files. Call when the
+    /// guest has lost its deputy but may still be running on the node.
+    ///
+    /// Closing the files releases their locks, and avoids `ETXTBSY` on an executable that the guest was
+    /// writing.
     pub fn evict(&self, pid: u32, files: &FileService) {
         let handles: Vec<_> = {
             let mut state = lock(&self.0);

@@ -15,7 +15,8 @@ use crate::streams::{FileId, file_id};
 /// The environment variables that name a job server, in order of precedence.
 const VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 
-/// The pipe or FIFO from which a build's programs take one byte for each additional thread or process.
+/// The job server of a build tool such as make. It is a pipe or FIFO that limits parallelism: a program must
+/// read a one-byte token before starting another thread or process.
 #[derive(Debug)]
 pub struct JobServer {
     /// The pipe's device and inode number.
@@ -50,7 +51,7 @@ impl JobServer {
     }
 }
 
-/// Returns a path of the job server that a value of `MAKEFLAGS` names.
+/// Parses a `MAKEFLAGS` value, and returns a path for opening make's job server.
 fn path_in(flags: &str) -> Option<String> {
     let value = flags.rsplit(' ').find_map(|word| {
         word.strip_prefix("--jobserver-auth=")

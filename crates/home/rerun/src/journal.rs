@@ -32,8 +32,8 @@ pub(crate) const STREAMS_START: usize = 4096;
 /// offset is mapped into memory.
 pub(crate) const LOG_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
 
-/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` needed to record a program's side effects. They are recorded in a
-/// mapped memfd, which counts against both limits.
+/// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` for a program to be restartable. The program's side effects are
+/// recorded in a mapped memfd, which counts against both limits.
 const LIMIT_MIN: u64 = 4 * LOG_START as u64;
 
 /// The conditions under which a program is restarted after its node is lost.
@@ -62,8 +62,8 @@ pub(crate) enum Word {
     /// restarting the program would repeat.
     NoticeableLength,
     FinalLength,
-    /// A bit mask of the reasons against restarting the program, one bit per `Severity`. The first process to
-    /// set a bit stores the text of its reason.
+    /// A bit mask of the `Severity` levels that have a recorded reason against restarting. Several processes
+    /// may report a reason; only the one that sets the bit stores its text.
     ReasonsClaimed,
     /// Number of times that the program has been restarted.
     Attempt,
@@ -85,8 +85,8 @@ pub(crate) enum Word {
     Diverged,
     /// Nonzero if the program has moved the offset of an inherited read-only file.
     ReadFile,
-    /// The index at which the I/O counters for inherited files begin. Each recorded file has one group of
-    /// counters per direction.
+    /// The index of the first counter that tracks I/O on the program's inherited files. Each file's input and
+    /// output have separate groups of counters.
     Streams,
 }
 
@@ -140,8 +140,8 @@ impl Journal {
         self.word(word).store(value, SeqCst);
     }
 
-    /// Returns where shared memory stores this severity's reason against restarting the program. The result
-    /// is the counter that holds the text's length, and the text's offset.
+    /// Locates the shared-memory text that explains why the program cannot be restarted. There is one text
+    /// per severity. Returns the counter that holds the text's length, and the text's offset.
     fn reason_slot(severity: Severity) -> (Word, usize) {
         match severity {
             Severity::Noticeable => (Word::NoticeableLength, WORDS_BYTES),
@@ -220,8 +220,8 @@ impl Journal {
         self.set(Word::ReadFile, 1);
     }
 
-    /// Returns whether the program has read from an inherited regular file. Only then does a restart reset
-    /// the offsets of such files, since other processes share them.
+    /// Returns whether the program has read from an inherited regular file. If so, a restart resets the
+    /// offsets of inherited files. Otherwise it leaves the offsets alone, because other processes share them.
     pub fn has_read_file(&self) -> bool {
         self.get(Word::ReadFile) != 0
     }

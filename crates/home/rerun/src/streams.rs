@@ -23,9 +23,11 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Number of initial reads or writes per inherited file that are protected against crashes. Home's daemon
-/// makes them in a `vfork` child. Even if the daemon is killed, the child records the data needed to restart
-/// the program. The cost is acceptable for a compiler's messages, but not for bulk data.
+/// Maximum number of crash-safe reads or writes per inherited file.
+///
+/// To allow a restart of the program, the agent records the data that it transfers. The first transfers run
+/// in a `vfork` child, which finishes recording even if the agent is killed. That cost is acceptable for a
+/// compiler's messages, but not for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -46,8 +48,8 @@ pub enum Role {
     /// The program writes output data to the inherited file. If restarted, the program must write the same
     /// bytes again.
     Data,
-    /// The program writes diagnostics to the inherited file. If the program prints different diagnostics
-    /// after a restart, those are shown too.
+    /// The inherited file is standard error or a terminal. A restarted program need not reproduce its earlier
+    /// output there; output that differs is shown too.
     Messages,
 }
 
@@ -69,8 +71,8 @@ enum Field {
     /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
     /// the daemon dies while it is nonzero, the recorded data may be incomplete.
     Unrecorded,
-    /// Number of reads or writes on this inherited file during the program's current run. Only those begun by
-    /// home's daemon are counted.
+    /// Number of reads or writes that the agent has begun on this inherited file. The count is reset when the
+    /// program is restarted.
     Transfers,
     Count,
 }
@@ -125,8 +127,8 @@ impl Journal {
         self.get(Word::Diverged) != 0 || self.streams().any(is_short)
     }
 
-    /// Rules out an automatic restart if the program's recorded I/O is incomplete. That happens when home's
-    /// daemon dies between transferring data and recording it.
+    /// Rules out an automatic restart if some of the program's I/O went unrecorded. That happens when the
+    /// agent dies after a read or write, but before recording the data.
     pub fn check_transfers(&self) {
         for stream in self.streams().filter(|stream| stream.get(Field::Unrecorded) > 0) {
             stream.rule_out("an unknown amount of");
@@ -192,9 +194,9 @@ impl<'a> Stream<'a> {
         }
     }
 
-    /// Replays up to `length` bytes of input or output from the program's earlier run. Returns how far the
-    /// position advanced, and the recorded data. The data is shorter than that count if the recording had
-    /// reached its size limit.
+    /// Replays up to `length` bytes of I/O recorded before the program was restarted. Returns the number of
+    /// bytes replayed, and their recorded data. Bytes beyond the recording's size limit are counted, but are
+    /// missing from the data.
     pub fn replay(self, length: usize) -> (usize, Vec<u8>) {
         let end = self.get(Field::Replay);
         let count = |position: u64| end.saturating_sub(position).min(length as u64);

@@ -1,4 +1,5 @@
-//! A shared mapping of a memfd, and a way to complete a step even if the process is killed.
+//! Unsafe helpers for recording a program's side effects. One maps a memfd as shared memory. The other runs a
+//! closure to completion even if the calling process is killed.
 
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -16,7 +17,8 @@ const WORDS: usize = 128;
 /// effects.
 pub const WORDS_BYTES: usize = WORDS * size_of::<u64>();
 
-/// Memory that several processes share: atomic counters, followed by data that is only ever copied.
+/// A memory mapping shared between processes. It holds atomic counters, followed by a data area. Other
+/// processes may write to that area, so it is accessed by copying and never through references.
 #[derive(Debug)]
 pub struct Mapping {
     base: *mut u8,
@@ -84,9 +86,11 @@ impl Drop for Mapping {
     }
 }
 
-/// Runs `step` in a child that shares this process's memory and descriptors, and waits for it. If this process
-/// is killed, the step still completes, and only then are the descriptors closed. It must therefore neither
-/// allocate nor take a lock, and it has 64 KiB of stack.
+/// Runs `step` to completion, even if this process is killed meanwhile.
+///
+/// `step` runs in a `vfork` child that shares this process's memory and descriptors, so the descriptors stay
+/// open until it finishes. It must neither allocate nor take a lock, since a killed thread may hold that
+/// lock. Its stack is 64 KiB.
 ///
 /// Runs `step` directly if no child can be created. Returns `None` if the child was killed.
 pub fn run_to_completion<T, F: FnOnce() -> T>(step: F) -> Option<T> {

@@ -15,7 +15,7 @@ use crate::{At, Change, Error, Store};
 /// Size above which a file is treated as binary, since both versions are compared in memory.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
 
-/// Time after which the search for the shortest diff of a file settles for a longer one.
+/// Time limit for computing a file's minimal diff. After this time, a longer diff is accepted.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns a path as text. One with control characters or invalid UTF-8 is quoted and escaped, so that a job

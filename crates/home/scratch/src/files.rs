@@ -70,8 +70,8 @@ pub fn as_owner<T>(file: impl AsFd, mut work: impl FnMut() -> Result<T>) -> Resu
     result
 }
 
-/// Runs `work`, which adds or removes entries of `directory`, regardless of the directory's mode and without
-/// changing its mtime.
+/// Runs `work`, which adds or removes entries of `directory`, then restores the directory's timestamps. If
+/// the caller owns the directory, it is made writable temporarily when necessary.
 pub(crate) fn unnoticed<T>(directory: impl AsFd, work: impl FnMut() -> Result<T>) -> Result<T> {
     let before = stat(&directory)?;
     let result = as_owner(&directory, work)?;
@@ -229,8 +229,8 @@ impl Item {
         }
     }
 
-    /// Sets the mode, and as much of the owner and extended attributes as the caller's privileges and the
-    /// file system allow.
+    /// Sets the file's mode, owner and extended attributes. The owner or an attribute is skipped if the
+    /// caller lacks the privilege or the file system lacks support.
     pub fn set_metadata(&self, wanted: &Metadata) -> Result<()> {
         let attempt = |result: Result<()>| match result {
             Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => Ok(false),

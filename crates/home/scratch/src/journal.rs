@@ -117,9 +117,9 @@ impl Initial {
         }
     }
 
-    /// Returns the mode, uid and gid to report for a file copied on write. The copy may have been created
-    /// with different values than the original, such as another owner. Each of the original's values is
-    /// therefore reported until a job changes it on the copy.
+    /// Translates a copied file's mode, uid and gid into the values that jobs should see. Copy-on-write
+    /// cannot always preserve these; for example, the copy may get another owner. Each value that is
+    /// unchanged since the copy was made is therefore replaced with that of `original`.
     pub fn translate(&self, original: &Snapshot, (mode, uid, gid): (u16, u32, u32)) -> (u16, u32, u32) {
         (
             if mode == self.mode { original.mode } else { mode },
@@ -136,8 +136,8 @@ pub struct Entry {
     pub path: PathBuf,
     /// The attributes that home's file had when a job first changed this path.
     pub original: Snapshot,
-    /// True if `--scratch` jobs no longer see home's original at this path. False for a directory in which
-    /// they see the entries of both the original and its copy.
+    /// True if home's original at this path is hidden from `--scratch` jobs. False for a merged directory: as
+    /// in overlayfs, jobs see the entries of both the original and its copy.
     pub hidden: bool,
     /// The initial mode, owner and extended attributes of a directory's copy in the store. Set only for a
     /// merged directory, in which jobs see the entries of both the copy and home's original.

@@ -206,8 +206,8 @@ impl Store {
         })
     }
 
-    /// Read-locks the copy-on-write store's log of copied and removed files. Release the lock before calling
-    /// another method of the store.
+    /// Read-locks and returns the log of files that `--scratch` jobs have copied or removed. Drop the guard
+    /// before calling another method on `self`.
     pub fn journal(&self) -> RwLockReadGuard<'_, Journal> {
         self.journal.read().unwrap_or_else(PoisonError::into_inner)
     }

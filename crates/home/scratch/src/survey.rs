@@ -21,7 +21,8 @@ use crate::{At, Error, Store};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Added,
-    /// The contents, type, mode, owner, extended attributes or, except for a directory, the mtime differ.
+    /// The job's version of the file differs from home's. The contents, type, mode, owner, extended
+    /// attributes and mtime are compared. A directory's mtime is ignored.
     Changed,
     Removed,
 }
@@ -106,8 +107,8 @@ pub(crate) struct Survey {
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// New log records for directories present both in the copy-on-write store and at home. They replace the
-    /// old records when the store's log is rewritten.
+    /// Updated log records for directories that exist both at home and in the copy-on-write store. When the
+    /// store's log is next rewritten, these replace the directories' old records.
     pub merged: Vec<Entry>,
 }
 
@@ -116,19 +117,23 @@ struct Pair {
     path: PathBuf,
     upper: Option<Item>,
     home: Option<Item>,
-    /// The uid and gid for a new file at this path at home. `None` keeps the creator's. When root applies a
-    /// user's changes, a new file in someone else's directory gets that directory's owner, unless the
-    /// directory is world-writable.
+    /// The uid and gid to assign if this path is created at home. With `None`, the file keeps the owner that
+    /// it has in the copy-on-write store.
+    ///
+    /// Set when root applies a user's changes in a directory that the user does not own. As with `sudo make
+    /// install`, the new file should not belong to the user, so it gets the directory's owner. World-writable
+    /// directories are exempt.
     new_owner: Option<(u32, u32)>,
 }
 
 struct Surveyor<'a> {
     journal: &'a Journal,
-    /// The owner of the copy-on-write store, if root is examining another user's store.
+    /// The uid of the copy-on-write store's owner. Set only if this process runs as root and the store
+    /// belongs to another user.
     other_user: Option<u32>,
     survey: Survey,
-    /// Directories removed at home that still have an unmodified copy in the copy-on-write store. They count
-    /// as changes only if a job changed something inside them.
+    /// Directories that were removed at home after being copied into the copy-on-write store. The copies
+    /// themselves are unmodified, so each counts as a change only if a job changed something inside it.
     vanished: Vec<Change>,
 }
 
@@ -286,8 +291,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Detects a file that a `--scratch` job modified and then unlinked. If home has other hard links to the
-    /// file, they must still get the modification, so it is listed as a change.
+    /// Lists a change for a file that a `--scratch` job modified and then unlinked. This applies only if the
+    /// original has other hard links at home, which must still get the modification.
     fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
         if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
             return Ok(());
@@ -313,8 +318,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Determines the metadata that a job's file `upper` would get if installed at home. The returned flag is
-    /// true if `upper` is a copy of home's file and no job has changed its attributes.
+    /// Determines the metadata that `upper`, a job's version of a file, should get at home. Also returns true
+    /// if `upper` is an unmodified copy of home's original, judging by its attributes.
     fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
         let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
         let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());
@@ -387,8 +392,8 @@ impl Surveyor<'_> {
 }
 
 impl Source {
-    /// Returns true if the file `home` already has the metadata, mtime and data of this job's version of it.
-    /// `upper` is that version, opened in the copy-on-write store.
+    /// Returns true if the file `home` already matches the job's version, `upper`. Compares the mode, owner,
+    /// extended attributes, mtime and data.
     pub fn equals(&self, upper: &Item, home: &Item) -> bool {
         time(self.stat.stx_mtime) == time(home.stat.stx_mtime)
             && self.metadata == home.metadata()

@@ -12,8 +12,10 @@ use crate::journal::Journal;
 use crate::store::in_tree;
 use crate::{Conflict, Error, Store, printable};
 
-/// A version 1 store over a directory in which a job edited `edited`, renamed `old` to `new`, removed a file
-/// whose name is not UTF-8, and added `added`.
+/// Test fixture: a directory and its copy-on-write store, in on-disk format version 1.
+///
+/// The store holds four changes: `edited` was modified, `old` was renamed to `new`, `added` was created, and
+/// a file with a non-UTF-8 name was removed.
 struct Sample {
     root: PathBuf,
     home: PathBuf,

@@ -121,9 +121,10 @@ impl Flow {
         such
     }
 
-    /// Handles the last close of a connection that still has buffered writes. If `SO_LINGER` is zero,
-    /// discards the writes and returns `true`: the connection must be reset at once. Otherwise sets a timeout
-    /// for delivering them.
+    /// Handles the last close of a connection that still has buffered writes.
+    ///
+    /// If `SO_LINGER` is enabled with a zero timeout, discards the writes and returns `true`: the connection
+    /// must be reset at once. Otherwise limits the time for delivering the writes, and returns `false`.
     pub fn is_orphaned(&mut self) -> bool {
         if sockopt::socket_linger(&self.file) == Ok(Some(Duration::ZERO)) {
             self.abandon();

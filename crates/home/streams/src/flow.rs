@@ -31,7 +31,8 @@ const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 /// the bytes already sent to the node.
 const PEEK_BYTES: usize = 512 << 10;
 
-/// Maximum receive buffer size to request from home's kernel, as far as its settings allow.
+/// Size to which home tries to enlarge a socket's receive buffer for read-ahead. The kernel's settings may
+/// allow less.
 const RECEIVE_BUFFER_BYTES_MAX: usize = WINDOW_BYTES;
 
 /// Maximum bytes of unwritten data, or of queued requests, that home buffers for one connection. Exceeding it
@@ -53,8 +54,8 @@ struct ReportedState {
     behind: bool,
     /// Total bytes received on the socket or pipe when home last updated the node.
     arrived: u64,
-    /// Number of bytes that the node may read directly from the socket. Applies only to a node on home's
-    /// machine, which has its own descriptor. The count starts at the position in `DirectRead::Since`.
+    /// Number of bytes that the node may read directly from the socket. They are counted from the stream
+    /// position in `DirectRead::Since`. Only a node on home's machine can read directly.
     available: u64,
     limit: u64,
     /// The write credit last granted to the node. Guests may write this many bytes without waiting for home.
@@ -69,9 +70,9 @@ enum DirectRead {
     /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
     /// socket's state.
     Soon,
-    /// The node reads the socket through its own descriptor. Home tells it how many bytes it may read,
-    /// counted from this stream position. The position is the total that had been read when home last sent
-    /// the socket's full state.
+    /// The node reads the socket directly, through its own descriptor. The value is the total bytes consumed
+    /// when home last sent the socket's full state. Home expresses the node's read limit relative to that
+    /// position.
     Since(u64),
 }
 
@@ -108,8 +109,8 @@ pub struct Flow {
     pub output: Option<Output>,
     /// The state for reading ahead from a pipe. `None` unless this open file is the read end of a pipe.
     pub(crate) input: Option<Input>,
-    /// Total bytes that home's daemon has consumed from this pipe or Unix socket on the guest's behalf.
-    /// `None` for TCP, where the kernel counts received bytes.
+    /// Total bytes that the agent has consumed from this pipe or Unix socket for guests. Adding the unread
+    /// bytes gives the total received. `None` for TCP, where the kernel reports that total.
     taken_locally: Option<u64>,
     /// Whether the node reads directly from this socket. Only a node on home's machine can, because it needs
     /// its own descriptor.
@@ -123,8 +124,8 @@ pub struct Flow {
     /// `peeked_sent` bytes have already been sent to the node.
     peeked: Vec<u8>,
     peeked_sent: usize,
-    /// Net bytes of read-ahead that the node has discarded unread. Each byte of read-ahead that a guest does
-    /// read is subtracted again. Above `WASTED_BYTES_MAX`, home stops sending data ahead.
+    /// A measure of wasted read-ahead, in bytes. It grows when the node discards unread data, and shrinks
+    /// when a guest reads data that was sent ahead. Above `WASTED_BYTES_MAX`, home stops sending data ahead.
     wasted: usize,
     /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
     /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
@@ -139,20 +140,20 @@ pub struct Flow {
     /// Whether guests may write to this open file without waiting for home. False for a socket whose peer
     /// runs on the same node, or that has been shut down.
     pub writes: bool,
-    /// The socket options may have changed, so it must be checked again that they permit read-ahead and
-    /// write-behind.
+    /// True if home must recheck that the socket's options permit read-ahead and write-behind. Set when a
+    /// guest calls `setsockopt`.
     pub options_changed: bool,
     /// Data that guests have written to this open file, buffered until home's kernel accepts it.
     backlog: VecDeque<u8>,
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Pids of the guests with unwritten data in `backlog`. When one of them exits, its parent is added, if
-    /// the parent is also a guest.
+    /// Pids of the guests with unwritten data in `backlog`. A job must not end before its output is written.
+    /// An exiting writer's parent is therefore added too, if the parent is a guest.
     pub writers: HashSet<u32>,
-    /// The acknowledgements that home awaits from deputies before writing this file's buffered data. They
-    /// keep a guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and a
-    /// sequence number.
+    /// The guest requests that must complete before home writes this file's buffered data. This keeps a
+    /// guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and the sequence
+    /// number that the deputy must confirm.
     pub awaited: Vec<(u32, u64)>,
     /// The errno of a write that failed at home after the guest had been told that it succeeded. Cleared when
     /// the error is reported to the guest.
@@ -163,8 +164,8 @@ pub struct Flow {
     /// Guests' I/O requests on this open file that must wait until home has written the data buffered in
     /// `backlog`.
     pub waiting: VecDeque<DeferredFrame>,
-    /// The ID of the I/O request just taken from the `waiting` queue. Remembering it keeps that request from
-    /// being queued again.
+    /// The ID of the deferred I/O request that may now proceed. It was just taken from `waiting`, and must
+    /// not be queued there again.
     pub freed: Option<u64>,
     /// Total size in bytes of the guests' I/O requests that are queued in `waiting`.
     pub waiting_bytes: usize,
@@ -474,10 +475,10 @@ impl Flow {
         }
     }
 
-    /// Returns the stream position from which the node's direct reads of this socket are counted. It is the
-    /// total that had been read when home last sent the socket's full state.
+    /// Returns the total bytes consumed from this socket when home last sent its full state.
     ///
-    /// Returns `None` unless the node has its own descriptor, which is possible only on home's machine.
+    /// A node on home's machine may read the socket through its own descriptor. Home expresses that node's
+    /// read limit relative to this position. Returns `None` if the node does not read directly.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -509,10 +510,11 @@ impl Flow {
         self.peeked_sent = 0;
     }
 
-    /// Peeks at more data in the socket or pipe, if the node needs more read-ahead.
+    /// Peeks at the socket or pipe if the node needs more read-ahead data. Setting `held` suppresses the
+    /// peek.
     ///
-    /// Returns the number of unread bytes, including those already sent to the node. Returns `None` on error,
-    /// or if another process has consumed some of them.
+    /// Returns the number of unread bytes in home's kernel, including those already copied to the node.
+    /// Returns `None` on error, or if another process has consumed data that home had peeked at.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;

@@ -55,8 +55,8 @@ impl Input {
         Ok(())
     }
 
-    /// Enlarges the pipe, because data that a guest has read on the node keeps occupying it until the node
-    /// reports the read.
+    /// Enlarges the pipe to `PIPE_BYTES`, if possible. Read-ahead needs the extra capacity, because data
+    /// stays in the pipe until the node reports that a guest has read it.
     pub fn grow(&mut self, pipe: BorrowedFd<'_>) {
         // At the per-user limit on pipe memory, the size stays unchanged.
         if self.size < PIPE_BYTES

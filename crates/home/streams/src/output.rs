@@ -13,7 +13,8 @@ use rustix::io::{Errno, ReadWriteFlags};
 use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use rustix::termios::{LocalModes, isatty, tcgetattr};
 
-/// Capacity to which a pipe with heavy remote traffic is enlarged. This is the limit for unprivileged users.
+/// Capacity to which home enlarges a pipe that guests use heavily. This is Linux's default maximum for
+/// unprivileged users.
 pub(crate) const PIPE_BYTES: usize = 1 << 20;
 
 /// Bytes that a guest may write to a terminal without waiting for home. The terminal's queue holds only a few

@@ -25,14 +25,17 @@ static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 pub struct OtherReaders(Vec<File>);
 
 impl OtherReaders {
-    /// Finds the processes that have `pipe` open for reading. afield's own processes are ignored, and guests
-    /// count only if they hold both ends.
+    /// Finds the processes at home that have `pipe` open for reading. Guests and afield's own processes are
+    /// left out.
     ///
-    /// Returns `None` if another process may read the pipe now, or if any process holds both ends, as with a
-    /// `make` jobserver, whose tokens go to the first reader. Other users' descriptors are invisible, but a
-    /// process that inherited the pipe from the same shell, such as `sudo`, waits for the job.
+    /// Returns `None` if read-ahead is unsafe because another process may read the pipe now. Also returns
+    /// `None` if a process, even a guest, holds both ends. That is typical of a `make` jobserver, whose
+    /// tokens go to the first reader.
     ///
-    /// Must not run on a thread that serves guests: reading `/proc` for a process in `execve` blocks, and
+    /// Other users' descriptors cannot be inspected. Such a process, for example `sudo`, is assumed to have
+    /// inherited the pipe from the same shell and to be waiting for the job.
+    ///
+    /// Must not run on a thread that serves guests. Reading `/proc` blocks for a process in `execve`, and
     /// that process may be a guest waiting for this thread.
     pub fn of(pipe: &OwnedFd, is_guest: impl Fn(u32) -> bool, is_own: impl Fn(u32) -> bool) -> Option<Self> {
         let name = name_of(pipe.as_fd())?;

@@ -29,8 +29,8 @@ struct Account {
     started: u64,
     parent: u32,
     total: Usage,
-    /// The resources that this process's reaped children used on nodes, also included in `total`. A child's
-    /// usage is added here when the child's own record is removed.
+    /// The resources that this process's reaped children used on nodes. `total` includes them too. A child
+    /// counts here only after its own usage record has been deleted.
     reaped: Usage,
 }
 
@@ -43,8 +43,8 @@ pub struct Accounting {
 }
 
 impl Accounting {
-    /// Adds resource usage on a node to the totals of a process and its ancestors, each given by pid and
-    /// start time.
+    /// Charges resources used on a node to a process and its ancestors. `lineage` holds their pids and start
+    /// times, beginning with the process itself. The last ancestor listed is not charged.
     pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
         for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
             if self
@@ -88,8 +88,9 @@ impl Accounting {
         }
     }
 
-    /// Starts tracing a thread that is about to call `wait4` or `getrusage`. This allows resource usage on
-    /// nodes to be added to the call's result. Does nothing if the result cannot need that correction.
+    /// Starts tracing a thread that is about to call `wait4` or `getrusage`. Home's kernel does not count
+    /// resources used on nodes, so afield adds them when the call returns. Skips a `getrusage` if there is
+    /// nothing to add.
     pub fn intercept(&mut self, call: &Notification) {
         let Some(process) = caller::process_of(call.thread) else {
             return;

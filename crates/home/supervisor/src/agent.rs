@@ -18,7 +18,7 @@ use crate::Spread;
 /// entries are dropped.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 
-/// A connection from the supervisor to the agent.
+/// A connection from a job's supervisor process to the agent.
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,

@@ -1,8 +1,8 @@
-//! Migrates long-running programs from busy or slow machines to idle ones. The planner selects the program
-//! and the time, and the agent performs the migration.
+//! Migrates long-running programs from busy or slow machines to idle ones.
 //!
-//! The agent must trace a program to migrate it from home. Where only ancestors may trace ([`Scope`]), the
-//! supervisor, which is an ancestor, first makes the program grant the agent permission.
+//! The scheduler decides which program to migrate and when, and the agent performs the migration. To take a
+//! program from home, the agent must trace it, but Yama may allow only ancestors to do so ([`Scope`]). The
+//! job's supervisor process is an ancestor, so it first makes the program grant the agent permission.
 
 use std::time::{Duration, Instant};
 
@@ -24,8 +24,8 @@ const PERIOD: Duration = Duration::from_millis(250);
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
-    /// A thread id, and a migration that is waiting for ptrace permission. The thread will be made to call
-    /// `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace its process.
+    /// A migration that is waiting for ptrace permission, and the thread chosen to grant it. That thread will
+    /// be made to call `prctl(PR_SET_PTRACER)`, so that the agent may trace the process.
     awaiting_permission: Option<(u32, PlannedMove)>,
 }
 
@@ -61,9 +61,9 @@ impl Balance {
         self.current.is_some() || self.awaiting_permission.is_some()
     }
 
-    /// Returns true if `process` is taking part in a guest's migration to home. It may be the guest's deputy,
-    /// or a child in which the deputy first tests the restore. An `execve` by either belongs to the
-    /// migration.
+    /// Returns true if `process` is restoring a guest that is migrating home. The guest's deputy does this,
+    /// after first testing the restore in a child. An `execve` by either is a step of the migration, not the
+    /// start of a new program.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());
@@ -73,8 +73,9 @@ impl Balance {
 }
 
 impl Supervisor {
-    /// Returns the time at which the event loop must wake up to run [`balance`](Self::balance). Returns
-    /// `None` during a migration. Also returns `None` if all programs run at home, since the loop then wakes
+    /// Returns when the event loop must next wake up to run [`balance`](Self::balance).
+    ///
+    /// Returns `None` during a migration, or if all programs run at home. In the latter case, the loop wakes
     /// anyway to sample their CPU usage.
     pub(crate) fn next_balance(&self) -> Option<Instant> {
         let is_worth_it = !self.balance.is_moving() && self.running.any_remote();
@@ -125,8 +126,8 @@ impl Supervisor {
         self.running.get(process).is_some_and(is_here)
     }
 
-    /// Returns true if the process to be migrated must first call `prctl(PR_SET_PTRACER)`, so that home's
-    /// afield daemon may trace it.
+    /// Returns true if a process must grant ptrace permission before it can migrate. The agent has to trace
+    /// the process, and Yama may forbid that until the process calls `prctl(PR_SET_PTRACER)`.
     fn needs_permission(&self, order: &PlannedMove) -> bool {
         order.node.is_some()
             && self.is_here(order.process)
@@ -135,8 +136,8 @@ impl Supervisor {
             && Scope::current() == Scope::Descendants
     }
 
-    /// Attaches to a runnable thread of `process` with ptrace, interrupts the thread and returns its id. The
-    /// thread will then be made to call `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace the
+    /// Interrupts a runnable thread of `process` with ptrace, and returns the thread's id. Once stopped, the
+    /// thread will be made to call `prctl(PR_SET_PTRACER)`. That lets the agent trace and migrate the
     /// process.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
         let thread = caller::runnable_thread(process)?;
@@ -165,8 +166,9 @@ impl Supervisor {
         made.map_or(0, |(_, signal)| signal)
     }
 
-    /// Starts the migration that was waiting for ptrace permission, if there is one. An injected `prctl` call
-    /// lets home's afield daemon trace the process. Does nothing while that injection is in progress.
+    /// Starts the migration that was waiting for ptrace permission, if there is one. The process grants that
+    /// permission to the agent through an injected `prctl` call. Does nothing while the injection is in
+    /// progress.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);

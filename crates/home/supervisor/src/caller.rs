@@ -13,9 +13,10 @@ use afield_sched::Program;
 use crate::commands;
 use crate::sys::{self, Notification};
 
-/// Maximum number of `execve` arguments examined when choosing a machine for a program. A `-march=native`
-/// beyond this limit is missed, although it needs home's CPU. The node then detects the option and sends the
-/// program home.
+/// Maximum number of `execve` arguments examined when choosing a machine for a program.
+///
+/// A compiler with `-march=native` needs home's CPU. If the option lies beyond this limit, the compiler may
+/// be sent to a node, which detects the option and sends it home.
 const ARGUMENTS_MAX: usize = 512;
 
 /// Maximum number of bytes read from a path or argument.
@@ -34,12 +35,12 @@ const EXECUTE_BITS: u32 = 0o111;
 /// Otherwise home's afield daemon would misinterpret the process's paths and ids.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
-/// Reads the arguments of an intercepted `execve` from the intercepted process's memory. Returns the
-/// executable's path, a description of the program for the scheduler, the executable's metadata and the start
-/// of the command line.
+/// Describes the program that an intercepted `execve` is about to run. The call's arguments are read from the
+/// calling process's memory.
 ///
-/// If `with_files` returns true, the description also lists the input and output files named in the
-/// arguments.
+/// Returns the executable's path, a `Program` for the scheduler, the executable's metadata and the truncated
+/// command line. If `with_files` returns true, the `Program` also lists the input and output files named in
+/// the arguments.
 pub fn program(
     call: &Notification,
     with_files: impl FnOnce(&Program) -> bool,
@@ -85,7 +86,8 @@ pub fn program(
     ))
 }
 
-/// Whether NUL-separated arguments, or response files that they name, contain an option such as `-march=native`.
+/// Returns true if a command line has a CPU-dependent option such as `-march=native`. `arguments` is
+/// NUL-separated. Response files (`@FILE`) are searched too.
 fn has_native_flag(thread: u32, arguments: &[u8]) -> bool {
     const FILE_BYTES_MAX: u64 = 1 << 20;
     let in_file = |path| {
@@ -192,8 +194,8 @@ fn identity(file: &Metadata) -> (u64, u64) {
 /// The resource usage of a process, excluding its children.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
-    /// Estimate of the CPU time that could be offloaded to a node: user time, plus system time capped at the
-    /// user time.
+    /// Estimate of the CPU time that could be offloaded to a node. It is `user + min(system, user)`, from the
+    /// process's user and system times.
     pub cpu: Duration,
     /// Resident set size in bytes.
     pub memory: u64,

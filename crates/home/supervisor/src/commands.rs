@@ -59,7 +59,8 @@ fn shares_files(word: &str) -> bool {
     has_modules || is_pipelined || word.trim_start_matches("-C").starts_with("incremental=")
 }
 
-/// Returns the inputs and outputs that `arguments` name, relative to the working directory `directory`.
+/// Returns the input and output files named in a program's `arguments`. Relative paths are resolved against
+/// `directory`.
 pub fn named_files(directory: &Path, arguments: &[Vec<u8>]) -> FileUse {
     let absolute = |word: &[u8]| -> PathBuf { directory.join(path_of(word)).components().collect() };
     let mut files = FileUse::default();

@@ -1,9 +1,12 @@
-//! Lends the seccomp listener of a finished job to the supervisors of later jobs.
+//! Lends a finished job's seccomp listener to later jobs.
 //!
-//! A build server, such as Gradle's daemon, keeps the seccomp filter of the job that started it. That job's
-//! [standby process](crate::standby) passes the filter's listener to one supervisor at a time, and serves it
-//! again itself when the connection closes. Other supervisors wait in the socket's backlog. The socket is
-//! abstract, so it vanishes with the standby process; both sides check the peer's user id.
+//! A build server, such as Gradle's daemon, keeps the seccomp filter of the job that started it. A later job
+//! needs that filter's listener to send the server's compilers to nodes.
+//!
+//! The finished job's [standby process](crate::standby) holds the listener, and passes it over a Unix socket
+//! to one job at a time. Other jobs wait in the socket's backlog. When the borrower disconnects, the standby
+//! process answers the notifications again. The socket is abstract, so it vanishes with the standby process;
+//! both sides check the peer's user id.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -13,12 +16,12 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Limit on the connections for borrowing finished jobs' seccomp listeners. At most this many jobs wait for
-/// one listener, and one job asks for at most this many listeners.
+/// Maximum number of seccomp listeners that a job asks to borrow from earlier jobs. Also the maximum number
+/// of jobs that can wait for one listener.
 const PEERS_MAX: usize = 128;
 
-/// Returns the name prefix of the abstract sockets for borrowing finished jobs' seccomp listeners. Each
-/// runtime directory has its own prefix.
+/// Returns the name prefix of the abstract sockets that lend seccomp listeners between jobs. The prefix
+/// depends on `runtime`, so only jobs with the same runtime directory find each other.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);
@@ -39,8 +42,8 @@ fn is_same_user(connection: &OwnedFd) -> bool {
     rustix::net::sockopt::socket_peercred(connection).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
 }
 
-/// Creates the socket from which later jobs can borrow this job's seccomp listener. They need it to intercept
-/// `execve` in processes that outlive this job.
+/// Creates the socket through which later jobs can borrow this job's seccomp listener. A build server may
+/// outlive this job, and only this listener can intercept the server's `execve` calls.
 pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     let (socket, name) = (socket()?, format!("{}{}", prefix(runtime), std::process::id()));
     rustix::net::bind(&socket, &SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
@@ -48,16 +51,17 @@ pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Lends the seccomp `listener` to a later job that has connected to `offer`. Returns the accepted
-/// connection. That job's supervisor answers the seccomp notifications until the connection closes.
+/// Accepts a later job's connection on `offer`, and sends it the seccomp `listener`. That job answers the
+/// seccomp notifications until the returned connection closes.
 pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
     channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
     Some(connection)
 }
 
-/// A connection for borrowing an earlier job's seccomp listener. The peer is a helper process that keeps the
-/// listener open after that job ends.
+/// A connection for borrowing an earlier job's seccomp listener. The listener intercepts `execve` in that
+/// job's surviving processes, such as build servers. The peer is the helper process that keeps the listener
+/// open.
 #[derive(Debug)]
 pub struct Loan {
     pub connection: OwnedFd,
@@ -65,8 +69,9 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// Asks to borrow the seccomp listeners of earlier jobs. Each listener is kept open by a helper process;
-    /// this returns a connection to each helper.
+    /// Asks to borrow the seccomp listeners of earlier jobs. A build server can outlive its job, and only
+    /// that job's listener intercepts the server's `execve` calls. Returns a connection to each process that
+    /// holds such a listener.
     pub fn request_all(runtime: &RuntimeDir) -> Vec<Self> {
         let table = std::fs::read("/proc/net/unix").unwrap_or_default();
         let (table, prefix) = (String::from_utf8_lossy(&table), prefix(runtime));

@@ -70,7 +70,8 @@ pub use sys::{FILTER_FLAGS, filter_bytes};
 pub struct Spread {
     /// The nodes available to the job, each with its user-visible name.
     pub nodes: Vec<(Place, String)>,
-    /// Set if the job starts at home although the user named a node for it.
+    /// Set if the job starts at home although the user named a node for it. afield does this if an earlier
+    /// run on that node spent too long waiting for home.
     pub home_start: Option<HomeStart>,
     /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has
     /// only limited access to home.
@@ -93,7 +94,8 @@ pub struct Spread {
     pub agent_arguments: Vec<OsString>,
 }
 
-/// A job that was started at home because it ran poorly on its node before.
+/// Describes a job that afield started at home instead of on the requested node. An earlier run on that node
+/// spent too long waiting for replies from home.
 #[derive(Debug, Clone)]
 pub struct HomeStart {
     /// The job's program, by which later runs of the same job are recognized.
@@ -114,8 +116,8 @@ pub enum SpreadError {
         /// The underlying OS error.
         source: io::Error,
     },
-    /// The job already runs on a node or under another supervisor. A process can have only one seccomp
-    /// listener.
+    /// The command was started on a node or inside another supervised afield job. It has inherited a seccomp
+    /// filter with a listener, and the kernel allows only one.
     #[error("its programs are already being spread")]
     Supervised,
     /// The job's first process could not install the seccomp filter.
@@ -136,10 +138,14 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> SpreadError {
     move |source| SpreadError::Io { what, source }
 }
 
-/// Runs a job under a supervisor and exits with the job's status. `execute` runs in the child: it executes
-/// the first program, or prints an error and returns an exit code.
+/// Runs a job at home, choosing a machine for each program that it executes. This process exits with the
+/// job's status.
 ///
-/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors.
+/// `execute` runs in a forked child. It executes the first program, or prints an error and returns an exit
+/// code.
+///
+/// The caller must be single-threaded, and must not have changed its inherited signal dispositions, signal
+/// mask or descriptors.
 pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, SpreadError> {
     process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
@@ -185,14 +191,14 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Starts a job on a node, with this process as the job's parent. If the job later migrates home, this
-/// process supervises it. Used on systems where only ancestors may trace a process. The node is the only one
-/// in `spread`.
+/// Starts a job on a node, with this process as the job's parent. `spread` must list only that node.
 ///
-/// `execute` runs in the forked child. It makes the child the deputy of the job's first process, or returns
-/// an exit code. This process exits with the job's status, and the job is killed if this process dies.
+/// If the job later migrates home, this process traces its programs in order to send them back to the node.
+/// Being the parent is necessary on systems where only ancestors may trace a process.
 ///
-/// The preconditions of [`run`] apply.
+/// `execute` runs in a forked child. It turns the child into the job's first deputy, or returns an exit code.
+/// This process exits with the job's status, and the job is killed if this process dies. The preconditions of
+/// [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
     process::tune_allocator();
     occupy_standard_descriptors().map_err(failed("/dev/null"))?;
@@ -218,7 +224,7 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
     serve(spread, (child, job), pass, None)
 }
 
-/// Supervises a started job, then exits with its status.
+/// Runs the event loop for a started job, then exits with the job's status.
 fn serve(
     spread: Spread,
     (child, job): (u32, Supervised),
@@ -239,7 +245,8 @@ fn serve(
     }
 }
 
-/// Inherited signal settings that the supervisor preserves for the job but changes for itself.
+/// The signal mask and `SIGCHLD` disposition with which this process started. It changes both for its own
+/// use, and restores them in the job's first process.
 struct InheritedSignals {
     mask: masks::Set,
     ignores_children: bool,
@@ -294,8 +301,9 @@ fn occupy_standard_descriptors() -> io::Result<()> {
     }
 }
 
-/// The setup result that a job's first process sends to its parent. `Ok` holds 0, or the errno from
-/// installing the seccomp filter; `Err` says why the process could not enter its sandbox.
+/// The setup result that a job's first process sends to its parent. `Ok(0)` means success, and any other `Ok`
+/// value is the errno from installing the seccomp filter. `Err` says why the process could not enter its
+/// sandbox.
 type StartReport = Result<i32, String>;
 
 fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, SpreadError> {

@@ -10,16 +10,16 @@ use afield_sched::HomeStarts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Maximum time to wait for the lock on the `starts` file. That file lists the jobs to start at home instead
-/// of on their node. A job's supervisor cannot serve the job while waiting.
+/// Timeout for locking the `starts` file, which lists jobs to start at home. A job's supervisor process
+/// cannot answer the job's `execve` calls while it waits for the lock.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Interval between attempts to lock the `starts` file. That file lists the jobs to start at home instead of
 /// on their node.
 const LOCK_PAUSE: Duration = Duration::from_millis(5);
 
-/// Returns the path of the `starts` file, which lists jobs to start at home instead of on their node. It is
-/// next to the file `profiles`.
+/// Returns the path of the `starts` file, in the same directory as `profiles`. The file lists jobs that ran
+/// poorly on a node and should start at home instead.
 fn file(profiles: &Path) -> PathBuf {
     profiles.with_file_name("starts")
 }

@@ -16,9 +16,9 @@ use serde::{Deserialize, Serialize};
 use crate::second_copy::{self, CopyOrder};
 use crate::{Spread, sys};
 
-/// The internal subcommand that starts one of a job's programs on a node. It is executed in place of the
-/// program. It takes the encoded `Dispatch`, the program's path, and the program's arguments including
-/// `argv[0]`.
+/// The internal subcommand that starts one of a job's programs on a node. A process at home is made to
+/// execute this subcommand instead of the program. The arguments are the encoded `Dispatch`, the program's
+/// path, and the program's own arguments including `argv[0]`.
 pub const SUBCOMMAND: &str = "spread-program";
 
 /// The parameters for starting one of a job's programs on a node. afield receives them as an argument when it
@@ -33,21 +33,23 @@ pub struct Dispatch {
     pub supervisor: u32,
     /// The `run --verbose` flag.
     pub verbose: bool,
-    /// The value of `run --retry`.
+    /// Maximum number of times to restart the program after losing its node (`run --retry`). These restarts
+    /// may repeat side effects.
     pub retries: u32,
     /// The runtime directory through which to reach home's afield daemon.
     pub runtime: Vec<u8>,
-    /// A token that marks an `execve` as a fallback to home. If the program cannot start on its node, it is
-    /// executed at home with this fourth argument. The job's supervisor intercepts the call and recognizes
-    /// the token.
+    /// A token for reporting that the program could not start on its node. The program is then executed at
+    /// home, with this token as the unused fourth argument of `execve`. The job's supervisor process
+    /// intercepts the call and sees the token.
     pub fallback_token: u64,
-    /// Set if the program is a duplicate of a slow compiler, started on another machine to race it.
+    /// Set if the program is a second copy of a slow compiler. The two run on different machines, and the
+    /// first result is used.
     pub(crate) copy: Option<CopyOrder>,
 }
 
 impl Dispatch {
-    /// Creates the settings that a process of a `--spread` job needs to start its program on the node
-    /// `place`. Must be called in the job's supervisor, whose pid it records.
+    /// Creates the parameters for starting a `--spread` job's programs on the node `place`. Must be called in
+    /// the job's supervisor process, because the caller's pid is recorded.
     pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
         Self {
             place: place.clone(),

@@ -18,8 +18,8 @@ use afield_sched::{
 use crate::report::Reason;
 use home_load::{HomeLoad, spare_memory};
 
-/// Expected run time below which a program counts as short. If such a program stays at home, the user is told
-/// that it was too short for a node.
+/// Expected run time below which a program counts as short. If such a program is placed at home, afield
+/// reports that it was too short to gain from a node.
 const SHORT: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for nodes to connect, counted from the job's start. During this time, a new compiler
@@ -63,8 +63,8 @@ pub struct Placer {
     home_next: Instant,
     /// The file that stores the programs' resource profiles.
     file: PathBuf,
-    /// The modification count of the programs' recorded resource usage at load time. The records are saved
-    /// again only if the count has changed.
+    /// The change counter of the programs' resource usage profiles when they were read from disk. The
+    /// profiles are saved only if the counter has advanced since.
     changes: u64,
 }
 
@@ -155,8 +155,8 @@ impl Placer {
         (placement.ticket, node, reason)
     }
 
-    /// Returns how much longer a compiler's start may wait for nodes to connect. Returns `None` if a CPU is
-    /// free, no node is connecting, or the job is older than `CONNECT_TIME_MAX`.
+    /// Returns how much longer to delay a new compiler while nodes are still connecting. Returns `None` for
+    /// no delay: a CPU is free, no node is connecting, or the job is older than `CONNECT_TIME_MAX`.
     pub fn connect_time_left(&self) -> Option<Duration> {
         let now = self.began.elapsed();
         CONNECT_TIME_MAX.checked_sub(now).filter(|_| {
@@ -173,9 +173,9 @@ impl Placer {
         self.nodes.len() > 1 && (program.is_compiler || is_long())
     }
 
-    /// Records the CPU time that a program and its descendants have used on a node. The scheduler uses this
-    /// to decide whether to start a duplicate that may finish sooner. `cpu` is `None` if the program must not
-    /// run twice.
+    /// Records the CPU time that a program and its descendants have used on a node. If progress is slow, the
+    /// scheduler may start a second copy of the program on a faster machine. Pass `None` if the program must
+    /// not run twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
         self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
     }
@@ -211,7 +211,8 @@ impl Placer {
         self.planner.executes(ticket);
     }
 
-    /// Records that a program has hit an instruction that its node lacks.
+    /// Records that a program used an instruction that its node's CPU lacks. Later runs use only nodes with
+    /// all of home's CPU features.
     pub fn missed_instruction(&mut self, ticket: Ticket) {
         self.planner.missed_instruction(ticket);
     }
@@ -278,19 +279,19 @@ impl Placer {
         Some((relocation.ticket, relocation.to.node_index()))
     }
 
-    /// Reports to the scheduler the outcome of the migration that it last proposed. `cost` is the time that
-    /// the migration cost, or `None` if the migration failed.
+    /// Tells the scheduler how its last proposed migration ended. `cost` is how long the program was paused,
+    /// or `None` if the migration failed.
     pub fn relocated(&mut self, cost: Option<Duration>) {
         self.planner.relocated(cost, self.began.elapsed());
     }
 
-    /// Tells the load balancer that the migration it last proposed was not started, because the program is
+    /// Tells the scheduler that its last proposed migration was postponed. The program to be migrated is
     /// currently blocked.
     pub fn postponed(&mut self) {
         self.planner.postponed();
     }
 
-    /// Stops tracking a program without adding this run to its resource profile.
+    /// Removes a program from the scheduler without recording its resource usage for future runs.
     pub fn forget(&mut self, ticket: Ticket) {
         self.planner.forget(ticket);
     }

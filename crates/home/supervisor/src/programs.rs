@@ -1,7 +1,8 @@
 //! Tracks a job's running programs and schedules the sampling of their resource usage.
 //!
-//! A typical program exits within milliseconds and costs little more than a descriptor. A program that runs
-//! for [`SAMPLE_INTERVAL_MIN`] is sampled from then on, and its exit wakes the supervisor.
+//! Most programs exit within milliseconds, so at first little more than a pidfd is kept for each. Sampling
+//! begins once a program has run for [`SAMPLE_INTERVAL_MIN`]. From then on, its exit also wakes the job's
+//! supervisor process.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -44,8 +45,8 @@ pub struct Running {
     pub used: Usage,
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
-    /// The compiler's path and arguments, saved for starting a duplicate if it is slow. Set only for
-    /// compilers sent to a node, and cleared when the duplicate starts.
+    /// The program's path and arguments, if it is a compiler sent to a node. If the compiler is slow, they
+    /// are taken from here to start a second copy on another machine.
     pub invocation: Option<Invocation>,
     started: Instant,
     next_sample: Instant,
@@ -58,9 +59,9 @@ pub struct Running {
 pub struct Programs {
     running: HashMap<u32, Running>,
     schedule: BTreeSet<(Instant, u32)>,
-    /// An epoll instance with the pidfds of recently started programs. It holds each one until the program's
-    /// resource usage is first sampled. The job's supervisor polls it without blocking, so these exits
-    /// normally cause no wakeup.
+    /// An epoll instance that detects the exits of recently started programs. A program's pidfd stays here
+    /// until its resource usage is first sampled. The event loop normally only polls this instance, so short
+    /// programs cause no wakeup when they exit.
     unsampled_epoll: OwnedFd,
 }
 
@@ -74,8 +75,8 @@ impl Programs {
         })
     }
 
-    /// Returns the epoll descriptor that watches for the exits of recently started programs. It must stay
-    /// open.
+    /// Returns the epoll descriptor that watches for the exits of recently started programs. The caller must
+    /// not close it.
     pub fn descriptor(&self) -> BorrowedFd<'_> {
         self.unsampled_epoll.as_fd()
     }
@@ -151,8 +152,8 @@ impl Programs {
         Some(running)
     }
 
-    /// Counts the job's programs at home whose sampled CPU time is nonzero. The others are mostly waiting for
-    /// other processes.
+    /// Counts the job's programs that are computing at home. A program counts if its sampled CPU time is
+    /// nonzero; those without any mostly wait for other processes.
     pub fn computing_here(&self) -> usize {
         let computes = |running: &&Running| running.node.is_none() && !running.used.cpu.is_zero();
         self.running.values().filter(computes).count()
@@ -202,8 +203,8 @@ impl Programs {
         Some(process)
     }
 
-    /// Marks a program as long-running and moves its pidfd to `epoll`, so that its exit wakes the supervisor.
-    /// Returns `false` if it is already marked or unknown.
+    /// Marks the program in `process` as long-running. Its pidfd moves to `epoll`, so that its exit wakes the
+    /// event loop. Returns `false` if the program is unknown or already marked.
     pub fn mark_long_running(&mut self, process: u32, epoll: impl AsFd) -> bool {
         let Some(running) = self.running.get_mut(&process) else {
             return false;

@@ -17,15 +17,16 @@ const CODE: u64 = u64::from_le_bytes([0xb8, libc::SYS_execve as u8, 0, 0, 0, 0x0
 /// The code segment selector of 64-bit programs.
 const CODE_SEGMENT: u64 = 0x33;
 
-/// Maximum `argc` accepted when patching a process to execute afield instead of its program. The count is
-/// used to locate the environment.
+/// Maximum `argc` of a program that can be sent to a node. afield reads `argc` from the stopped process's
+/// stack and uses it to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 
-/// Maximum size of the extra `execve` arguments written to a traced process's stack. The kernel has already
-/// mapped this much stack below the original arguments.
+/// Maximum size of the arguments added when patching a process to execute afield. They are written to the
+/// stack below the original arguments, where the kernel has already mapped this much.
 const STACK_BYTES: usize = 64 << 10;
 
-/// The state to restore if the injected `execve` fails.
+/// The registers and memory saved before patching a process to execute afield. If that `execve` fails, they
+/// are restored and the original program runs at home.
 #[derive(Debug, Clone)]
 pub struct Undo {
     registers: Registers,
@@ -90,7 +91,8 @@ pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io
     }
 }
 
-/// Restores a stopped process after the injected `execve` failed, so that it runs its original program.
+/// Undoes the patch that was meant to make a stopped process execute afield. Called after that `execve` has
+/// failed; the process then runs its original program at home.
 pub fn restore(pid: u32, undo: &Undo) -> io::Result<()> {
     sys::write_memory(pid, undo.registers.rsp, &undo.arguments.to_ne_bytes())?;
     sys::poke(pid, undo.registers.rip, undo.code)?;

@@ -1,9 +1,11 @@
 //! Finds another machine for a `--spread` program whose node was lost. Runs in the program's deputy.
 //!
-//! The deputy asks for a machine by making a dummy `execve`, which the job's supervisor process intercepts.
-//! This works even while home's afield daemon is down, and lets the program be scheduled like a new one. The
-//! supervisor writes its answer into the deputy's memory: a [`Dispatch`] for the chosen node, or the path of
-//! the output of a [duplicate of the program](crate::second_copy) that has already finished.
+//! The job's supervisor process intercepts every `execve`, so the deputy asks for a machine by making a dummy
+//! `execve`. This works even while the agent is down, and lets the program be scheduled like a new one.
+//!
+//! The supervisor writes its answer into the deputy's memory. Normally the answer is a [`Dispatch`] for the
+//! chosen node. If a [second copy of the program](crate::second_copy) has already finished, the answer is the
+//! path of that copy's output.
 
 use std::ffi::{CStr, CString, OsStr};
 use std::os::unix::ffi::OsStrExt;
@@ -16,31 +18,34 @@ use afield_proto::place::Place;
 use crate::order::Dispatch;
 use crate::sys;
 
-/// Size of a deputy's buffer for the reply from the job's supervisor. The reply says where to rerun a program
-/// whose node was lost.
+/// Size of the buffer in which a deputy learns where to restart its program. After losing its node, the
+/// deputy asks the job's supervisor process for another machine.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
-/// Maximum number of attempts to find a new node after a program's node is lost. Retries are needed if the
-/// program cannot run directly at home. Including pauses, they last long enough for home's afield daemon to
+/// Maximum number of attempts to find a new node after a program's node is lost. A program that cannot run
+/// directly at home has to keep trying. The attempts and their pauses last long enough for the agent to
 /// restart.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A deputy's request for a machine on which to rerun its program. The deputy sends it after losing its node.
+/// A deputy's request for a new machine after losing its node.
 ///
-/// The request is a dummy `execve`, which the job's supervisor intercepts. The unused fourth argument holds
-/// this value, XORed with a token that identifies such calls.
+/// The deputy makes a dummy `execve`, which the job's supervisor process intercepts. The call's unused fourth
+/// argument is this value XORed with a token; the token distinguishes the request from a real `execve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
-    /// Asks for the machine best suited to rerun the program, whether a node or home.
+    /// Asks for the best machine on which to restart the program. That may be a node or home.
     Best = 1,
-    /// The deputy asks to rerun its program on any node that can run it, even a busy node.
+    /// Asks to restart the program on any suitable node, even a busy one. Used if the program cannot run at
+    /// home.
     AnyNode,
 }
 
-/// Restarts a program whose node was lost, trying other nodes until the program finishes. Returns only if the
-/// caller should execute the program at home instead. The result is the last node's refusal, or `why` if no
-/// node refused.
+/// Restarts a program whose node was lost, trying other nodes until the program finishes. `why` describes the
+/// loss.
+///
+/// Returns only if the caller should execute the program at home instead. The result is the error from the
+/// last failed start, or `why` if there was none.
 pub(crate) fn run_again(
     mut job: Job,
     program: &CStr,

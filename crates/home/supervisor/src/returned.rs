@@ -1,13 +1,15 @@
-//! Supervises a job that has migrated home. A job migrates home when it spends most of its time on the node
-//! waiting for round trips.
+//! Supervises a job that has migrated home.
 //!
-//! The job is then [spread](super) over home and that node: short programs run at home, and CPU-bound ones
-//! return to the node. Home's afield daemon reports each process that migrates home ([`ReturnChannel`]), and
-//! passes on its seccomp listener. The supervisor process may outlive the daemon.
+//! A job migrates home when it spends most of its time on the node waiting for round trips. A supervisor
+//! process then [chooses a machine](super) for each of the job's programs: short ones run at home, and
+//! CPU-bound ones return to the node.
 //!
-//! Normally the daemon starts the supervisor on demand ([`main`]). The supervisor exits when no process uses
-//! the job's seccomp filters. On systems where only ancestors may trace a process, the supervisor instead
-//! runs from the start, as the parent of the job's first process ([`supervise`](super::supervise)).
+//! For each process that migrates home, the agent sends the supervisor a report and that process's seccomp
+//! listener ([`ReturnChannel`]). The supervisor may outlive the agent.
+//!
+//! Normally the agent starts the supervisor on demand ([`main`]), and the supervisor exits when no process
+//! uses the job's seccomp filters. Some systems let only ancestors trace a process. There the supervisor runs
+//! from the start, as the parent of the job's first process ([`supervise`](super::supervise)).
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -88,8 +90,8 @@ impl ReturnChannel {
         }
     }
 
-    /// Lets the job's first process start, by writing one byte to this socket. That process then hands its
-    /// end of the socket to home's afield daemon.
+    /// Lets the job's first process start. That process is waiting for one byte on the other end of this
+    /// socket. Afterwards it hands its end to the agent.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())
@@ -120,7 +122,8 @@ impl ReturnChannel {
     }
 }
 
-/// Runs this process as the supervisor of a job that migrated home. Returns only on failure.
+/// The entry point of the process that supervises a job after its migration home. The process intercepts each
+/// `execve` and sends CPU-bound programs back to the node. Returns only on failure.
 pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     process::tune_allocator();
     let word = words.into_iter().next().unwrap_or_default().into_vec();

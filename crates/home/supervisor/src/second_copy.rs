@@ -1,9 +1,12 @@
-//! Races a slow compiler against a second copy on an idle machine, and takes the first result.
+//! Runs a second copy of a slow compiler on an idle machine. The result of whichever finishes first is used.
 //!
-//! The copy is a separate job with the same arguments, environment and paths, so it produces the same bytes. A
-//! scratch layer holds back its files, and its messages go to a file. If the original ends first or the copy
-//! fails, both are deleted. If the copy succeeds first, the agent ends the original as if its node were lost. The
-//! original's deputy undoes its effects as for a [rerun](crate::rerun), and then applies those of the copy.
+//! The copy is a separate job with the same arguments, environment and paths, so it produces the same bytes.
+//! Its file changes go to a copy-on-write overlay, and its messages to a file. That output is deleted if the
+//! original ends first or the copy fails.
+//!
+//! If the copy succeeds first, the agent ends the original as if the original's node were lost. The
+//! original's deputy undoes the original's effects, as for a [rerun](crate::rerun), and then applies the
+//! copy's output.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
@@ -33,8 +36,8 @@ use crate::{caller, commands};
 /// a node.
 const COPIES_MAX: usize = 4;
 
-/// Environment variables that name the descriptors of a `make` or Cargo jobserver. A duplicate started to
-/// race a slow compiler does not inherit those descriptors, so it does not get these variables.
+/// Environment variables that name the descriptors of a `make` or Cargo jobserver. They are removed when
+/// afield starts a second copy of a slow compiler, because the copy does not inherit those descriptors.
 const JOB_SERVER_VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 
 /// A compiler's path and arguments, saved so that a duplicate can be started on another machine if the
@@ -61,7 +64,7 @@ impl Invocation {
     }
 }
 
-/// The settings passed to the deputy that runs the duplicate of a slow compiler.
+/// The extra parameters for starting a second copy of a slow compiler. They are passed to the copy's deputy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CopyOrder {
     /// The directory of the copy-on-write overlay that holds the duplicate compiler's file changes.
@@ -69,12 +72,13 @@ pub struct CopyOrder {
     umask: u32,
 }
 
-/// The duplicates that a job has started on idle machines to race its slow compilers.
+/// The second copies of a job's slow compilers. Each copy runs on an idle machine, and its result is used if
+/// it finishes before the original.
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines on which afield itself failed while running a duplicate of a slow compiler. They get no
-    /// further duplicates.
+    /// The machines that get no more second copies of slow compilers. An earlier copy failed on each, because
+    /// of an error in afield rather than in the compiler.
     unusable: Vec<Site>,
 }
 
@@ -83,17 +87,16 @@ pub struct Copies {
 #[derive(Debug)]
 struct Race {
     plan: SecondCopy,
-    /// The pid of the slow compiler that was duplicated.
+    /// The pid of the original, slow compiler, against which the second copy races.
     process: u32,
-    /// The child process that acts as deputy for the duplicate of a slow compiler. `None` once it has been
-    /// reaped.
+    /// The deputy of a slow compiler's second copy. It is a child of this process, and `None` once reaped.
     child: Option<Child>,
-    /// The directory for the duplicate compiler's output: its file changes in `layer`, and its messages in
-    /// `stdout` and `stderr`.
+    /// The output directory of a slow compiler's second copy. The subdirectory `layer` holds the copy's file
+    /// changes, and the files `stdout` and `stderr` hold its messages.
     directory: PathBuf,
     has_terminal: bool,
-    /// True if the duplicate compiler has finished with usable output. Cleared when the original compiler's
-    /// deputy collects that output.
+    /// True if a slow compiler's second copy has finished with usable output. Cleared when the original
+    /// compiler's deputy collects that output.
     has_result: bool,
 }
 
@@ -199,9 +202,8 @@ impl Supervisor {
         Some(race)
     }
 
-    /// Handles the exit of a duplicate that was racing a slow compiler. If its output is usable, home's
-    /// afield daemon is asked to end the original compiler; otherwise the output is deleted. Does nothing if
-    /// child `pid` was not running a duplicate.
+    /// Handles the exit of child `pid` if it ran a slow compiler's second copy. If the copy's output is
+    /// usable, asks the agent to end the original compiler. Otherwise deletes that output.
     pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
         let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
         let Some(race) = self.copies.races.iter_mut().find(is_it) else {
@@ -230,8 +232,9 @@ impl Supervisor {
         self.discard_copy(original);
     }
 
-    /// Takes the result of the duplicate that raced the slow compiler `process`. Returns the duplicate's
-    /// output directory, or `None` if it has not succeeded or the result was already taken.
+    /// Returns the output directory of the second copy of compiler `process`. afield starts such a copy when
+    /// a compiler is slow, and uses the first result. Returns `None` if the copy has not succeeded, or if an
+    /// earlier call took the result.
     pub(crate) fn take_copy_result(&mut self, process: u32) -> Option<OsString> {
         let mut races = self.copies.races.iter_mut();
         let race = races.find(|race| race.process == process && race.has_result)?;
@@ -240,8 +243,8 @@ impl Supervisor {
         Some(race.directory.clone().into())
     }
 
-    /// Kills the duplicate that was started to race the slow compiler `process`, if there is one, and deletes
-    /// the duplicate's output.
+    /// Kills the second copy of compiler `process`, if any, and deletes the copy's output. afield starts such
+    /// a copy on another machine when a compiler is slow.
     pub(crate) fn discard_copy(&mut self, process: u32) {
         for race in self.copies.races.extract_if(.., |race| race.process == process) {
             self.placing.forget(race.plan.reservation);
@@ -249,8 +252,8 @@ impl Supervisor {
     }
 }
 
-/// Creates a directory in `parent` for a duplicate compiler's output. `pid` is the slow compiler that the
-/// duplicate will race. Leftover directories of compilers that have exited are removed.
+/// Creates an output directory in `parent` for a second copy of the slow compiler `pid`. Also removes
+/// leftover directories whose compilers have exited.
 fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     // Machines and pid namespaces may share the cache directory.
     let boot = proc::read("sys/kernel/random/boot_id")?;
@@ -273,8 +276,9 @@ fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     fs::create_dir(&directory).map(|()| directory)
 }
 
-/// Runs `job`, a duplicate started to race a slow compiler. The duplicate's file changes go to a
-/// copy-on-write overlay. The calling process becomes the duplicate's deputy and exits with the same status.
+/// Runs `job`, a second copy of a slow compiler. The original is still running, so the copy's file changes go
+/// to a copy-on-write overlay. The calling process becomes the copy's deputy and exits with the copy's
+/// status.
 pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     process::end_with_parent(libc::SIGKILL);
     process::new_session();
@@ -300,8 +304,9 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     Err("the second copy was not started".to_owned())
 }
 
-/// Makes a slow compiler exit with the result of its faster duplicate. Runs in the slow compiler's deputy. It
-/// applies the file changes and prints the messages saved in `directory`, then exits with status 0.
+/// Completes a slow compilation with the output of a second copy that finished first. Runs in the original
+/// compiler's deputy. Applies the file changes and prints the messages saved in `directory`, then exits with
+/// status 0.
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;

@@ -65,8 +65,8 @@ impl Tool {
         TOOLS.iter().find(|tool| tool.clients.contains(&program))
     }
 
-    /// Returns advice for the user if this build tool's server cannot use nodes. This happens if the server
-    /// was started outside `afield run --spread`, or if only ancestors may trace a process.
+    /// Returns advice for the user if this build server's compilers cannot be sent to nodes. That happens if
+    /// the server was started outside `afield run --spread`, or if Yama lets only ancestors trace a process.
     pub fn advice(&self) -> Option<String> {
         let Self {
             name, stop_command, ..

@@ -1,8 +1,12 @@
-//! Signal handling for the supervisor, which other processes regard as the job.
+//! Forwards signals from a job's supervisor process to the job. Other processes, such as the shell, take the
+//! supervisor's pid to be the job's.
 //!
-//! Signals sent to the whole process group, such as those from terminal keys, already reach the job. All
-//! others are forwarded to its first process. The kernel does not distinguish the two, so the supervisor checks
-//! whether the signal is also pending for a *witness*, a helper process in the same group that blocks them all.
+//! Signals sent to the whole process group, such as Ctrl-C, already reach the job. Only the others are
+//! forwarded to the job's first process.
+//!
+//! The kernel does not say how a signal was addressed. The supervisor therefore keeps a helper process, the
+//! *witness*, in the same group with all signals blocked. A signal that is pending there too was sent to the
+//! group.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -18,14 +22,15 @@ use afield_home_sys::signals::{self, Set};
 /// helper may be stopped.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Receives and classifies the supervisor's signals, all of which are blocked.
+/// Receives this process's signals and decides which to forward to the job. All signals are blocked and read
+/// from a `signalfd`.
 #[derive(Debug)]
 pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
     witness_socket: UnixStream,
-    /// Sequence number of the last request to the helper process. The helper detects signals sent to the
-    /// whole process group. Its replies echo this number, so that a late reply is not mistaken for the next.
+    /// Sequence number of the last request to the helper process that detects group-directed signals. Each
+    /// reply echoes the number, so that a late reply to an earlier request can be skipped.
     number: u8,
 }
 
@@ -107,17 +112,18 @@ impl Signals {
         Some(Signal::GroupDirected)
     }
 
-    /// Returns the signals pending for a helper process in the same process group. A signal pending there too
-    /// was sent to the whole group. The set is read from `/proc`, because on a busy machine the helper could
-    /// be slow to answer.
+    /// Returns the signals pending in the signal helper process. The helper blocks all signals and is in this
+    /// process group, so these were sent to the whole group. They are read from `/proc`, because on a busy
+    /// machine the helper could be slow to answer.
     fn witness_pending(&self) -> Option<Set> {
         let status = proc::read(&format!("{}/status", self.witness)).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
         Set::from_str_radix(mask.trim(), 16).ok()
     }
 
-    /// Makes the helper process discard one pending instance of `signal`, and waits for confirmation. The
-    /// helper's pending signals show which signals were sent to the whole process group.
+    /// Makes the signal helper process discard one pending `signal`, and waits for confirmation. The helper
+    /// blocks all signals and is in this process group, so a signal pending there was sent to the whole
+    /// group.
     fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number, signal as u8])?;

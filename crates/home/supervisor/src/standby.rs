@@ -1,5 +1,6 @@
-//! Serves the seccomp listener after the supervisor exits. Otherwise processes that outlive the job, such as
-//! a compiler daemon, could not call `execve`.
+//! Answers a job's seccomp notifications after the job's supervisor process has exited. Processes that
+//! outlive the job, such as a compiler daemon, keep its filter. Their `execve` calls would fail if nothing
+//! answered.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -17,9 +18,11 @@ use crate::{lending, sys};
 pub struct Standby(u32);
 
 impl Standby {
-    /// Forks a process to answer the job's seccomp notifications after the job's supervisor exits. Without
-    /// it, surviving processes could not call `execve`. If `runtime` is given, the new process also
-    /// [passes](lending) `listener` to later jobs. The caller must be single-threaded.
+    /// Forks a process that takes over the job's seccomp `listener` when the caller exits. Otherwise `execve`
+    /// would fail in the job's surviving processes.
+    ///
+    /// If `runtime` is given, the new process also [lends](lending) the listener to later jobs. The caller
+    /// must be single-threaded.
     pub fn start(listener: BorrowedFd<'_>, runtime: Option<&RuntimeDir>) -> io::Result<Self> {
         let supervisor = Pid::from_raw(std::process::id() as i32).ok_or(io::ErrorKind::InvalidInput)?;
         let supervisor = pidfd_open(supervisor, PidfdFlags::empty())?;
@@ -41,9 +44,9 @@ impl Standby {
         }
     }
 
-    /// Kills the standby process if the job's seccomp filter is no longer in use. Otherwise the standby
-    /// process stays, to answer the filter's notifications on `listener`. Call when this process stops
-    /// answering them.
+    /// Kills the standby process if no process uses the job's seccomp filter any more. Otherwise the standby
+    /// process is needed to take over `listener`. Call when this process stops answering the filter's
+    /// notifications.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

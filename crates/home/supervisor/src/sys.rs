@@ -316,9 +316,9 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments, and returns the errno on failure. The kernel ignores them, but
-/// the job's supervisor sees them through seccomp. `fourth` is a token that marks the call as afield's own,
-/// and `fifth` is a message for the supervisor.
+/// Calls `execve` with two extra arguments, and returns the errno on failure. The kernel ignores the extra
+/// arguments, but the job's supervisor process sees them through seccomp. `fourth` is a token that marks the
+/// call as afield's own, and `fifth` is a message for the supervisor.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],

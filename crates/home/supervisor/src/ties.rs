@@ -7,8 +7,8 @@ use afield_link::rendezvous::{self, Mapped};
 
 use crate::servers;
 
-/// Whether a process must run at home because its environment or arguments show that it runs under fakeroot
-/// or is a Gradle or Bazel JVM.
+/// Returns true if a process must not be sent to a node. This applies to processes under fakeroot and to
+/// Gradle and Bazel JVMs. They are recognized by their environment or arguments.
 pub fn must_stay(pid: u32) -> bool {
     // Below fakeroot every `stat` uses a System V message queue.
     proc::variable(pid, "FAKEROOTKEY").is_some() || servers::is_java_tool(pid)

@@ -59,9 +59,11 @@ impl CallError {
     }
 }
 
-/// System calls of class `Event` that home agrees to execute. The node intercepts the calls of this class in
-/// the syscall table, and forwards only some. These are signals to other processes' threads, and file
-/// operations that never reach the FUSE server (ACLs and privileged operations).
+/// The system calls that home executes although the syscall table classes them as `Event`.
+///
+/// The node intercepts all calls of that class, but forwards only these to home. Some send signals to other
+/// processes' threads. The others are file operations that never reach the FUSE server (ACLs and privileged
+/// operations).
 const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,

@@ -15,8 +15,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use crate::process::{close_all_but, default_signals, end_with_parent, new_session};
 use crate::signals::{self, Disposition, set_disposition};
 
-/// Sets the agent's command name and drops the CPU affinity and resource limits inherited from the job that
-/// started it.
+/// Resets the agent's CPU affinity and resource limits, and sets its command name. The agent inherits its
+/// affinity and limits from the job that starts it, but serves later jobs too.
 pub fn reset_inherited_state() {
     let _ = std::fs::write("/proc/self/comm", "afield-agent");
     let mut all = CpuSet::new();
@@ -29,8 +29,8 @@ pub fn reset_inherited_state() {
     let _ = set_disposition(libc::SIGXFSZ, Disposition::Ignore, 0);
 }
 
-/// Lifts inherited resource limits, which would otherwise affect all later jobs. Only a privileged process
-/// can raise hard limits.
+/// Lifts the resource limits that the agent has inherited. They would otherwise affect all jobs that it
+/// serves. Only a privileged process can raise hard limits.
 fn lift_limits() {
     let files_max = std::fs::read_to_string("/proc/sys/fs/nr_open")
         .ok()

@@ -134,8 +134,9 @@ pub fn receive(
     Ok(count)
 }
 
-/// Takes ownership of the descriptors in the ancillary data that [`receive`] wrote to `control`, and returns
-/// them in order. Overwrites each descriptor number in `control` with `first` plus its index in the result.
+/// Takes ownership of the descriptors received in a message, and returns them in order. `control` is the
+/// ancillary data from [`receive`]. The descriptor numbers in it are overwritten with `first`, `first + 1`
+/// and so on.
 pub fn take_descriptors(control: &mut [u8], first: usize) -> Vec<OwnedFd> {
     let mut taken = Vec::new();
     // Parsing cannot fail: the kernel wrote this data.

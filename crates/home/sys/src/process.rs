@@ -149,8 +149,10 @@ pub fn die(status: i32) -> ! {
     exit(128 + (signal & 0x7f))
 }
 
-/// Sets the deputy's core size limit to one page, if the hard limit allows it. That suffices to set the core
-/// dump flag in its wait status; the dump itself is discarded. The node enforces the guest's own limit.
+/// Sets the deputy's core size limit to one page, if the hard limit allows it.
+///
+/// When a guest dumps core, the deputy's wait status must show a core dump too. One page is enough for that,
+/// and the deputy's dump is discarded. The node enforces the guest's own limit.
 fn raise_core_limit() {
     let mut limit = libc::rlimit {
         rlim_cur: 0,
@@ -171,8 +173,9 @@ pub fn send_self(signal: i32) {
     unsafe { libc::syscall(libc::SYS_tgkill, libc::getpid(), libc::gettid(), signal) };
 }
 
-/// Stops the process with the default action of `signal`, and returns when it is continued. In an orphaned
-/// process group the kernel honours only `SIGSTOP`.
+/// Stops this process with `signal`, and returns when the process is continued. Afterwards the signal is
+/// ignored if `ignored` is set, and otherwise has its default action. In an orphaned process group, the
+/// kernel honours only `SIGSTOP`.
 pub fn stop(signal: i32, ignored: bool) {
     let set = only(signal);
     let _ = signals::set_disposition(signal, Disposition::Default, 0);
@@ -659,8 +662,8 @@ pub fn set_identity(number: i64, arguments: &[u64; 6], groups: &[u8]) -> Option<
 
 /// Takes ownership of a raw descriptor.
 ///
-/// The descriptor must be open, and no other code may close it. This holds if the process inherited it at
-/// startup, or is a forked child that never drops its copy of the original owner.
+/// The descriptor must be open, and no other code may close it. A descriptor inherited at startup qualifies.
+/// So does one in a forked child, if the child never drops the value that owned it before the fork.
 pub fn adopt(descriptor: RawFd) -> OwnedFd {
     debug_assert!(descriptor >= 0);
     // SAFETY: the caller guarantees that the descriptor is open and unowned.

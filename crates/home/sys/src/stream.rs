@@ -35,7 +35,7 @@ fn option<T: Copy>(socket: BorrowedFd<'_>, level: i32, name: i32, value: &mut T)
     outcome(result as isize).map(|_| length as usize)
 }
 
-/// Returns the bytes of send buffer memory that can be filled before the socket stops polling as writable.
+/// Returns how much more send buffer a socket can use and still poll as writable. The result is in bytes.
 pub fn send_capacity(socket: BorrowedFd<'_>) -> u64 {
     let mut info = [0u32; MEMINFO_COUNT];
     match option(socket, libc::SOL_SOCKET, SO_MEMINFO, &mut info) {
@@ -88,8 +88,8 @@ pub fn grow(socket: BorrowedFd<'_>, most: usize) {
     }
 }
 
-/// Returns whether the socket is a plain byte stream, without an upper-layer protocol, low-water marks or a
-/// peek offset.
+/// Returns true if a socket has no options that interfere with read-ahead or write-behind. Such options are
+/// `TCP_ULP`, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT` and `SO_PEEK_OFF`.
 pub fn is_plain(socket: BorrowedFd<'_>) -> bool {
     let number = |level, name, default| {
         let mut value = 0i32;

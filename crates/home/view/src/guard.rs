@@ -14,7 +14,7 @@ type Sink = Box<dyn Fn(&str, Denial) + Send + Sync>;
 pub struct Guard {
     view: View,
     sink: Sink,
-    /// Returns true for the pids visible in `/proc` to a node with limited access.
+    /// Decides which pids in home's `/proc` a node with limited access may see.
     is_member: Box<dyn Fn(u32) -> bool + Send + Sync>,
     temporary: Arc<TemporaryNames>,
 }
@@ -105,8 +105,8 @@ impl Guard {
         }
     }
 
-    /// Returns true if `allows` accepts every set of node access limits on the job. The job is subject to the
-    /// limits of each node on which it has run. On a refusal, `denial` is reported to the user.
+    /// Checks an action against the access limits of every node that has run the job. `allows` tests one
+    /// node's limits. If any test fails, reports `denial` to the user and returns false.
     pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
         let cause = self
             .view
@@ -118,8 +118,8 @@ impl Guard {
             .is_none()
     }
 
-    /// Returns the job's level of access to `path`, ignoring the per-node file rules. Those rules can only
-    /// lower the level.
+    /// Returns the access to `path` that the job's own rules, such as `--read-only`, allow. The rules
+    /// configured for individual nodes are not applied here; they can only reduce the access.
     fn ceiling(&self, path: &Path) -> Access {
         let most = match path.strip_prefix("/proc") {
             Ok(entry) if self.view.confines() => {

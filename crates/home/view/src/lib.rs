@@ -47,8 +47,9 @@ pub struct View {
     pub restrictions: Vec<Restriction>,
     /// The node's devices that `--device` and `--gpus` ask for.
     pub devices: afield_link::devices::DeviceRequest,
-    /// A random number that gives the job its own session with the node. Jobs share a session only if their
-    /// settings are equal, including this number. Set if the job has an audit log or a private `/tmp`.
+    /// A random number that keeps the job from sharing a session with other jobs. Jobs share a session with a
+    /// node only if their settings are equal, and this number makes them differ. Set if the job has an audit
+    /// log or a private `/tmp`.
     pub exclusive: Option<u64>,
 }
 
@@ -99,14 +100,15 @@ pub struct Restriction {
 }
 
 impl View {
-    /// Returns true if no setting limits, redirects or logs the job's access to home. Only then may its
-    /// processes run directly at home rather than as guests.
+    /// Returns true if all of these settings have their defaults. Nothing then limits, redirects or logs the
+    /// job's access to home, and it needs no devices from a node. Only such a job's processes may run
+    /// directly at home rather than as guests.
     pub fn is_plain(&self) -> bool {
         *self == View::default()
     }
 
-    /// Returns true if the job's file or network access is limited, or its writes are redirected by
-    /// `--scratch`. Such a job must not be able to contact home's afield daemon.
+    /// Returns true if the job has limited file or network access, or uses `--scratch`. Such a job must not
+    /// be able to contact the agent, through which it could escape those limits.
     pub fn confines(&self) -> bool {
         self.limits_paths() || self.no_network || self.scratch.is_some()
     }
@@ -117,8 +119,8 @@ impl View {
         !self.restrictions.is_empty()
     }
 
-    /// Returns true if `self` equals `other`, or only adds further limits on access to home. The additions
-    /// must be at the end of `rules` and `restrictions`.
+    /// Returns true if `self` equals `other`, apart from any extra limits on access to home. The extra limits
+    /// must have been appended to `self.rules` or `self.restrictions`.
     pub fn includes(&self, other: &View) -> bool {
         let mut original = self.clone();
         original.rules.truncate(other.rules.len());

@@ -22,9 +22,10 @@ impl PrivateTmp {
     /// follows it.
     pub const STORE_PREFIX: &str = "afield-private-";
 
-    /// Creates the settings for a job's private replacement of home's temporary `directory`. An entry of
-    /// `directory` stays visible to the job if a `needed` path is at or below it. `id` names the new
-    /// directory and must be random.
+    /// Creates the settings that give a job its own temporary `directory`, such as `/tmp`.
+    ///
+    /// `needed` lists paths that must stay visible; the top-level entries that contain them are shared with
+    /// home's real directory. `id` names the directory that stores the job's files, and must be random.
     pub fn new(directory: PathBuf, id: u64, needed: impl Iterator<Item = PathBuf>) -> Self {
         let entry = |path: PathBuf| Some(path.strip_prefix(&directory).ok()?.iter().next()?.to_owned());
         Self {

@@ -1,7 +1,8 @@
 //! Decides which entries of home's `/proc` are available to a job with limited file access.
 //!
-//! Access to `/proc/PID/mem`, `root` or `fd` of any process at home, including the job's own deputies, would
-//! bypass those limits. A guest gets these entries for itself from the node's kernel.
+//! The job could bypass its limits through `/proc/PID/mem`, `root` or `fd` of any process at home, even one
+//! of its own deputies. A guest can still use its own `mem`, `root` and `fd`, because the node's kernel
+//! provides those.
 
 use std::path::Path;
 
@@ -17,8 +18,10 @@ const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_m
 const MACHINE_ENTRIES: &str = "cgroups cpuinfo filesystems loadavg meminfo mounts self stat swaps sys sysvipc \
     thread-self uptime version vmstat";
 
-/// Returns what a job with limited access may do with an entry of home's `/proc`. `path` is relative to
-/// `/proc`. If `is_restricted` is set, a process is visible only if `is_member` accepts its pid.
+/// Returns the access that a confined job has to an entry of home's `/proc`. `path` is relative to `/proc`.
+///
+/// `is_restricted` means that the job has used a node with limited access to home. A process is then visible
+/// only if `is_member` accepts its pid.
 pub(crate) fn access(path: &Path, is_restricted: bool, is_member: impl Fn(u32) -> bool) -> Access {
     let names: Vec<&str> = path
         .iter()

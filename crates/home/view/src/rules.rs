@@ -28,7 +28,8 @@ impl Rules {
         Rules(BTreeMap::from([(PathBuf::from("/"), access)]))
     }
 
-    /// Sets the access to the tree at `path`. [`Access::Traverse`] applies only to `path`, and hides what is below it.
+    /// Sets the access level of `path` and everything below it. [`Access::Traverse`] is an exception: it
+    /// applies only to `path`, and the files below are hidden.
     pub fn set(&mut self, path: impl Into<PathBuf>, access: Access) {
         self.0.insert(path.into(), access);
     }
@@ -51,7 +52,8 @@ impl Rules {
         self.set(path, Access::Hidden);
     }
 
-    /// Returns whether a rule hides `path` or an ancestor explicitly.
+    /// Returns true if a rule hides `path` or one of its ancestors. A path that is hidden only because no
+    /// rule covers it does not count.
     pub(crate) fn hides(&self, path: &Path) -> bool {
         path.ancestors()
             .any(|ancestor| self.0.get(ancestor) == Some(&Access::Hidden))

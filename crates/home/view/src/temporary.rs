@@ -1,7 +1,7 @@
-//! The files that restricted nodes have created in shared temporary directories.
+//! Tracks which node created each file in home's shared temporary directories.
 //!
-//! `/tmp` also holds other programs' files and sockets, so it cannot be granted as a whole. A node may create any
-//! name there that does not exist, and then has access to that name only.
+//! A node with limited access to home cannot be given all of `/tmp`, which also holds other programs' files
+//! and sockets. Such a node may create files there under unused names, and may access only those files.
 
 use std::collections::HashMap;
 use std::io::ErrorKind;
@@ -33,8 +33,9 @@ impl TemporaryNames {
             .retain(|path, claim| std::mem::take(&mut claim.is_new) || !is_missing(path));
     }
 
-    /// Reserves the temporary file name `path` for `node`, whose access to home is limited. Does nothing if
-    /// the file exists, its name starts with `afield-`, or too many names are reserved.
+    /// Records `node` as the owner of the temporary file `path`, before the file is created. A node with
+    /// limited access to home may use only its own files in `/tmp`. Does nothing if the file exists, its name
+    /// starts with `afield-`, or too many names are recorded.
     pub(crate) fn claim(&self, path: &Path, node: &str) {
         // These may become the `TMPDIR` of another working tree, or an agent's directory.
         let is_reserved = path

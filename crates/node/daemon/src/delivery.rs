@@ -86,8 +86,9 @@ pub fn read(
     }
 }
 
-/// Starts the thread that sends FUSE cache invalidations to the kernel. Frames from home wait until earlier
-/// invalidations are applied; the returned channel signals when that has happened.
+/// Starts the thread that sends FUSE cache invalidations to the kernel. The returned channel signals when
+/// pending invalidations have been applied. Frames from home that were queued behind them may then be
+/// delivered.
 fn start_notifier(shared: &Arc<Shared>, notices: NotifierDescriptors) -> Result<Receiver<()>, SessionError> {
     let (open, opens) = channel();
     let (apart, is_apart) = channel();
@@ -151,8 +152,8 @@ fn take(
     Ok(None)
 }
 
-/// Resumes delivering frames from home after the kernel has applied a cache invalidation. Stops at the next
-/// invalidation in the queue.
+/// Delivers the frames from home that were queued behind a cache invalidation. Called once the node's kernel
+/// has applied that invalidation. Stops at the next invalidation in the queue.
 fn open_gate(server: &Server, endpoint: &Arc<Endpoint<Writer>>) -> Result<(), SessionError> {
     let supervisor = &server.supervisor;
     let barrier = &supervisor.mount.files.coherent.barrier;

@@ -1,8 +1,8 @@
-//! Relays packets between a home and this node's hub, the process through which homes share locks, mailboxes
-//! and service names.
+//! Relays packets between a home and this node's hub. The hub is a process through which several homes share
+//! locks, mailboxes and service names.
 //!
-//! The hub is an instance of the afield daemon that normally runs at home, but uses the node's user account
-//! and its own directory. The hub starts on first use, and exits when it is idle or the node daemon exits.
+//! The hub is the same program as the agent at home, run under the node's account with its own directory. It
+//! starts on first use, and exits when it is idle or the node daemon exits.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;

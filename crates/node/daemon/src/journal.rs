@@ -37,8 +37,8 @@ const ENTRY_BYTES_MAX: u64 = 4096;
 /// afield daemon starts.
 const HOMES_MAX: usize = 1024;
 
-/// The on-disk session list, and the key fingerprint of the home being served. This process adds its session
-/// to the list, for cleanup after a crash. `None` until `enable` is called.
+/// This process's handle to the on-disk session records, and its home's key fingerprint. The records allow
+/// leftover sessions to be killed after a crash. `None` until `enable` is called.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
 /// Makes this process and its children record their sessions in `directory`. Kills the sessions that dead
@@ -85,8 +85,8 @@ pub enum JournalError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The connection comes from an outdated instance of a home's afield daemon: an instance that started
-    /// later has already connected.
+    /// The connecting agent is outdated. A more recently started agent of the same home has already
+    /// connected.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
         /// The outdated generation number that the connecting home sent. The number increases each time
@@ -96,8 +96,7 @@ pub enum JournalError {
         /// increases each time that daemon starts.
         latest: u64,
     },
-    /// The process with this pid could not be killed. It is left over from a session with an earlier run of
-    /// home's afield daemon.
+    /// The process with this pid, left over from an old session, could not be killed.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Unkillable(u32),
 }
@@ -333,12 +332,12 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Records on disk that the calling process serves a session for the home `owner`. First kills the
-    /// sessions left by earlier instances of that home's afield daemon.
+    /// Records the calling process's session on disk, for cleanup after a crash. `owner` is the home being
+    /// served. If that home's agent has restarted, its old sessions are killed first.
     ///
     /// # Errors
     ///
-    /// Fails if a newer instance of that daemon is already recorded, or if the records cannot be updated.
+    /// Fails if a newer run of that agent is already recorded, or if the records cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -529,8 +528,8 @@ mod tests {
         }
     }
 
-    /// Writes a file that records the child process `session` as a running session of `daemon`, and returns
-    /// its path.
+    /// Writes a fake on-disk session record and returns its path. The record names the test's child `session`
+    /// as a session process of `daemon`.
     fn plant(journal: &Journal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
         let registration = Registration {
             path: journal.directory.join(format!("session.{}", session.id())),

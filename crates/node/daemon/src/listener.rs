@@ -93,8 +93,8 @@ pub struct Options {
 pub struct Idle {
     /// Time without any connection or session before the daemon exits.
     pub time_max: Duration,
-    /// Path of a file that a home's ssh login locks while connecting to the node daemon. An idle daemon does
-    /// not exit while this file is locked.
+    /// Path of a lock file that keeps an idle node daemon from exiting. When a home logs in over ssh, the
+    /// remote command holds the lock while it connects to the daemon.
     pub lock: PathBuf,
 }
 
@@ -182,8 +182,8 @@ struct Child {
     peer: IpAddr,
     /// Index of the session's slot in the shared table that counts each home's guests.
     place: usize,
-    /// The node daemon's socket to the session process. The session reports its home's key on this socket,
-    /// and the daemon asks the session to evacuate its guests or to end.
+    /// The node daemon's control socket to the session process. The session sends its home's key fingerprint.
+    /// The daemon sends requests to evacuate the guests or to exit.
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
@@ -564,8 +564,8 @@ fn close_on_fork(listener: &TcpListener) {
     let _ = process::close_range(number, number);
 }
 
-/// The values that the node daemon hands to a new session process: the session's id, its sockets, and its
-/// index in the table of guest counts.
+/// The state that the node daemon hands to a newly forked session process. `place` is the session's index in
+/// the shared table that counts guests.
 struct SessionStart {
     session: SessionId,
     place: usize,
@@ -575,8 +575,9 @@ struct SessionStart {
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// The session id in the connection's initial cleartext header. Zero asks for a new session that runs
-    /// guests; reserved values select the node's other services, such as authorizing a new home.
+    /// The session id that the home sent at the start of the connection, in cleartext. Zero asks for a new
+    /// session that runs guests. Reserved values select the node's other services, such as authorizing a new
+    /// home.
     requested: SessionId,
     admissions: Admissions,
 }

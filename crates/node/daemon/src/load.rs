@@ -13,14 +13,15 @@ use tracing::debug;
 
 use crate::admission::{Limits, Quota, bytes_at_most, resident_bytes};
 
-/// Maximum interval between the two CPU time samples of a load measurement. If the previous sample is older,
-/// a new one is taken. The minimum interval is [`SPAN_MIN`].
+/// Maximum age of a CPU time sample that is reused to measure load. Load is computed from two samples. If the
+/// previous sample is too old, two new ones are taken [`SPAN_MIN`] apart.
 const SPAN_MAX: Duration = Duration::from_secs(5);
 
 /// Minimum interval between CPU time samples. The kernel counts in 10 ms ticks.
 const SPAN_MIN: Duration = Duration::from_millis(100);
 
-/// The node reports itself busy if local work leaves less than this fraction of one CPU.
+/// Minimum spare CPU capacity for the node to report itself as available, in CPUs. Spare capacity is what the
+/// node's own programs leave unused. Does not apply if guests run at normal priority.
 const CPU_PART_MIN: f64 = 0.5;
 
 /// A request from home for CPU and memory usage, either of the whole node or of each guest.
@@ -102,7 +103,7 @@ fn sample(guests: &Guests, init: u32) -> Option<CpuSample> {
     })
 }
 
-/// CPU time of the children that a process has waited for.
+/// Returns the total CPU time of a process's reaped children.
 fn children_time(process: u32) -> Duration {
     /// Index of `cutime` among the fields after the command name in `/proc/PID/stat`.
     const CHILDREN_TIMES: usize = 13;

@@ -15,8 +15,8 @@ use crate::logind;
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns true if moving under `systemd --user` lets a process survive a logout for longer. The alternative
-/// is to stay in the login session's scope unit.
+/// Returns true if the user's service manager keeps processes alive longer than a login scope. That is so if
+/// the user has lingering enabled, or if logind kills the user's processes at logout.
 fn manager_outlives_login() -> io::Result<bool> {
     // Root is exempt by default (`KillExcludeUsers`).
     let is_root = rustix::process::geteuid().is_root();
@@ -24,9 +24,11 @@ fn manager_outlives_login() -> io::Result<bool> {
         || !is_root && logind::is_true(logind::MANAGER, "KillUserProcesses")?)
 }
 
-/// Moves this process and its future children out of the login's scope, if that lets them live longer.
+/// Moves this process from the login's systemd scope to the user's service manager. Future children start
+/// there too. Does nothing unless the move lets them survive a logout for longer.
 ///
 /// # Errors
+///
 /// Fails if the user's service manager is unavailable or refuses.
 pub fn leave() -> io::Result<()> {
     if !logind::is_in_login() || !manager_outlives_login()? {

@@ -8,7 +8,8 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Directories of `/proc` that are always empty. The kernel ignores mounts on them.
+/// Directories of `/proc` that are always empty. Mounts on them hide nothing, so the kernel still lets a user
+/// namespace mount a new `/proc`.
 const EMPTY_DIRECTORIES: [&str; 4] = ["sys/fs/binfmt_misc", "fs/nfsd", "openprom", "xen"];
 
 /// Major and minor number of the FUSE device.
@@ -23,8 +24,8 @@ pub enum Prevents {
     Fuse,
     /// A system setting prevents the node from mounting a new `/proc`.
     Proc,
-    /// A system setting, such as a seccomp profile, can deny any of the system calls that set up or run the
-    /// guests' sandbox.
+    /// A system setting, such as a seccomp profile, denies system calls that the node needs. Any step of
+    /// setting up or running the guests' sandbox may fail.
     Calls,
 }
 
@@ -62,8 +63,8 @@ impl Container {
         }
     }
 
-    /// Formats advice to set a container option. The array holds the option's spelling for each container
-    /// runtime; `self` is the runtime in use.
+    /// Formats advice to set an option in the container runtime `self`. The array gives the option as Podman,
+    /// Docker and Kubernetes spell it.
     fn remedy(self, [podman, docker, kubernetes]: [&str; 3]) -> String {
         match self {
             Self::Podman => format!("start the container with `{podman}`"),
@@ -110,7 +111,7 @@ struct Environment {
     /// visible.
     masked_path: Option<String>,
     has_seccomp_filter: bool,
-    /// The assignment that would enable user namespaces, if a sysctl disables them.
+    /// The `NAME=VALUE` sysctl setting needed to enable user namespaces, if a sysctl disables them.
     sysctl_needed: Option<&'static str>,
     /// `kernel.apparmor_restrict_unprivileged_userns` is set, and this process lacks `CAP_SYS_ADMIN`.
     restricts_user_namespaces: bool,

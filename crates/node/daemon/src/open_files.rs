@@ -1,9 +1,10 @@
-//! Reports a guest's open files to home, which shows them as the deputy's.
+//! Reports a guest's open files to home, where they appear as the deputy's open files.
 //!
-//! Once a second, each guest that has run since the last poll has its descriptors compared with the last
-//! report, and the changes are sent to home (`descriptors`). `name_to_handle_at` is used, so nothing is
-//! opened and the FUSE server is not involved. 200 sleeping guests cost 0.3 ms of CPU time per second; 200
-//! that wake twice a second cost 9 ms.
+//! Once a second, the node reads the descriptor table of each guest that has run since the last poll. Changes
+//! are sent to home in the `descriptors` RPC. Files are identified with `name_to_handle_at`, which opens
+//! nothing and sends no FUSE request.
+//!
+//! Polling 200 sleeping guests costs 0.3 ms of CPU time per second, or 9 ms if they wake twice a second.
 
 use std::collections::BTreeMap;
 use std::ffi::{CStr, CString};
@@ -22,10 +23,12 @@ pub struct ReportedFiles {
 }
 
 impl ReportedFiles {
-    /// Reads the descriptor table of `thread` and reports the changes to home.
+    /// Tells home how the open files of guest `pid` have changed since the last report. `thread` is a live
+    /// thread of the guest.
     ///
     /// # Errors
-    /// Fails if the link fails.
+    ///
+    /// Fails if the connection to home fails.
     pub fn report_changes(&mut self, shared: &Shared, pid: u32, thread: i32) -> Result<(), CallError> {
         let Some(now) = held_by(shared, thread) else {
             return Ok(());
@@ -48,7 +51,8 @@ impl ReportedFiles {
     }
 }
 
-/// Returns a process's open files that have a counterpart at home, or `None` if the process has exited.
+/// Returns a guest's open files by descriptor number, or `None` if it has exited. Objects that exist only on
+/// the node, such as local pipes, are omitted.
 fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, DescriptorTarget>> {
     let path = |rest: &str| CString::new(format!("/proc/{thread}/{rest}")).unwrap_or_default();
     let mut held = BTreeMap::new();
@@ -88,7 +92,8 @@ fn device(path: &CStr) -> Option<DescriptorTarget> {
     is_one.then(|| DescriptorTarget::Device(rustix::fs::minor(status.st_rdev)))
 }
 
-/// Maps a FUSE inode ID to the file at home, or the descriptor held there, that it represents.
+/// Returns what the FUSE inode `node` stands for at home. That is either a file in home's tree or a
+/// descriptor held by a deputy.
 fn home_counterpart(shared: &Shared, node: u64) -> Option<DescriptorTarget> {
     match node {
         _ if node & (HANDLE | SPECIAL) != 0 => shared.files.object_of(node).map(DescriptorTarget::Object),

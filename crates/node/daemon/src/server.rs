@@ -33,9 +33,9 @@ pub struct Server {
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,
-    /// Lists the node's devices for this home.
+    /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
-    /// Home's latest mount table, until the spawner thread has mirrored it in the sandbox.
+    /// Home's latest mount table, if it has not yet been applied to the sandbox.
     pub mounts: Arc<Mutex<Option<Vec<MountPoint>>>>,
 }
 

@@ -70,11 +70,11 @@ pub enum SessionError {
     /// The home uses a different protocol version.
     #[error("the home speaks protocol {home} (version {version}), this node {node}: {}", Side::Node.older(*home))]
     Version {
-        /// The home's protocol number.
+        /// The protocol version that the home speaks.
         home: u32,
         /// The home's afield version.
         version: String,
-        /// This node's protocol number.
+        /// The protocol version that this node speaks.
         node: u32,
     },
     /// The home lacks a required RPC interface or version.
@@ -89,7 +89,7 @@ pub enum SessionError {
     /// The TLS handshake failed.
     #[error("{0}")]
     Secure(#[from] SecureError),
-    /// The link's initial handshake failed.
+    /// The initial protocol handshake with home failed.
     #[error("{0}")]
     Greeting(#[from] HandshakeError),
     /// The home with this key is not admitted.
@@ -244,10 +244,11 @@ fn serve_until_end(
     }
 }
 
-/// Runs `work` with this process's descriptors hidden from `/proc/PID/fd`. That directory shows the main
-/// thread's descriptor table, so `work` gets another thread and the main thread drops its descriptors.
+/// Runs `work` with this process's descriptors hidden from `/proc/PID/fd`. This process holds sockets on
+/// behalf of guests, and `fuser -k` should kill only the guests.
 ///
-/// The session holds sockets on behalf of guests, and `fuser -k` should kill only the guests.
+/// `/proc/PID/fd` shows the main thread's descriptor table. So `work` runs on a new thread, and the main
+/// thread switches to an almost empty table.
 fn with_hidden_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         let worker = thread::Builder::new()
@@ -410,7 +411,7 @@ fn serve_sandbox(
 }
 
 /// Opens the on-disk cache of a home's file contents. Returns `None` if caching is disabled or unavailable.
-/// The embedded node, which runs on home's machine, needs no cache.
+/// Also returns `None` for the node that home starts on its own machine, which needs no cache.
 fn open_store(terms: &SessionOptions) -> Option<Store> {
     let policy = terms
         .cache_policy
@@ -431,8 +432,8 @@ fn open_store(terms: &SessionOptions) -> Option<Store> {
     }
 }
 
-/// The byte that asks a session to have its guests migrated off the node. The node daemon sends it on the
-/// session's control socket. Any other data there ends the session, and is the text of the reason.
+/// The byte with which the node daemon asks a session to evacuate its guests. It is sent on the session's
+/// control socket. Any other data on that socket is a text that says why the session must end.
 pub const VACATE: u8 = 0;
 
 /// Handles the daemon's requests to evacuate guests or end the session.

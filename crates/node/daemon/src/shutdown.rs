@@ -26,14 +26,15 @@ const SYSTEM_BUS: &str = "/run/dbus/system_bus_socket";
 /// Read timeout while authenticating to the D-Bus system bus.
 const AUTHENTICATION_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Minimum interval between asking logind whether shutdown has begun. Any D-Bus message triggers that query,
-/// so this bounds the work that other users can cause.
+/// Minimum interval between queries to logind about whether a shutdown has begun. Every D-Bus message
+/// triggers a query, so this bounds the work that other users can cause.
 const QUERY_PERIOD: Duration = Duration::from_millis(100);
 
-/// Maximum number of attempts, after each D-Bus message, to ask logind whether shutdown has begun.
+/// Maximum number of attempts to ask logind whether a shutdown has begun. The node asks after each D-Bus
+/// message, and the query can time out under heavy load.
 const QUERY_ATTEMPTS: usize = 3;
 
-/// Destination, object path and interface of a method call.
+/// Destination, object path and interface of a D-Bus method call.
 type Target = [&'static str; 3];
 
 const BUS: Target = [
@@ -50,8 +51,9 @@ pub fn await_announcement() -> io::Result<Option<OwnedFd>> {
     })
 }
 
-/// Asks logind for an inhibitor lock that delays shutdown, then calls `has_begun` after each D-Bus message
-/// until it returns true. Returns the lock if it was granted.
+/// Waits for a system shutdown to begin. First asks logind for an inhibitor lock that delays the shutdown.
+/// Then calls `has_begun` after each D-Bus message, until the result is true. Returns the lock if logind
+/// granted it.
 fn watch(
     mut bus: UnixStream,
     mut has_begun: impl FnMut() -> io::Result<bool>,

@@ -19,7 +19,8 @@ use tracing::debug;
 use crate::admission::{self, Limits, Quota, QuotaPermit};
 use crate::sandbox::{Sandbox, SandboxError};
 
-/// A task for the thread that asks the sandbox's init process to create guests and to mount file systems.
+/// A task for the thread that starts guests and updates the sandbox's mounts. The thread delegates the work
+/// to the sandbox's init process.
 #[derive(Debug)]
 pub enum Task {
     /// Start a guest.
@@ -29,7 +30,8 @@ pub enum Task {
     Prepare(Box<PrecopySpawn>),
     /// Send a migrating guest's descriptors to the process that holds its pre-copied memory.
     SendDescriptors(DescriptorTransfer),
-    /// Mirror home's mount table in the sandbox. The mutex holds the latest table that has not been applied.
+    /// Recreates home's mounts in the sandbox. The mutex holds home's latest mount table, so a newer table
+    /// can replace it while this task is queued.
     Mount(Arc<Mutex<Option<Vec<MountPoint>>>>),
 }
 
@@ -55,7 +57,7 @@ pub struct DescriptorTransfer {
     pub descriptors: Vec<Descriptor>,
     /// The socket for sending the descriptors to the migrating guest's new process.
     pub channel: OwnedFd,
-    /// Receives the result once all descriptors are sent.
+    /// The channel for reporting whether the descriptors were sent to the migrating guest's new process.
     pub answer: Sender<Result<(), SpawnError>>,
 }
 
@@ -157,8 +159,8 @@ impl Spawner {
         }
     }
 
-    /// Returns true if the sandbox's init process has died, which ends the session. If a job fails to start
-    /// for that reason, home retries it.
+    /// Returns true if the sandbox's init process has died, which ends the session. A job's failure to start
+    /// is then not reported, because home will retry the job.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }
@@ -178,9 +180,9 @@ impl Spawner {
         seat.map_err(|most| failure(&admission::limit_message(most), libc::EAGAIN))
     }
 
-    /// Creates a guest process and guides it through its setup. The sandbox's init forks the guest, and this
-    /// process attaches with ptrace. In a pre-copy migration, the guest later receives its descriptors on
-    /// `channel`.
+    /// Creates a guest process and waits until it has executed its program. The sandbox's init forks the
+    /// guest, and this process attaches with ptrace. In a pre-copy migration, the guest later receives its
+    /// descriptors on `channel`.
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),
@@ -279,7 +281,8 @@ impl Spawner {
         Ok(())
     }
 
-    /// Records a job's inherited state: duplicated descriptors and whether `SIGCHLD` is ignored.
+    /// Records a new guest's inherited state in the guest registry. This includes whether `SIGCHLD` is
+    /// ignored, and which open files have several descriptors.
     fn note_inherited(&self, spawn: &Spawn) {
         let mut seen = HashSet::new();
         let mut register = self.supervisor.mount.guests.lock();

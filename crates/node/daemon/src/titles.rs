@@ -27,7 +27,8 @@ struct Guest {
     thread: i32,
     /// Hash of the command line last reported.
     title: u64,
-    /// Whether the descriptor table is shared, so that it can change while the guest sleeps.
+    /// True if the guest shares its descriptor table with another process. The table can then change even
+    /// while the guest sleeps.
     shares_descriptors: bool,
 }
 

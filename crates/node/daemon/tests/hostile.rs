@@ -158,8 +158,8 @@ fn a_hostile_home_loses_its_session_and_no_more() {
 }
 
 impl Attacked {
-    /// Asserts that the session still responds, by starting a program that does not exist and checking that
-    /// startup fails at `step`.
+    /// Asserts that the session still responds. Asks it to start a nonexistent program, and expects the error
+    /// to name the setup step `step`.
     fn expect_start_of(&mut self, step: &str) {
         let imports = [&NODE_INTERFACE];
         // Call numbers continue from the previous client's.

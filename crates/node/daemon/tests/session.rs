@@ -172,7 +172,7 @@ fn no_entry() -> EntryReply {
     }
 }
 
-/// Tells the node, before it asks, that `name` does not exist in home's root directory.
+/// Sends the node an unsolicited lookup result: `name` does not exist in home's root directory.
 fn tell_early(writer: &Writer, name: &[u8]) {
     let question = prefetch::PrefetchedRequest::Name {
         directory: ROOT_INODE,
@@ -188,9 +188,9 @@ fn tell_early(writer: &Writer, name: &[u8]) {
     writer.write_frame(Kind::Prefetch, 0, &[&payload]).unwrap();
 }
 
-/// The node must discard a prefetched lookup result that waited behind a cache invalidation. Later replies
-/// from home can overtake the result and make it stale. For example, it may report a file as missing after a
-/// guest has created it.
+/// The node must discard a prefetched lookup result that was queued behind a cache invalidation. Later
+/// replies from home can overtake the queued result and make it stale. For example, the result may say that a
+/// file is missing after a guest has created the file.
 #[test]
 fn delayed_prefetch_replies_are_discarded() {
     let (mut child, mut reader, writer) = start();

@@ -15,7 +15,8 @@ pub(crate) struct Definition {
     pub description: String,
     /// The CDI spec that defines the device.
     pub spec: Option<PathBuf>,
-    /// Identifiers of the hardware, such as individual GPUs, that is reserved while a job uses this device.
+    /// Identifiers of the hardware behind this device name, such as individual GPUs. A job that uses the
+    /// device reserves all of them.
     pub units: Vec<String>,
     pub edits: Edits,
 }

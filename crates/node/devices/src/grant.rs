@@ -39,9 +39,9 @@ impl Grant {
         Ok(())
     }
 
-    /// Returns the start of an `afield trust limit` command that allows `home` another device. The caller
-    /// appends the device's name. The devices already allowed are repeated, because the command replaces the
-    /// whole list.
+    /// Builds a suggested `afield trust limit` command for letting `home` use one more device. The caller
+    /// appends that device's name. The command replaces the whole list of allowed devices, so it repeats the
+    /// current ones.
     pub(crate) fn command(&self, home: &str) -> String {
         let start = format!("afield trust limit {home} devices=");
         self.patterns
@@ -49,8 +49,9 @@ impl Grant {
             .fold(start, |text, pattern| format!("{text}{pattern},devices="))
     }
 
-    /// Returns true if the home's `devices=` options allow `device` by name (`nvidia.com/gpu=0`), by kind
-    /// (`nvidia.com/gpu`), or through a wildcard, `gpus` or `all`.
+    /// Returns true if one of the home's `devices=` options matches the name of `device`. An option may be a
+    /// full name (`nvidia.com/gpu=0`), a kind (`nvidia.com/gpu`), a prefix followed by `*`, or the word
+    /// `gpus` or `all`.
     fn covers_name(&self, device: &Definition) -> bool {
         !device.name.starts_with('/')
             && self
@@ -77,9 +78,10 @@ impl Grant {
             })
     }
 
-    /// Returns true if the home's `devices=` options allow `device`. They may name it directly, or allow
-    /// everything that it gives access to. A GPU allowed by index may thus also be requested by UUID or
-    /// device file. `all` lists the node's devices.
+    /// Returns true if the home's `devices=` options allow `device`. `all` lists the node's devices.
+    ///
+    /// A device that the options do not name is still allowed if it grants no additional access. A GPU
+    /// allowed by index may thus also be requested by UUID or device file.
     pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
         if self.covers_name(device) {
             return true;

@@ -1,5 +1,7 @@
-//! Interprets the hooks in NVIDIA's CDI specs. Hooks are never executed: they write into a container's root
-//! directory, which here is home's.
+//! Emulates the hooks in NVIDIA's Container Device Interface (CDI) files.
+//!
+//! The hook programs are never executed. They write into a container's root directory, and the sandbox's root
+//! is home's real file tree.
 
 use crate::edits::Edits;
 

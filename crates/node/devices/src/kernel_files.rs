@@ -16,8 +16,8 @@ const NODE_SYSFS: &str = "/sys/.node";
 
 const NVIDIA_PARAMETERS: &str = "/proc/driver/nvidia/params";
 
-/// Maximum number of GPUs that NVIDIA's driver supports. This many of home's `/dev/nvidiaN` names are hidden
-/// in the sandbox, so that a job sees only its assigned GPUs.
+/// Maximum number of GPUs that NVIDIA's driver supports. The sandbox hides home's `/dev/nvidiaN` for every N
+/// below this, so that a job sees only its assigned GPUs.
 const NVIDIA_GPUS_MAX: u32 = 32;
 
 /// The parts of home's `/dev`, `/sys` and `/proc` to hide or replace in a sandbox. GPU libraries must find
@@ -40,8 +40,9 @@ struct Collector {
     overrides: Overrides,
 }
 
-/// Adds to `edits` the `/sys`, `/proc` and `/dev` entries needed for device discovery. Libraries read these
-/// to find the devices listed in `edits`. Returns the paths of home that the sandbox must hide or replace.
+/// Adds to `edits` the `/sys`, `/proc` and `/dev` entries through which libraries discover devices. `edits`
+/// lists the node's files to add to a sandbox, and must already include the device files. Returns the paths
+/// at which the sandbox must hide or replace home's files.
 pub(crate) fn collect(edits: &mut Edits) -> Overrides {
     let mut collector = Collector::default();
     for file in &edits.device_files {

@@ -20,8 +20,8 @@ pub(crate) struct Library {
     pub path: PathBuf,
 }
 
-/// Returns the shared libraries among the driver files in `edits`. Also adds a symbolic link for each soname
-/// to `edits`, and removes the 32-bit libraries.
+/// Returns the shared libraries among a driver's files. `edits` lists the files to add to the sandbox. This
+/// function removes the 32-bit libraries from it, and adds a symbolic link for each soname.
 pub(crate) fn collect(edits: &mut Edits) -> Vec<Library> {
     // One distribution's directory for 32-bit libraries is another's for 64-bit ones, and jobs need only the latter.
     edits

@@ -3,7 +3,8 @@
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-/// Calls `fcntl` with `F_GETLK` or `F_SETLK` for one byte. Returns the lock type that the kernel leaves in the record.
+/// Calls `fcntl` with `F_GETLK` or `F_SETLK` for the byte at `offset`. Returns the `l_type` field of the
+/// `struct flock` after the call.
 pub(crate) fn record_lock(file: &OwnedFd, command: i32, kind: i32, offset: i64) -> io::Result<i32> {
     let mut lock = libc::flock {
         l_type: kind as i16,

@@ -1,15 +1,19 @@
-//! The sandbox's FUSE connections. A FUSE mount has a single device number (`st_dev`), so each home file
-//! system that guests must distinguish needs its own connection.
+//! The sandbox's FUSE connections.
 //!
-//! One server handles all connections. The kernel numbers requests per connection, so this module stores the
-//! connection index in unused high bits of request IDs and poll handles. Inode IDs are assigned by home and
-//! are the same on all connections. Connection 0 holds the root file system.
+//! A FUSE mount has a single device number (`st_dev`). For guests to tell home's file systems apart, each
+//! needs its own connection. One server handles them all. The kernel numbers requests per connection, so this
+//! module stores the connection index in unused high bits of request IDs and poll handles. Inode IDs are
+//! assigned by home and are the same on all connections.
 //!
-//! Home's first message carries its mount table, which is sent again at the start of a job if it has changed;
-//! spare connections exist for this. A connection's root is a directory private to init, in which init looks
-//! up a mount point of home's tree by inode ID and then mounts the result. Directory entries on the path to a
-//! mount must stay valid, or the mount would be detached. They are therefore only expired (Linux 6.2): the
-//! kernel looks them up again and drops the mount only if home has unmounted it.
+//! Connection 0 holds the root file system. Home sends its mount table in its first message, and again at the
+//! start of a job if the table has changed. Spare connections serve the file systems added in this way.
+//!
+//! Only the sandbox's init can reach a connection's root directory. There it looks up one of home's mount
+//! points by inode ID, and then mounts the result.
+//!
+//! Invalidating a directory entry would detach the mounts below it. Entries on the path to a mount are
+//! therefore only marked as expired (Linux 6.2). The kernel looks them up again, and drops the mount only if
+//! home has unmounted it.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -298,11 +302,11 @@ fn tag_request(request: &mut [u8], connection: usize) {
     }
 }
 
-/// Clears the caller's pid in FUSE writeback and release requests. The kernel issues these itself, but Linux
-/// 7.3 may name the thread that triggered them.
+/// Clears the pid field of FUSE writeback and release requests. The kernel issues these itself, but Linux 7.3
+/// may fill in the thread that triggered them.
 ///
-/// Treating a writeback as that thread's own write would deadlock an `msync`. The writeback would wait for
-/// home's reply, the reply for the page's invalidation, and the invalidation for the writeback.
+/// Mistaking a writeback for that thread's own write would deadlock `msync`. The writeback would wait for
+/// home's reply. That reply would wait until the page is invalidated, which in turn waits for the writeback.
 fn clear_false_caller(request: &mut [u8]) {
     let Ok((header, body)) = RequestHeader::mut_from_prefix(request) else {
         return;

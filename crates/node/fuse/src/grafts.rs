@@ -23,19 +23,20 @@ use crate::{HIDDEN, lock};
 /// file tree, and numbers them consecutively.
 const FIRST_INODE: u64 = HIDDEN | 1 << 32;
 
-/// The value in a `readdir` offset's upper 32 bits that marks the node's own entries. The node appends such
-/// entries to home's directory listings. The value is arbitrary, so home's offsets are unlikely to contain
-/// it.
+/// The upper 32 bits of every `readdir` offset that the node generates. The node appends its device and
+/// driver entries to home's directory listings, and needs offsets for them. The value is arbitrary, and
+/// unlikely to occur in home's offsets.
 const OFFSET_TAG: u64 = 0x7ffe_a51d;
 
 /// Maximum length of a file name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// An entry that the node adds to a directory of the sandbox.
+/// A directory entry that the node overlays on home's file tree. Such entries provide the node's devices and
+/// drivers to guests.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Graft {
-    /// The inode ID of this entry's parent directory. The directory must be held open, or home may give it
-    /// another ID.
+    /// The FUSE inode ID of this entry's parent directory. Home assigns the ID, which is stable only while
+    /// the directory is held open.
     pub parent: u64,
     pub name: Vec<u8>,
     /// The absolute path at which guests see this directory entry.
@@ -68,15 +69,15 @@ pub struct Grafts {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The device and driver entries that the node overlays on home's file tree. An entry's flag is set once
-    /// its name has appeared in a directory listing from home. The node then does not list that name a second
-    /// time.
+    /// The device and driver entries that the node overlays on home's file tree. The `bool` is true once home
+    /// has listed a file of the same name. The entry then takes that file's place in listings instead of
+    /// being appended.
     grafts: Vec<(Graft, bool)>,
     /// The index in `grafts` of each directory entry that the node has added, by parent inode ID and then by
     /// name.
     names: HashMap<u64, BTreeMap<Vec<u8>, usize>>,
-    /// The lookups and directory reads that await home's reply, by FUSE request ID. Only requests affected by
-    /// the node's added device and driver entries are listed, since their replies must be edited.
+    /// The pending lookups and directory reads whose replies need editing, by FUSE request ID. The node
+    /// overlays device and driver entries on home's file tree, and home's replies do not reflect them.
     pending: HashMap<u64, Pending>,
     is_growing: bool,
 }
@@ -121,8 +122,9 @@ pub fn is_graft(inode: u64) -> bool {
 }
 
 impl Grafts {
-    /// Starts adding the node's device and driver entries to the sandbox. These entries may replace files of
-    /// home, so the kernel must not cache lookups of those until [`finish`](Self::finish) is called.
+    /// Starts adding the node's device and driver entries to the sandbox. Until [`finish`](Self::finish) is
+    /// called, the kernel may not cache lookups of home's non-directories, because a new entry may replace
+    /// one.
     pub fn begin(&self) {
         lock(&self.table).is_growing = true;
         self.is_active.store(true, Ordering::SeqCst);
@@ -137,8 +139,8 @@ impl Grafts {
         grafts.push((graft, false));
     }
 
-    /// Records that the node has added all its device and driver entries to the sandbox. From now on, the
-    /// kernel may cache lookups again.
+    /// Records that the node has added all its device and driver entries to the sandbox. The kernel may now
+    /// cache lookups again, since no more of home's files will be replaced.
     pub fn finish(&self) {
         lock(&self.table).is_growing = false;
     }
@@ -222,9 +224,11 @@ impl Grafts {
         is_change.then_some(Err(libc::EROFS))
     }
 
-    /// Adapts a FUSE reply from home to the node's added device and driver entries. Directory listings gain
-    /// these entries. While entries are still being added, lookups of non-directories are made uncacheable.
-    /// Returns `None` if `reply` is to be used unchanged.
+    /// Edits a FUSE reply from home to reflect the node's device and driver entries. The node overlays these
+    /// entries on home's file tree, so they are added to directory listings.
+    ///
+    /// While the overlay is being built, lookups of non-directories are made uncacheable, since those files
+    /// may yet be replaced. Returns `None` if `reply` is to be used unchanged.
     pub fn edit(&self, reply: &[u8]) -> Option<Vec<u8>> {
         if !self.is_active() {
             return None;
@@ -259,9 +263,9 @@ impl Table {
         self.names.get(&directory)?.get(name).copied()
     }
 
-    /// Returns the inode number and file type that `readdir` reports for entry `index`. This is one of the
-    /// entries that the node overlays on home's file tree. Returns `None` if the entry only hides a file at
-    /// home.
+    /// Returns the inode number and file type that `readdir` reports for overlay entry `index`. The node
+    /// overlays device and driver entries on home's file tree. Returns `None` if the entry serves only to
+    /// hide one of home's files.
     fn listed(&self, index: usize) -> Option<(u64, u32)> {
         let file_type = match self.grafts.get(index)?.0.kind {
             GraftKind::Placeholder(file_type) => file_type,
@@ -369,9 +373,9 @@ impl Table {
         entries
     }
 
-    /// Rewrites a `readdir` reply from home to show the node's device and driver entries. Each replaces
-    /// home's entry of the same name. The kernel would otherwise cache home's inodes under these names, and
-    /// detach the mounts on them.
+    /// Rewrites a `readdir` reply from home to show the node's device and driver entries. Where both have the
+    /// same name, the node's entry replaces home's. Otherwise the kernel would cache home's inode under that
+    /// name and detach the file mounted there.
     fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
         let record_bytes_max =
             entry_bytes(listing.prefix_bytes + size_of::<DirectoryEntry>(), NAME_BYTES_MAX);

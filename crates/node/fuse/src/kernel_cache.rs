@@ -19,15 +19,15 @@ const NAMES_MAX: usize = 1 << 20;
 /// parent.
 const PARENTS_MAX: usize = 8;
 
-/// Maximum number of cached directory entries to search for an inode's second name. In a larger directory,
-/// the inode is assumed to have a second name.
+/// Maximum number of cached entries in a directory that is searched for hard links. In a larger directory,
+/// every inode is assumed to have a second name.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Invalidation {
-    /// Invalidates an inode's cached attributes. `parents` lists its possible parent directories. A lookup in
-    /// progress in one of them may be about to add the inode to the kernel's cache.
+    /// Invalidates an inode's cached attributes. A concurrent lookup may be about to cache the old
+    /// attributes; `parents` lists the directories in which such a lookup could be running.
     Attributes { node: u64, parents: Vec<u64> },
     /// Invalidates an inode's attributes and cached pages.
     Contents { node: u64, parents: Vec<u64> },
@@ -85,8 +85,8 @@ enum SizeState {
     /// was cached.
     #[default]
     Current,
-    /// The file has just changed at home, and its cache invalidation is in progress. Before that change, the
-    /// kernel's cached size was up to date.
+    /// The kernel's cached file size was correct until the latest change at home. The cache invalidation for
+    /// that change is still in progress.
     Changed,
     /// The node's kernel may have an outdated size cached for this file, because the size was not refreshed
     /// after an earlier change at home.
@@ -164,8 +164,9 @@ impl KernelCache {
         self.nodes.get(&node).is_some_and(|known| known.lookups > 0)
     }
 
-    /// Increments the FUSE lookup count of inode `node` and records its parent `directory`, if given.
-    /// `lasting` means that the kernel may cache the inode's attributes until home invalidates them.
+    /// Increments the FUSE lookup count of inode `node`, and records its parent `directory` if given. Set
+    /// `lasting` if home watches the inode for changes. The kernel may then cache the attributes until home
+    /// invalidates them.
     pub fn count(&mut self, node: u64, directory: Option<u64>, lasting: bool) {
         let known = self.nodes.entry(node).or_default();
         known.lookups += 1;
@@ -178,8 +179,9 @@ impl KernelCache {
         }
     }
 
-    /// Increments the FUSE lookup count of inode `node` for a lookup on `connection` that is answered without
-    /// asking home. Returns false, counting nothing, if the kernel has not cached the inode.
+    /// Counts a FUSE lookup of inode `node` that was answered without asking home. `connection` is the FUSE
+    /// connection on which the lookup arrived. Returns false, counting nothing, if the kernel has not cached
+    /// the inode.
     pub fn count_own(&mut self, node: u64, connection: usize) -> bool {
         let Some(known) = self.nodes.get_mut(&node) else {
             return false;
@@ -211,7 +213,8 @@ impl KernelCache {
         self.anchored.contains(&(directory, name.into()))
     }
 
-    /// Builds the invalidation for a directory entry.
+    /// Builds the kernel cache invalidation for `name` in `directory`. An entry on the path to a mount is
+    /// revalidated rather than dropped, which would detach the mount.
     fn notice(&self, directory: u64, name: Box<[u8]>) -> Invalidation {
         match self.is_anchored(directory, &name) {
             true => Invalidation::Anchor { directory, name },
@@ -224,11 +227,12 @@ impl KernelCache {
         self.directories.get(&directory)?.names.get(name).copied()
     }
 
-    /// Resolves the path `way` from directory `from`, using only the kernel's cached entries. Returns the
-    /// inode ID, or `None` if a component is `..`, uncached or nonexistent.
+    /// Resolves the directory path `way` from inode `from`, using only the kernel's cached entries. `way`
+    /// must be empty or end with a slash. Returns the inode ID, or `None` if a component is `..`, uncached or
+    /// nonexistent.
     ///
-    /// `way` must be empty or end with a slash. The result may be a non-directory; that is harmless, since
-    /// the kernel looks up names only in directories.
+    /// The result is not checked to be a directory. That is harmless, since the kernel looks up names only in
+    /// directories.
     pub fn follow(&self, from: u64, way: &[u8]) -> Option<u64> {
         let mut names = way
             .split(|byte| *byte == b'/')
@@ -239,8 +243,8 @@ impl KernelCache {
         })
     }
 
-    /// Returns true if the kernel's cache resolves the absolute `path` to inode `node`. Returns false if any
-    /// inode along the path may also have another cached name.
+    /// Returns true if the absolute `path` is the kernel's only cached path to inode `node`. Returns false
+    /// when in doubt, that is, if any component may have a second cached name.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let Some(names) = path.strip_prefix(b"/") else {
             return false;
@@ -319,8 +323,8 @@ impl KernelCache {
         }
     }
 
-    /// Records whether home watches inode `node` for changes. If it does, `lasting` is true, and the
-    /// attributes just received stay valid until home invalidates them.
+    /// Records whether home watches inode `node` for changes (`lasting`). The cached attributes of a watched
+    /// inode stay valid until home invalidates them.
     pub fn set_watched(&mut self, node: u64, lasting: bool) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.watched = lasting;
@@ -432,13 +436,16 @@ impl KernelCache {
         });
     }
 
-    /// Returns the attribute refreshes to run before and after a batch of kernel cache invalidations. Call
-    /// once all changes have been passed to [`Self::changed`]. `now` holds current file attributes from home;
-    /// files missing from it are not refreshed.
+    /// Plans how to refresh the kernel's cached sizes of files that changed at home. Returns two lists of
+    /// refreshes, to run before and after a batch of cache invalidations.
     ///
-    /// The refresh afterwards gives the kernel a file's new size before any guest can learn of the change. A
-    /// refresh beforehand is needed if an earlier change may have left the size stale. An invalidation makes
-    /// the kernel discard attribute replies in flight, so it could otherwise use that stale size.
+    /// Call once all changes have been passed to [`Self::changed`]. `now` holds current attributes from home;
+    /// only the files listed there are refreshed.
+    ///
+    /// The second list gives the kernel each new size before any guest can learn of the change. The first
+    /// list covers files whose size may still be stale from an earlier change. An invalidation makes the
+    /// kernel discard attribute replies in flight, so the kernel could otherwise fall back on that stale
+    /// size.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes {

@@ -79,8 +79,8 @@ impl SharedBuffers {
         })
     }
 
-    /// Keeps the shared memory buffer `lease` allocated until home answers request `id`. That request is the
-    /// read or write that uses the buffer, identified by its frame ID.
+    /// Keeps the shared memory buffer `lease` allocated until home has finished with it. `id` is the frame ID
+    /// of the read or write request that uses the buffer.
     pub fn keep(&self, id: u64, lease: SharedBuffer) {
         lock(&self.in_flight).insert(id, lease);
     }

@@ -15,7 +15,7 @@ use zerocopy::IntoBytes;
 
 use crate::kernel_cache::Invalidation;
 
-/// The descriptors that the notifier thread uses to invalidate kernel caches.
+/// The descriptors used by the thread that sends FUSE cache invalidations to the kernel.
 #[derive(Debug)]
 pub struct NotifierDescriptors {
     /// The devices of the sandbox's FUSE connections.
@@ -35,8 +35,8 @@ impl NotifierDescriptors {
         others.into_iter().chain(devices).collect()
     }
 
-    /// Gives the calling thread a private descriptor table with only the given descriptors and standard
-    /// error.
+    /// Gives the calling thread a private descriptor table for sending cache invalidations. The table holds
+    /// only standard error and copies of the descriptors in `numbers`. Returns the copies.
     pub fn keep_only(numbers: &[RawFd]) -> io::Result<Self> {
         let mut kept = namespaces::keep_only(numbers)?.into_iter();
         let mut next = || kept.next().ok_or(io::ErrorKind::InvalidInput);
@@ -103,8 +103,9 @@ impl KernelNotifier<'_> {
         self.invalidate_entry(directory, ANY_NAME, EXPIRE_ONLY);
     }
 
-    /// Sends a cache invalidation to the node's kernel if that cannot block, which is so only for inode
-    /// attributes. Returns false if the caller must still pass `notice` to the blocking `invalidate`.
+    /// Tries to apply a cache invalidation to the node's kernel without blocking. Only an inode's attributes
+    /// can be invalidated this way. Returns false if the caller must still pass `notice` to the blocking
+    /// `invalidate`.
     pub fn try_invalidate(&self, notice: &Invalidation) -> bool {
         match notice {
             // An uncached inode may be in the middle of a lookup; finding out requires the parent directory's

@@ -1,11 +1,11 @@
 //! Buffers for reading FUSE requests.
 //!
-//! If memory is shared with home, the data of a large write is read from the device directly into it. The
-//! buffer is allocated in advance, since the next request's type is unknown. Any other data that lands there
-//! is copied out immediately.
+//! A node on home's own machine shares memory with home, and reads the data of a large write directly into
+//! that memory. A request's type is unknown until it has been read, so a shared buffer is allocated in
+//! advance. If the request is not a large write, its data is copied out immediately.
 //!
-//! Home rejects buffers outside the shared memory, and all buffers from a node with which it shares none. The
-//! buffer of a write-behind request stays allocated until home has confirmed the write.
+//! Home rejects a buffer that lies outside the shared memory, or that comes from a node without shared
+//! memory. The buffer of a write-behind request stays allocated until home has confirmed the write.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;

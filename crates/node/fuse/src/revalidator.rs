@@ -1,12 +1,15 @@
-//! The revalidation helper, which makes the kernel refresh the size of a file that has changed at home.
+//! A helper process that makes the node's kernel refresh a changed file's size.
 //!
-//! A guest's `read` stops at the kernel's cached file size. The kernel refreshes invalid attributes before
-//! reading, but if another invalidation arrives meanwhile, it discards the reply and uses the old size
-//! (`attr_version` in Linux's FUSE). A second change could thus hide the first. The kernel accepts attributes
-//! only in replies, so a process in the sandbox looks the file up, while no other invalidation is in progress
-//! and before any guest can have learned of the change.
+//! A guest's `read` stops at the file size that the kernel has cached. After an invalidation, the kernel asks
+//! for the new size before reading. But if a second invalidation arrives meanwhile, the kernel discards the
+//! reply and uses the old size (`attr_version` in Linux's FUSE). The guest would then miss the first change
+//! too.
 //!
-//! The helper is a separate process because init may be blocked on a later frame from home.
+//! The node cannot simply push the size, because the kernel accepts attributes only in replies. The helper
+//! therefore looks the file up from inside the sandbox. It does so while no other invalidation is in
+//! progress, and before any guest can have learned of the change.
+//!
+//! The sandbox's init cannot do the lookup, because init may be blocked on a later frame from home.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -1,10 +1,11 @@
-//! Coalesces small consecutive writes into one request.
+//! Merges small consecutive writes into one request to home.
 //!
-//! This applies to asynchronous writes (write-behind) that start where the previous
-//! one ended, from the same caller and through the same open file. Each is held briefly at its position in
-//! link order ([`Writer::hold_frame`]), and writes that follow within `COALESCE_INTERVAL` are appended to it. Any
-//! other frame is sent after it. The caller thus also avoids waiting for the socket write, which takes longer
-//! than all other work on its request.
+//! Only asynchronous writes (write-behind) are merged. Each must start where the previous one ended, and come
+//! from the same caller through the same open file.
+//!
+//! A write is held back briefly instead of being sent ([`Writer::hold_frame`]), and writes that follow within
+//! `COALESCE_INTERVAL` are appended to it. No other frame can overtake the held write. Holding it also saves
+//! the caller from waiting for the socket, which takes longer than all other work on the request.
 
 use std::sync::Mutex;
 use std::time::{Duration, Instant};

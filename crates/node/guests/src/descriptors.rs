@@ -51,8 +51,10 @@ pub fn descriptor_kind(tid: i32, number: u32) -> Option<DescriptorKind> {
     Some(classify_link(name))
 }
 
-/// Classifies the target of a `/proc/TID/fd` link. A name in the hidden directory of proxy files can be
-/// trusted: guests cannot reach that directory by path, so every name in it comes from the FUSE server.
+/// Classifies a descriptor by the target of its `/proc/TID/fd` link.
+///
+/// A descriptor held at home appears as a proxy file in a hidden directory. Guests cannot forge such a name:
+/// they cannot reach that directory by path, and only the FUSE server creates names in it.
 pub fn classify_link(name: &[u8]) -> DescriptorKind {
     let Some(path) = name.strip_prefix(b"/") else {
         return DescriptorKind::Private;
@@ -64,12 +66,13 @@ pub fn classify_link(name: &[u8]) -> DescriptorKind {
     handle.map_or(DescriptorKind::File, DescriptorKind::Handle)
 }
 
-/// Returns whether the process has a descriptor for the FUSE inode `node`.
+/// Returns whether thread `tid` has a descriptor for the FUSE inode `node`.
 ///
-/// Must not be called from a thread that serves FUSE requests: reading the `fdinfo` of an `epoll` instance
-/// blocks while the kernel polls its members through the FUSE server. The links in `fd` are not used because
-/// those of a process in `execve` are unreadable until it has closed its descriptors, which also needs the
-/// FUSE server.
+/// Must not be called from a thread that serves FUSE requests. This reads `/proc/TID/fdinfo`, and the entry
+/// of an `epoll` instance blocks while the kernel polls the watched files through FUSE.
+///
+/// `/proc/TID/fd` would not avoid that dependency. During `execve`, its links are unreadable until the
+/// process has closed its descriptors, which also needs the FUSE server.
 pub fn holds_inode(tid: i32, node: u64) -> bool {
     let Ok(entries) = fs::read_dir(format!("/proc/{tid}/fdinfo")) else {
         return false;

@@ -13,8 +13,9 @@ const SYSCTL: &str = "/proc/sys/kernel/pid_max";
 /// The highest possible `kernel.pid_max` on 64-bit machines (`PID_MAX_LIMIT`).
 pub const LIMIT: u32 = 1 << 22;
 
-/// Tries to raise `kernel.pid_max` after creating a process with this pid failed with `EINVAL`. Returns
-/// whether it was raised, so that another attempt can succeed. The error tells the user what to change.
+/// Tries to raise `kernel.pid_max` so that a guest can have `pid`. Call after creating a process with that
+/// pid has failed with `EINVAL`. Returns true if the limit was raised and the caller should retry. An error
+/// tells the user how to raise it.
 pub fn make_room(pid: u32) -> Result<bool, String> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     let Ok(current) = read(SYSCTL).trim().parse::<u32>() else {

@@ -94,8 +94,8 @@ impl QuotaTable {
         self.slots[place].guests.load(Ordering::SeqCst) == 0
     }
 
-    /// Assigns the next `count` CPUs round-robin and returns the index of the first, so that homes get
-    /// disjoint CPUs while enough are available.
+    /// Assigns `count` CPUs to a home and returns the index of the first. CPUs are assigned round-robin, so
+    /// that homes get disjoint sets while enough are available.
     pub fn next_cpus(self, count: u32) -> u32 {
         self.slots[0].cpu_next.fetch_add(count, Ordering::Relaxed)
     }

@@ -41,7 +41,8 @@ pub struct Process {
     pub leader: i32,
     /// IDs of all threads of the process, leader first.
     pub threads: Vec<i32>,
-    /// Whether the process has executed its program. Until then it is a child of init running setup code.
+    /// True once the guest has executed its program. Until then, the process is a fork of the sandbox's init
+    /// and runs afield's setup code.
     pub executed: bool,
     /// Whether the process has armed a timer in the node's kernel, whose signal arrives without passing
     /// through home.
@@ -60,16 +61,17 @@ pub struct Process {
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
-    /// Tracks which of the process's open files may have several descriptors, as after `dup`. Only files held
-    /// at home are tracked.
+    /// Tracks which open files may have several descriptors in this process, as after `dup`. Covers only the
+    /// files that the deputy holds at home.
     pub duplicates: Duplicates,
     /// The `SIGCHLD` disposition as last reported to home.
     pub sigchld: SigchldDisposition,
     /// Whether the process may have a parent-death signal (`PR_SET_PDEATHSIG`). Home holds the actual
     /// setting.
     pub death_signal: bool,
-    /// True if the process has closed a terminal since it last signalled another process. Its next signal
-    /// then goes through home, so that it cannot overtake a hangup caused by the close.
+    /// True if the process has closed a terminal since it last signalled another process. The next signal
+    /// that it sends is then routed through home. Delivered directly on the node, that signal could overtake
+    /// a hangup caused by the close.
     pub closed_terminal: bool,
     /// True if the process has migrated to another machine. When its leftover copy on this node closes
     /// descriptors, the deputy must keep them open.
@@ -81,8 +83,8 @@ pub struct Process {
     pub moves_for_exec: bool,
     /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
-    /// Whether the tracer thread is injecting system calls into the process with ptrace. The syscall
-    /// supervisor lets the node's kernel execute such calls.
+    /// True while the node is injecting system calls into the process with ptrace. Such calls execute in the
+    /// node's kernel instead of being forwarded to home.
     injected: bool,
 }
 
@@ -142,7 +144,8 @@ impl Duplicates {
         }
     }
 
-    /// Marks all the process's files held at home as possibly having duplicate descriptors.
+    /// Records that the process may have duplicate descriptors for any file held at home. Used when the
+    /// duplicates are unknown, as after a migration or after receiving descriptors on a socket.
     pub fn add_any(&mut self) {
         self.any = true;
     }
@@ -152,8 +155,8 @@ impl Duplicates {
         self.any || self.handles.contains(&handle)
     }
 
-    /// Records that the process has closed its last descriptor for `handle`. That file, held at home, no
-    /// longer counts as having duplicate descriptors.
+    /// Removes `handle` from the set of files for which the process may have several descriptors. Call when
+    /// the process has closed its last descriptor for that file, which is held at home.
     pub fn remove(&mut self, handle: u64) {
         self.handles.remove(&handle);
     }
@@ -168,8 +171,8 @@ pub struct Registry {
     all: HashSet<u32>,
     /// Number of processes registered so far.
     count: u64,
-    /// Maps the IDs of non-leader threads in the sandbox's pid namespace to their IDs in the session's.
-    /// Filled on demand.
+    /// Translates thread IDs from the sandbox's pid namespace into this process's. Filled on demand, and only
+    /// for threads other than group leaders.
     inner: HashMap<u32, i32>,
     /// Maps pidfd inode numbers to pids. Entries outlive the process, so that it can be waited for by pidfd
     /// after it exits.
@@ -233,8 +236,8 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.departing)
     }
 
-    /// Runs `work` with guest `pid`'s system calls executing on the node, not at home. `work` injects such
-    /// calls with ptrace while the guest's other threads are stopped.
+    /// Runs `work`, which injects system calls into guest `pid` with ptrace. Meanwhile the guest's calls
+    /// execute on the node instead of being forwarded to home. The guest's other threads must be stopped.
     pub fn inject<T>(&self, pid: u32, work: impl FnOnce() -> T) -> T {
         self.lock().set_injected(pid, true);
         let result = work();
@@ -247,8 +250,8 @@ impl Guests {
         self.lock().process(pid).is_some_and(|process| process.injected)
     }
 
-    /// Returns whether the tracer is injecting system calls into the process of thread `tid`. Finds the
-    /// process through `/proc`, because the thread is still being created and is not yet registered.
+    /// Returns true if the node is injecting system calls into the process of thread `tid`. The thread is
+    /// still being created and is not yet registered, so its process is found through `/proc`.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
         let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
         let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
@@ -257,8 +260,8 @@ impl Guests {
         pid.is_some_and(|pid| self.is_injected(pid))
     }
 
-    /// Records the inode number of the pidfds that refer to guest `pid`. A pidfd can then be mapped to the
-    /// pid even after the guest exits. Called when such a pidfd is being created.
+    /// Records the inode number that identifies guest `pid` in pidfds. Called when a pidfd for the guest is
+    /// being created, so that its pid can be found even after the guest exits.
     pub fn record_pidfd_inode(&self, pid: u32) {
         let Some(leader) = self.leader_of(pid) else {
             return;

@@ -21,8 +21,8 @@ const ERESTARTSYS: i64 = 512;
 pub(crate) const ERESTARTNOINTR: i64 = 513;
 const ERESTARTNOHAND: i64 = 514;
 
-/// Handles home's reply to the forwarded system call `id`. If completing the call needs access to guest
-/// memory, returns that work as a task, because the thread that receives home's messages must not do it.
+/// Handles home's reply to the forwarded system call `id`. The thread that receives home's messages must not
+/// access guest memory, so any such work is returned as a task.
 pub fn reply(
     supervisor: &SupervisorState,
     id: u64,
@@ -54,8 +54,8 @@ pub fn reply(
     finish(supervisor, call, reply)
 }
 
-/// Handles the deputy's reply to a file or socket operation (`HandleOp`) that the node sent to serve the
-/// intercepted system call `id`.
+/// Handles the deputy's reply to a file or socket operation (`HandleOp`). The node requested the operation in
+/// order to serve the intercepted system call `id`.
 pub fn handle_reply(
     supervisor: &SupervisorState,
     id: u64,
@@ -85,7 +85,8 @@ pub fn handle_reply(
     finish(supervisor, call, reply)
 }
 
-/// Delivers a reply to the calling guest, or returns a task that does so if guest memory must be accessed.
+/// Completes a guest's forwarded system call with home's reply. If this may need access to guest memory, the
+/// work is returned as a task for another thread.
 pub(super) fn finish(
     supervisor: &SupervisorState,
     mut call: Call,

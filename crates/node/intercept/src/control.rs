@@ -68,9 +68,9 @@ impl SyscallSupervisor {
         self.operate(notification, (tid, pid), op, handle, what, answer)
     }
 
-    /// Sets `O_DIRECT` on the source of a guest's splice, if that file has no size. Examples are a pipe at
-    /// home and a `/proc` file. The kernel would otherwise read through the page cache, where such a file
-    /// appears empty.
+    /// Sets `O_DIRECT` on the source of a guest's splice, if its size is unknown. Examples are a pipe at home
+    /// and a `/proc` file. The kernel would otherwise read through the page cache, where such a file appears
+    /// empty.
     pub(super) fn bypass_page_cache(&self, tid: i32, pid: u32, number: u32) {
         let is_unsized = match descriptor_kind(tid, number) {
             Some(DescriptorKind::Handle(handle)) => !self.supervisor.mount.files.handles.is_seekable(handle),
@@ -86,8 +86,8 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Records that a process is about to duplicate a descriptor for a file open at home, so that a later
-    /// `close` checks for remaining duplicates.
+    /// Records that guest `pid` is about to duplicate descriptor `number`. This matters only for files open
+    /// at home: a later `close` must check for duplicates before the deputy closes the file.
     pub(super) fn note_duplicate(&self, tid: i32, pid: u32, number: u32) {
         if let Some(handle) = self.home_handle(tid, number)
             && let Some(process) = self.supervisor.mount.guests.lock().process_mut(pid)

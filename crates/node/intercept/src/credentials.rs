@@ -98,8 +98,8 @@ fn changes_nothing(supervisor: &SupervisorState, tid: i32, number: u32, argument
     uniform_id(tid, kind).is_some_and(|id| is_id(id, &wanted[..count]))
 }
 
-/// Returns a thread's file-system uid or gid, which is the result of a `setfsuid` or `setfsgid` that changes
-/// nothing.
+/// Returns a thread's file-system uid if `number` is `SETFSUID`, or else its file-system gid. The node uses
+/// this to answer a `setfsuid` or `setfsgid` that changes nothing.
 pub(super) fn file_id(tid: i32, number: u32) -> Option<u32> {
     let kind = if number == nr::SETFSUID { "uid" } else { "gid" };
     let (status, map) = read(tid, kind)?;

@@ -28,8 +28,8 @@ use crate::circuits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
 
-/// Builds the header for a system call that can only run at home. It asks home to migrate the guest back, so
-/// that the guest can repeat the call there.
+/// Builds the header of a request to migrate a guest home. The guest is blocked in a system call that it can
+/// make only at home, and will repeat the call there.
 pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments: [u64; 6]) -> CallHeader {
     CallHeader {
         pid: pid.into(),
@@ -42,7 +42,8 @@ pub(super) fn homecoming_header(notification: &Notification, pid: u32, arguments
 }
 
 impl crate::SupervisorState {
-    /// Asks home to migrate the guest back, because it is blocked in a call that it can make only there.
+    /// Asks home to take back the guest that is blocked in `call`. The guest can make that system call only
+    /// after migrating home.
     pub(super) fn request_homecoming(
         &self,
         call: Call,
@@ -326,8 +327,8 @@ impl SyscallSupervisor {
         )
     }
 
-    /// Lets the node's kernel execute a call on a node-local descriptor. Rejects `bind` and `connect`,
-    /// because home would not know the socket.
+    /// Lets the node's kernel execute a system call on a node-local descriptor. `bind` and `connect` on such
+    /// a socket fail with `EOPNOTSUPP`, because the socket does not exist at home.
     pub(super) fn on_local_descriptor(
         &mut self,
         (tid, pid): (i32, u32),

@@ -75,8 +75,8 @@ impl Call {
 pub struct Unsent {
     /// The cause of the failure.
     pub errno: i32,
-    /// The system call that could not be sent to home, or `None` if another thread has already removed it
-    /// from the pending calls.
+    /// The system call that could not be sent to home. `None` if another thread has already taken the call
+    /// from the table of pending calls.
     pub call: Option<Box<Call>>,
 }
 
@@ -230,7 +230,8 @@ impl SupervisorState {
         }
     }
 
-    /// Asks a deputy to close a file or socket at home for which its guest will not get a descriptor.
+    /// Asks the deputy of guest `pid` to close the file or socket `handle`. Used when the guest will never
+    /// get a descriptor for that file or socket.
     pub fn close_object(&self, pid: u32, handle: u64) {
         if let Err(errno) = handles::send_operation(&self.mount, 0, pid, HandleOp::Close, handle, (0, 0, 0)) {
             debug!("closing object {handle}: errno {errno}");

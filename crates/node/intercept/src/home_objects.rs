@@ -1,5 +1,5 @@
-//! Calls on files, pipes and sockets open at home that the node's kernel would answer incorrectly, because it
-//! sees each of them as a FUSE file.
+//! Handles system calls that depend on the real type of a file at home. The node's kernel sees home's open
+//! files, pipes and sockets all as FUSE files, so it would answer these calls incorrectly.
 
 use std::sync::Arc;
 

@@ -83,10 +83,13 @@ impl DescriptorsInFlight {
         self.enter(Holder::Here(descriptor))
     }
 
-    /// Asks the sandbox's init to hold a copy of a guest's descriptor, which may be a file of home's tree.
-    /// Blocks on init, and returns the id to send through home in place of the descriptor.
+    /// Asks the sandbox's init to hold a guest's descriptor until another guest receives it. Unlike this
+    /// process, init may hold files from home's file tree.
+    ///
+    /// Blocks until init has responded. Returns the id to send through home in place of the descriptor.
     ///
     /// # Errors
+    ///
     /// `ETOOMANYREFS` if too many descriptors are in flight, or the errno from init.
     pub fn keep_with_init(
         &self,
@@ -104,8 +107,9 @@ impl DescriptorsInFlight {
         }
     }
 
-    /// Installs an in-flight descriptor in a guest blocked on a seccomp notification. Unless `peek` is set,
-    /// the descriptor is consumed even on failure.
+    /// Gives a guest the `SCM_RIGHTS` descriptor that another guest sent under the id `promise`. The receiver
+    /// must be blocked on a seccomp notification. Unless `peek` is set, the node's copy is closed even on
+    /// failure.
     pub fn install(
         &self,
         installer: &Installer,
@@ -139,9 +143,11 @@ impl DescriptorsInFlight {
         Some(InstalledDescriptor { number, in_socket })
     }
 
-    /// Calls `inspect` on each `SCM_RIGHTS` descriptor that this process holds for a receiving guest. The
-    /// arguments are the descriptor's number and its `/proc` link target. Skips the descriptors whose ids are
-    /// in `but`, and stops at the first error.
+    /// Calls `inspect` on each in-flight descriptor held by this process. Such a descriptor has been sent
+    /// between guests with `SCM_RIGHTS`, but not received yet.
+    ///
+    /// `inspect` gets the descriptor's number and `/proc` link target. Descriptors whose ids are in `but` are
+    /// skipped. The first error ends the iteration.
     pub fn check<E>(
         &self,
         but: &[u64],

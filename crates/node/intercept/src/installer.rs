@@ -68,7 +68,8 @@ const HOLD: u32 = 6;
 /// Asks the sandbox's init to give a blocked guest the descriptor stored under the id `handle`. If `offset`
 /// is 1, init keeps its own copy. Like [`INSTALL`], returns the new descriptor number or a negated errno.
 const INSTALL_HELD: u32 = 7;
-/// Request to close the descriptor that init holds under the id `handle`, in transit between guests.
+/// Asks the sandbox's init to close the descriptor stored under the id `handle`. Init stores `SCM_RIGHTS`
+/// descriptors while they are in transit between guests.
 const DROP_HELD: u32 = 8;
 
 /// Asks the sandbox's init to open a path with `flags` and give the descriptor to a blocked guest. Like
@@ -88,11 +89,12 @@ const REPLACE: u32 = 10;
 /// [`INSTALL`] reply, and carries the socket in `SCM_RIGHTS`.
 const OPEN_SOCK_DIAG: u32 = 11;
 
-/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor, so that the FUSE
-/// server learns the descriptor's file handle. Like [`INSTALL`], returns a negated errno on failure.
+/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor. The test causes a FUSE
+/// request, which shows the FUSE server the descriptor's file handle. Like [`INSTALL`], returns a negated
+/// errno on failure.
 ///
-/// The `handle` field carries an id to encode in the lock's offset, `listener` the descriptor number, and
-/// `notification` the guest's pid in the sandbox.
+/// The `listener` field carries the descriptor number, and `notification` the guest's pid in the sandbox.
+/// `handle` identifies the test, and is added to the lock's offset.
 const IDENTIFY_FILE: u32 = 12;
 
 /// A guest's descriptor to replace, with the seccomp notification in which that guest is blocked.
@@ -225,13 +227,14 @@ impl Installer {
         }
     }
 
-    /// Gives the guest blocked on seccomp notification `notification` a descriptor for a file or socket open
-    /// at home. Returns the descriptor's number in the guest.
+    /// Gives a guest a descriptor for a file or socket open at home. The guest must be blocked on the seccomp
+    /// notification `notification`. Returns the new descriptor number.
     ///
-    /// Blocks until the sandbox's init and the FUSE server have responded; neither has to wait for anything
-    /// else to do so.
+    /// Blocks until the sandbox's init and the FUSE server have responded. Both can respond without waiting
+    /// for anything else.
     ///
     /// # Errors
+    ///
     /// `EMFILE` if the guest's descriptor table is full, `ENOENT` if the guest is gone.
     pub fn install(&self, listener: &Listener, notification: u64, gift: NewDescriptor) -> io::Result<i32> {
         let request = InitRequest {
@@ -257,10 +260,11 @@ impl Installer {
         .map(drop)
     }
 
-    /// Asks the sandbox's init to make a dummy lock test on descriptor `number` of guest `pid`, so that the
-    /// FUSE server learns the descriptor's file handle
-    /// ([`LockedFiles`](afield_mount::fs::home::LockedFiles)). Blocks until init and the FUSE server have
-    /// responded.
+    /// Shows the FUSE server the file handle behind descriptor `number` of guest `pid`. The kernel reveals
+    /// file handles only in FUSE requests, so the sandbox's init makes a dummy lock test on the descriptor.
+    ///
+    /// The handle is recorded in [`LockedFiles`](afield_mount::fs::home::LockedFiles) under the id
+    /// `question`. Blocks until init and the FUSE server have responded.
     pub fn identify_file(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
         self.ask(InitRequest {
             opcode: IDENTIFY_FILE,
@@ -283,9 +287,12 @@ impl Installer {
         .map(drop)
     }
 
-    /// Asks init to hold a copy of a guest's descriptor, of any type, under the id `promise`. Blocks on init.
+    /// Asks the sandbox's init to keep a duplicate of a guest's descriptor. The descriptor may be of any
+    /// type, and is stored under the id `promise` until another guest receives it. Blocks until init has
+    /// responded.
     ///
     /// # Errors
+    ///
     /// `EBADF` if the descriptor is not open.
     pub fn keep(&self, promise: u64, pid: u32, number: u32) -> io::Result<()> {
         self.ask(InitRequest {
@@ -298,13 +305,15 @@ impl Installer {
         .map(drop)
     }
 
-    /// Gives a guest a descriptor that the sandbox's init has kept open for it, and returns the descriptor's
-    /// number in the guest. The guest must be blocked on a seccomp notification. For an `O_PATH` descriptor,
-    /// the guest gets a socket from which to receive it.
+    /// Installs an `SCM_RIGHTS` descriptor in the receiving guest, and returns the new descriptor number. The
+    /// sandbox's init has kept the descriptor open in transit.
     ///
-    /// Like [`Self::install`], blocks until init has responded.
+    /// The guest must be blocked on a seccomp notification. An `O_PATH` descriptor is delivered indirectly:
+    /// the guest gets a socket with the descriptor queued on it. Like [`Self::install`], blocks until init
+    /// has responded.
     ///
     /// # Errors
+    ///
     /// The errors of [`Self::install`], such as `EMFILE`. Init closes its copy of the descriptor even on
     /// failure, unless `peek` is set.
     pub fn install_held(
@@ -324,8 +333,8 @@ impl Installer {
         })
     }
 
-    /// Asks the sandbox's init to close a descriptor that it holds in transit between guests, because it will
-    /// never be received.
+    /// Asks the sandbox's init to close the descriptor stored under the id `promise`. Init stores
+    /// `SCM_RIGHTS` descriptors in transit between guests, and this one will never be received.
     pub fn drop_held(&self, promise: u64) {
         let request = InitRequest {
             opcode: DROP_HELD,
@@ -338,14 +347,17 @@ impl Installer {
         }
     }
 
-    /// Opens a path in home's file tree for a guest that is blocked on a seccomp notification, and returns
-    /// the guest's new descriptor number. Only directories can be opened without `O_PATH`. For an `O_PATH`
-    /// descriptor, the guest gets a socket from which to receive it.
+    /// Opens a path in home's file tree, and installs the descriptor in a guest. The guest must be blocked on
+    /// a seccomp notification. Returns the new descriptor number.
     ///
-    /// Blocks until the sandbox's init and home have responded.
+    /// Only directories can be opened without `O_PATH`. An `O_PATH` descriptor is delivered indirectly: the
+    /// guest gets a socket with the descriptor queued on it. Blocks until the sandbox's init and home have
+    /// responded.
     ///
     /// # Errors
-    /// `ESTALE` if the path leads to a different file, and the errors of [`Self::install`], such as `EMFILE`.
+    ///
+    /// `ESTALE` if the path does not lead to the expected file, and the errors of [`Self::install`], such as
+    /// `EMFILE`.
     pub fn open(
         &self,
         listener: &Listener,

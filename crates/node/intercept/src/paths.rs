@@ -188,8 +188,9 @@ impl SyscallSupervisor {
         Verdict::Later
     }
 
-    /// Forwards `getxattr`, `setxattr` or `removexattr` to the deputy if the node's kernel would not pass
-    /// that attribute to the FUSE server. Calls that take a descriptor are converted to use the file's path.
+    /// Handles a guest's `getxattr`, `setxattr` or `removexattr`. The node's kernel does not pass some
+    /// attributes to the FUSE server, so calls on those are forwarded to the deputy. A forwarded call names
+    /// the file by path, even if the guest used a descriptor.
     pub(super) fn attribute(
         &mut self,
         notification: &Notification,
@@ -235,20 +236,22 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Returns whether a thread's path leads to one of the node's devices or driver files, which the deputy cannot see.
+    /// Returns whether `path` leads to one of the node's devices or driver files. The deputy cannot see these
+    /// files. A relative path starts at the working directory of thread `tid`.
     fn is_lent(&self, tid: i32, path: &[u8]) -> bool {
         let grafts = &self.supervisor.mount.files.grafts;
         let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
         grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
     }
 
-    /// Returns the FUSE inode id of `path`, to be sent with a `getxattr` for a POSIX ACL. Returns zero for
-    /// other attributes, or if the id is not cached.
+    /// Returns the FUSE inode id to send home with a POSIX ACL `getxattr` on `path`. Returns zero for other
+    /// attributes, or if the id is not cached.
     ///
-    /// Given the id, home also reports which other files in the directory have no ACL, because programs such
-    /// as `ls` query every file.
+    /// The id lets home also report which other files in the directory have no ACL. This saves round trips
+    /// for programs such as `ls`, which query every file.
     ///
     /// # Errors
+    ///
     /// The cached errno, if home has already reported that the file lacks this ACL.
     fn acl_query_inode(&self, tid: i32, path: &Option<Vec<u8>>, name: u64) -> Result<u64, i32> {
         let coherent = &self.supervisor.mount.files.coherent;
@@ -458,10 +461,11 @@ impl SyscallSupervisor {
         self.forward(notification, tid, pid, nr::GETCWD, arguments, ReplyAction::Answer)
     }
 
-    /// Returns `path` with a NUL appended if it is certain to still name the working directory of thread
-    /// `tid`. That requires every component to be cached on the node and watched for changes by home.
+    /// Checks, without asking home, that `path` is still the working directory of thread `tid`. The path
+    /// comes from the node's kernel, and may be stale after a rename or removal.
     ///
-    /// `path` comes from the node's kernel, and may be stale after a rename or removal.
+    /// On success, returns `path` with a NUL appended. This requires every component to be cached on the node
+    /// and watched for changes by home.
     fn cached_working_directory(&self, tid: i32, path: &[u8]) -> Option<Vec<u8>> {
         let place = |rest: &str| CString::new(format!("/proc/{tid}/{rest}")).ok();
         let (mount, node) = fuse_inode(&place("cwd")?)?;
@@ -473,8 +477,9 @@ impl SyscallSupervisor {
         leads_there.then(|| [path, b"\0"].concat())
     }
 
-    /// Returns the leader thread and home pid of guest `pid` if thread `tid` may inspect its descriptors,
-    /// which requires the same user.
+    /// Translates the sandbox pid `pid` into the guest's thread id and home pid. Returns `None` if thread
+    /// `tid` may not inspect that guest's descriptors. The thread must belong to the same process or the same
+    /// user.
     pub(super) fn readable_guest(&self, tid: i32, pid: u32) -> Option<(i32, u32)> {
         let (leader, owner) = self.supervisor.mount.guests.find_inner(pid)?;
         let user = |tid: i32| {

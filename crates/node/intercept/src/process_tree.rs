@@ -39,8 +39,9 @@ impl SharedProcessTree {
     }
 }
 
-/// Maximum number of exited children remembered per guest, to recognize home's `SIGCHLD` as a duplicate of
-/// one that the node already sent. Some duplicates never arrive, because signals coalesce.
+/// Maximum number of sent `SIGCHLD` signals that the node remembers per guest. Home may signal the same exits
+/// again, and the node must recognize those duplicates. The limit is needed because signals coalesce, so some
+/// duplicates never arrive.
 const SIGNALLED_MAX: usize = 64;
 
 /// The guests' process tree, as a state machine without I/O.
@@ -63,7 +64,8 @@ struct ProcessEntry {
     is_local: bool,
     /// Children in creation order. Empty if wait calls are forwarded to home.
     children: Vec<Child>,
-    /// Exited children for which the node has sent `SIGCHLD` and home may send a duplicate.
+    /// The pids of exited children for which the node has sent this guest `SIGCHLD`. Home may signal the same
+    /// exits again, and this list identifies those duplicates.
     signalled: VecDeque<u32>,
     /// The guest's blocked wait calls.
     waiting: Vec<PendingWait>,
@@ -150,7 +152,8 @@ pub enum WaitOutcome {
 /// home.
 #[derive(Debug, Default)]
 pub struct ExitActions {
-    /// The parent's pid and the exit information, if the node answers the parent's wait calls.
+    /// The pid of the parent to notify, and the details of the child's exit. Set only if the node, rather
+    /// than home, answers the parent's `wait4` and `waitid` calls.
     pub parent: Option<(u32, ChildExit)>,
     /// Wait calls completed by the exit, as frame id and result.
     pub answers: Vec<(u64, WaitResult)>,
@@ -263,16 +266,16 @@ impl ProcessTree {
         self.families.get(&pid).is_some_and(|family| family.is_local)
     }
 
-    /// Returns whether guest `pid`, whose wait calls the node answers, has been notified of the exit of
-    /// `child`.
+    /// Returns whether guest `pid` has been notified that `child` has exited. The result is meaningful only
+    /// if the node answers that guest's `wait4` and `waitid` calls.
     pub fn was_notified_of(&self, pid: u32, child: u32) -> bool {
         let children = self.families.get(&pid).map(|family| family.children.as_slice());
         let lives = |other: &Child| other.pid == child && other.end.is_none();
         !children.unwrap_or_default().iter().any(lives)
     }
 
-    /// Returns true if the node has already sent guest `pid` a `SIGCHLD` for `child`, so that the one from
-    /// home is a duplicate. Returns true only once for each signal sent.
+    /// Returns whether home's `SIGCHLD` for `child` is a duplicate. It is if the node has already signalled
+    /// that exit to the parent, `pid`. Each signal sent by the node matches only one duplicate.
     pub fn take_signalled(&mut self, pid: u32, child: u32) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;

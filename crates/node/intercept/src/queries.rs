@@ -1,4 +1,5 @@
-//! `PR_SET_NAME`, and process queries that are answered from cached replies.
+//! Answers system calls such as `getpgrp` from the node's cache. Also handles `prctl` options such as
+//! `PR_SET_NAME`.
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::seccomp::Answer;

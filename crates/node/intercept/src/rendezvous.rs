@@ -15,8 +15,8 @@ use super::notify::{SyscallSupervisor, Verdict};
 use crate::forwarded::ReplyAction;
 
 impl SyscallSupervisor {
-    /// Asks home to take a guest back before the guest maps shared memory. This is needed if the guest's job
-    /// spans several machines, whose processes may map the same file. Returns `None` if the `mmap` can run on
+    /// Asks home to take a guest back before the guest maps shared memory. If a job spans several machines,
+    /// its processes can share a mapping only by all running at home. Returns `None` if the `mmap` can run on
     /// the node.
     pub(super) fn map_at_home(&self, call: &InterceptedCall) -> Option<Result<Verdict, i32>> {
         let mut arguments = call.arguments;

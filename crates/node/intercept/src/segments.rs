@@ -26,8 +26,8 @@ const FIRST: u32 = 1 << 30;
 /// segments, so this keeps guests' segments in the lower half of that table.
 const SLOTS: u32 = 1 << 14;
 
-/// Maximum time to wait for a guest's `shmget` to use the id written to `shm_next_id`. A call that finds an
-/// existing segment never does.
+/// Maximum time to wait for a guest's `shmget` to create a segment. The new segment consumes the id written
+/// to `shm_next_id`. The limit is needed because `shmget` may find an existing segment instead.
 const CALL_LIMIT: Duration = Duration::from_millis(2);
 
 /// Polling interval while waiting for a guest's `shmget` to use the id written to `shm_next_id`.

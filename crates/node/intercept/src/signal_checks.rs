@@ -24,8 +24,8 @@ struct Call {
 }
 
 thread_local! {
-    /// Forwarded calls whose threads have yet to be checked for pending signals; `None` if the current thread
-    /// does not defer these checks.
+    /// The forwarded system calls that still need a check for pending signals. `None` unless the current
+    /// thread has called `begin` to defer these checks.
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 

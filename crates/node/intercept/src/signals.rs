@@ -45,9 +45,11 @@ impl SyscallSupervisor {
             .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
     }
 
-    /// Handles `rt_sigaction` for a signal whose disposition home's kernel must know, and reports the new
-    /// disposition to home. The guest waits for home's reply only for `SIGCHLD`, whose disposition matters as
-    /// soon as a child's deputy exits or stops.
+    /// Handles `rt_sigaction` by reporting the new signal disposition to home. Used only for signals whose
+    /// disposition home's kernel must know.
+    ///
+    /// The guest waits for home's reply only for `SIGCHLD`. That disposition must be in effect before a
+    /// child's deputy exits or stops.
     pub(super) fn set_action(
         &mut self,
         notification: &Notification,
@@ -118,9 +120,11 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Lets the node's kernel deliver a signal between guests, so that it reports the true sender. Returns
-    /// false for signals that home must send: those that stop, continue or kill, and those to a process that
-    /// is not (or no longer) in the sandbox.
+    /// Tries to deliver a signal between guests through the node's kernel. The receiver then sees the true
+    /// sender.
+    ///
+    /// Returns false if home must send the signal instead. That applies to signals that stop, continue or
+    /// kill, and to targets that are outside the sandbox or migrating away.
     fn signals_guest(&self, notification: &Notification, arguments: &[u64; 6]) -> bool {
         let (target, signal) = (arguments[0] as i32, arguments[1] as i32);
         // A migrating guest gets its signals through home.
@@ -185,9 +189,11 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Lets the node's kernel execute an intercepted call that signals guest `target`. If a thread of
-    /// `target` is blocked in a forwarded system call, asks the tracer to watch for the signal and interrupt
-    /// that call.
+    /// Lets the node's kernel deliver a signal from one guest to guest `target`. `notification` identifies
+    /// the sender's intercepted system call.
+    ///
+    /// The signal alone does not interrupt a system call forwarded to home. If `target` is blocked in one,
+    /// the tracer is asked to watch for the signal and interrupt the call.
     pub(super) fn signal_natively(&self, notification: u64, target: u32) {
         // The signal becomes pending only some time after this answer.
         self.answer(notification, Answer::Continue);

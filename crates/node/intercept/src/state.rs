@@ -49,9 +49,10 @@ pub struct SupervisorState {
 }
 
 impl SupervisorState {
-    /// Creates the state shared by the threads that handle a session's intercepted system calls. `mount`
-    /// builds the FUSE server's state, which needs a reference back to this one. `memory` sends tasks to the
-    /// thread that accesses guest memory.
+    /// Creates the shared state for handling a session's intercepted system calls.
+    ///
+    /// `mount` builds the FUSE server's state. It is a callback because the two states refer to each other.
+    /// `memory` sends tasks to the thread that accesses guest memory.
     pub fn new(
         mount: impl FnOnce(Box<dyn Session>) -> Shared,
         orders: Orders,

@@ -11,11 +11,11 @@ use crate::forwarded::ReplyAction;
 /// The `which` values that select a single thread: `PRIO_PROCESS` and `IOPRIO_WHO_PROCESS`.
 const WHICH_PROCESS: [u32; 2] = [0, 1];
 
-/// Returns true if a call such as `setpriority` targets a guest's non-main thread. Only the node's kernel
-/// knows such threads.
+/// Returns whether a per-thread call, such as `setpriority`, targets a guest's non-main thread. Only the
+/// node's kernel knows these threads.
 ///
-/// A process-wide call such as `kill` may also name such a thread. In that case, replaces the thread id in
-/// `arguments` with the process's pid and returns false.
+/// For a process-wide call such as `kill`, returns false. If that call names a non-main thread, the thread id
+/// in `arguments` is replaced with the process's pid, which home knows.
 pub(super) fn targets_single_thread(
     syscalls: &SyscallSupervisor,
     number: u32,
@@ -48,10 +48,10 @@ pub(super) fn targets_single_thread(
     }
 }
 
-/// Returns the action that completes a forwarded `kill` of a guest with `SIGKILL`. Returns `None` for other
-/// calls.
+/// Returns the reply action for a forwarded `kill` that sends `SIGKILL` to a guest. Returns `None` for other
+/// system calls.
 ///
-/// The action kills the target on the node as soon as home reports success. Home's own request to kill the
+/// If home reports success, the action kills the target on the node at once. Home's own request to kill the
 /// target arrives later, and the target must not react to other signals in between.
 pub(super) fn after_killing(
     syscalls: &SyscallSupervisor,

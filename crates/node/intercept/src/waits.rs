@@ -116,7 +116,8 @@ pub(super) fn change_user(supervisor: &SupervisorState, pid: u32) {
     ask_home(supervisor, &left);
 }
 
-/// Has a worker thread forward wait calls to home, for callers that must not send to home themselves.
+/// Queues `wait4` and `waitid` calls for a worker thread to forward to home. Use this on threads that must
+/// not send to home themselves.
 pub fn forward_later(supervisor: &SupervisorState, left: Vec<PendingWait>) {
     if left.is_empty() {
         return;
@@ -170,7 +171,8 @@ pub fn record_signal(supervisor: &SupervisorState, pid: u32, siginfo: &[u8; INFO
     true
 }
 
-/// Kills a guest, so that no later reply can resume it. Returns whether the guest exists.
+/// Sends `SIGKILL` to guest `pid` on the node, and returns whether the guest exists. A reply that arrives
+/// later from home can then no longer resume the guest.
 pub(crate) fn kill(supervisor: &SupervisorState, pid: u32) -> bool {
     // Other guests may be killed by the same signal and must not observe this exit first.
     let left = {
@@ -286,7 +288,8 @@ fn reply(result: i64, data: Vec<u8>) -> Reply {
     }
 }
 
-/// Builds the reply that home would give to a wait call, covering only the bytes that the kernel writes.
+/// Builds the reply to a `wait4` or `waitid` that the node answers itself. The reply has the same format as
+/// one from home. `call.outputs` is narrowed to the bytes that the kernel would write.
 fn result(call: &mut Call, found: WaitResult) -> Reply {
     let end = match found {
         WaitResult::NoChild => return reply(-i64::from(libc::ECHILD), Vec::new()),

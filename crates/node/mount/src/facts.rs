@@ -102,8 +102,8 @@ pub struct Inheritance {
 #[derive(Debug, Default)]
 struct State {
     generation: u64,
-    /// Caching is disabled: a guest has moved to or from another node, so this session no longer sees all
-    /// calls by which guests affect each other.
+    /// True if system call results are no longer cached. Set once a guest has moved to or from another node.
+    /// Guests there could change a cached value, such as a process group, without this node noticing.
     is_disabled: bool,
     of: HashMap<u32, Vec<(FactQuery, CachedResult)>>,
 }
@@ -173,7 +173,8 @@ impl Facts {
         state.of.clear();
     }
 
-    /// Disables the cache permanently. Called when a guest moves to or from another node.
+    /// Permanently stops caching system call results. Called when a guest moves to or from another node,
+    /// because guests there could change cached values unnoticed.
     pub fn disable(&self) {
         self.lock().is_disabled = true;
         self.invalidate_all();

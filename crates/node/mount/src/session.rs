@@ -30,12 +30,13 @@ pub struct Shared {
     pub home: HomeClient<Remote<Writer>>,
     /// The registry of guests in the sandbox.
     pub guests: Guests,
-    /// Each guest's cached results of system calls whose answer from home rarely changes, such as `getppid`
-    /// and `uname`.
+    /// The per-guest cache of system call results from home. It covers calls whose results rarely change,
+    /// such as `getppid` and `uname`.
     pub facts: Facts,
     /// The FUSE server's state.
     pub files: Files,
-    /// The allocator for memory shared with home, which is possible only if both are on the same machine.
+    /// The allocator for buffers in memory shared with home. Sharing requires that the node and home run on
+    /// the same machine.
     pub leases: Option<Arc<SharedBuffers>>,
     /// The session that the FUSE server belongs to.
     pub session: Box<dyn Session>,
@@ -50,7 +51,8 @@ pub trait Session: Debug + Send + Sync {
     /// memory, which may be backed by a file that they serve.
     fn with_memory(&self, task: MemoryTask);
 
-    /// Allocates the ID by which the node will refer to a new socket or other open file at home.
+    /// Allocates an ID for a file or socket that home is about to open. The node uses the ID to name that
+    /// file in later requests.
     fn new_handle(&self) -> u64;
 
     /// Makes the node's kernel write back dirty mapped pages, and waits for completion. Covers the files on
@@ -65,9 +67,8 @@ pub trait Session: Debug + Send + Sync {
     /// to home as usual.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Interrupts a guest's I/O request `id` if the node is serving it without home. Some requests on mailbox
-    /// sockets are served that way. Returns false if the request was sent to home and must be cancelled
-    /// there.
+    /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for the requests on
+    /// mailbox sockets that the node serves itself. Returns false if the request must be cancelled at home.
     fn interrupts(&self, id: u64) -> bool;
 }
 
@@ -76,8 +77,8 @@ pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
 /// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
 pub enum TracerCommand {
-    /// Deliver the FUSE `reply`, which carries `EINTR`, and restart the thread's system call as the kernel
-    /// would natively.
+    /// Send the FUSE `reply`, which carries `EINTR`, to the kernel. The tracer then makes the interrupted
+    /// call of thread `tid` restart or fail, as it would without afield.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
     /// Send the FUSE `reply` to the kernel, and apply `correction` to the result of thread `tid`'s system
     /// call before the guest sees it.
@@ -93,8 +94,7 @@ pub enum TracerCommand {
         tid: i32,
         then: Box<dyn FnOnce() + Send>,
     },
-    /// The kernel's file caches are being invalidated. Until that has finished, keep every thread that enters
-    /// a ptrace stop from resuming.
+    /// Do not resume threads from ptrace stops until the current file cache invalidation ends.
     HoldStopped,
     /// Send the FUSE `reply` to the kernel, and stop the guest thread `tid` before it returns to user mode.
     ReplyAndStop { tid: i32, reply: HomeReply },
@@ -109,9 +109,10 @@ pub enum Correction {
     /// Replace the uid and gid in a `stat` result with the file's real ones at home, which the sandbox's user
     /// namespace may not map.
     Owners,
-    /// Make a guest's `readlink` of `/proc/PID/fd/N` return the file's real name. The node's kernel has
-    /// already written a different name, which may be longer, so the output buffer is first restored from
-    /// `former`.
+    /// Repeat a guest's `readlink` of `/proc/PID/fd/N`, so that afield can supply the real file name.
+    ///
+    /// `former` holds the original contents of the guest's output buffer. They are restored first, because
+    /// the node's kernel may have written a longer name there.
     Link { former: Vec<u8> },
     /// Repeat the guest's `open` without `O_NOFOLLOW`, because afield implements the requested `/proc` file
     /// or directory as a symlink.
@@ -126,8 +127,8 @@ pub enum Correction {
 /// Size of the kernel's `struct stat` on x86-64.
 pub const STAT_BYTES: usize = 144;
 
-/// Returns whether system call `number` is in the `stat` family, whose result the tracer can overwrite with
-/// home's `struct stat`.
+/// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`. The tracer can
+/// overwrite the results of these calls with attributes from home.
 pub fn is_status_call(number: u64) -> bool {
     matches!(
         number as i64,

@@ -20,12 +20,13 @@ struct File {
     /// The data written to the file, in fixed-size chunks keyed by chunk number. Bytes that were never
     /// written count as zero.
     chunks: BTreeMap<u64, Vec<u8>>,
-    /// The numbers of the file's chunks that were removed from memory to stay within the buffer limit. Later
-    /// writes to them are not recorded.
+    /// The indices of this file's chunks that were evicted to limit memory use. Later writes to these chunks
+    /// are not buffered.
     evicted: HashSet<u64>,
 }
 
-/// The data written so far to files that were empty when guests opened them, by inode.
+/// Buffers the data that guests write to initially empty files. The data later goes into the node's disk
+/// cache, so that it need not be fetched back from home.
 #[derive(Debug, Default)]
 pub struct Assembler {
     files: HashMap<u64, File>,
@@ -92,9 +93,10 @@ impl Assembler {
         Some(padded(file.size, chunk))
     }
 
-    /// Records that a new file has grown to at least `size` bytes. Beyond `FILE_BYTES_MAX`, the file's data
-    /// is no longer collected for the disk cache: cached data is found by hash, and home does not hash files
-    /// that large.
+    /// Records that a new file has grown to at least `size` bytes.
+    ///
+    /// If `size` exceeds `FILE_BYTES_MAX`, discards the data buffered for the disk cache. The cache finds
+    /// data by hash, and home does not hash such large files.
     pub fn extend(&mut self, inode: u64, size: u64) {
         if size > FILE_BYTES_MAX {
             self.forget(inode);

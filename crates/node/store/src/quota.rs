@@ -27,8 +27,8 @@ const EVICTION_DIVISOR: u64 = 10;
 pub struct Quota {
     directory: PathBuf,
     total: File,
-    /// Serialises this session's threads. The file lock excludes only other sessions, because the threads
-    /// share one open file.
+    /// Keeps this process's threads from updating the disk cache concurrently. The cache's file lock excludes
+    /// only other processes, because the threads share one open file description.
     threads: Mutex<()>,
     most_bytes: u64,
 }
@@ -129,8 +129,8 @@ impl QuotaGuard<'_> {
         self.quota.total.write_all_at(&self.bytes.to_le_bytes(), 0)
     }
 
-    /// Lists all cached chunks. Also removes temporary files, which must be stale because only the lock
-    /// holder writes.
+    /// Lists all chunks in the disk cache, and deletes any temporary files. The caller holds the cache's
+    /// lock, so nothing can still be writing to those files.
     fn all(&self) -> io::Result<Vec<StoredPiece>> {
         let mut all = Vec::new();
         for home in folders(&self.quota.directory)? {

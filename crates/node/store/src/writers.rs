@@ -9,9 +9,9 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of this file's truncations and opens for writing that have produced no file handle. An open
-    /// counts until home returns the handle. While the number is nonzero, guests are assumed to be modifying
-    /// the file.
+    /// Number of possible writers of this file that have no file handle. Truncations count, and so does each
+    /// open for writing until home returns its handle. While the number is nonzero, guests are assumed to be
+    /// modifying the file.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,
@@ -38,7 +38,8 @@ impl Writers {
         file.is_confirmed = false;
     }
 
-    /// Records that a request passed to [`begin`](Self::begin) has opened the file as `handle`.
+    /// Records that a guest has opened `inode` for writing, as `handle`. The open must first have been
+    /// announced with [`begin`](Self::begin).
     pub fn opened(&mut self, inode: u64, handle: u64) {
         let file = self.0.entry(inode).or_default();
         file.unbound = file.unbound.saturating_sub(1);
@@ -79,8 +80,8 @@ impl Writers {
         file.handles.is_empty()
     }
 
-    /// Records that home has executed all of the guests' changes to a file, as proved by its reply to a later
-    /// FUSE request.
+    /// Records that home has executed all of the guests' changes to a file. Home's reply to a later FUSE
+    /// request proves this. The file stays unconfirmed if a guest may still be writing to it.
     pub fn confirm(&mut self, inode: u64) {
         if let Some(file) = self.0.get_mut(&inode) {
             file.is_confirmed = file.unbound == 0 && file.handles.is_empty();

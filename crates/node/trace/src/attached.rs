@@ -28,8 +28,8 @@ pub(super) struct Attached {
     waiting: Option<Waiter>,
 }
 
-/// A pending `wait4` of a guest that has attached to a thread with `ptrace`. Dropping this value completes
-/// the `wait4`, by default as if that thread no longer existed.
+/// A guest's pending `wait4` for a thread that it traces with `ptrace`. Dropping this value makes the `wait4`
+/// return. Unless `result` has been changed, the call behaves as if the thread no longer existed.
 #[derive(Debug)]
 pub struct Waiter {
     /// The thread blocked in `wait4`.
@@ -131,7 +131,7 @@ impl Tracer {
         Ok(())
     }
 
-    /// Resumes all threads that the exited guest `by` had attached to.
+    /// Detaches and resumes the `ptrace` tracees of guest `by`, which has exited.
     pub(super) fn debugger_ended(&mut self, by: u32) {
         let is_its = |attached: &Attached| attached.by == by;
         let threads = self.threads.iter();

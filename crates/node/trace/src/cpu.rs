@@ -1,5 +1,5 @@
-//! Pauses a guest that needs a different CPU model, for example after `SIGILL`, until home has migrated it or
-//! decided that it stays.
+//! Handles guests that need a different CPU model, for example after `SIGILL`. The tracer asks home to
+//! migrate such a guest, and keeps the affected thread stopped until home does so or declines.
 
 use afield_abi::native_flags;
 use afield_image::{IllegalInstruction, Origin};
@@ -21,11 +21,11 @@ pub(super) enum CpuRequest {
 }
 
 impl Tracer {
-    /// Handles a `SIGILL` caused by an instruction that this CPU lacks, by emulating it or asking home to
-    /// migrate the guest. Returns false if the signal is to be delivered.
+    /// Handles a `SIGILL` that may come from an instruction missing on this CPU. The tracer either emulates
+    /// the instruction or asks home to migrate the guest. In the second case, the thread retries the
+    /// instruction when it resumes, on whichever machine.
     ///
-    /// Otherwise the signal is discarded: an instruction that was not emulated is executed again wherever the
-    /// thread continues.
+    /// Returns true if the signal was discarded, or false if the caller must deliver it.
     pub(super) fn intercept_sigill(&mut self, tid: i32, pid: u32) -> bool {
         match IllegalInstruction::examine(tid) {
             IllegalInstruction::Intended => return false,

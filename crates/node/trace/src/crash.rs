@@ -33,15 +33,16 @@ pub(super) enum Death {
     /// The guest is not dying of a signal that dumps core.
     #[default]
     None,
-    /// The guest is moved back home to die of its core-dumping signal, provided that it can migrate.
+    /// The guest migrates home, if it can, and dumps core there.
     Home,
     /// The guest dies on the node.
     Here,
 }
 
 impl Tracer {
-    /// If `signal` would make a guest dump core, leaves the signal pending and requests migration, so that
-    /// the core is dumped at home. Returns false if the signal is to be delivered on the node.
+    /// Tries to send a crashing guest home, so that its core is dumped there. If `signal` would dump core,
+    /// leaves the signal pending and asks home to migrate the guest. Returns false if the caller must deliver
+    /// the signal on the node.
     pub(super) fn dies_at_home(&mut self, tid: i32, pid: u32, signal: i32) -> bool {
         if bit(signal) & DUMPING == 0 || self.is_vfork_child(pid) {
             return false;

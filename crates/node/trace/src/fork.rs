@@ -48,8 +48,8 @@ pub(super) struct Fork {
     seat: QuotaPermit,
     /// The caller's original signal mask, saved while all signals are blocked.
     blocked: Option<u64>,
-    /// The parent's cached answers from home to system calls such as `uname`. The child inherits them, so
-    /// that it need not ask again.
+    /// A copy of the parent's cached system call results, such as that of `uname`. The child inherits them,
+    /// and so need not ask home again.
     facts: Inheritance,
 }
 
@@ -62,8 +62,8 @@ pub(super) struct PendingFork {
     thread: Option<i32>,
 }
 
-/// The registers and signal mask to restore at a child's first stop, because the tracer changed them to
-/// rewrite the fork into `clone3`.
+/// The registers and signal mask to restore at a new child's first ptrace stop. The tracer changes both in
+/// the parent to rewrite a fork into `clone3`, and the child inherits the changed values.
 #[derive(Debug)]
 pub(super) struct ChildFixup {
     registers: Registers,
@@ -71,13 +71,13 @@ pub(super) struct ChildFixup {
 }
 
 impl Fork {
-    /// Returns whether the caller is suspended by `CLONE_VFORK` while `child` uses its memory.
+    /// Returns whether this fork is a `vfork` whose parent is still waiting for `child`.
     pub(super) fn waits_for(&self, child: u32) -> bool {
         let waits = self.arguments.flags & libc::CLONE_VFORK as u64 != 0 && self.made && !self.has_executed;
         waits && self.child == Some(child)
     }
 
-    /// Records that the child has called `execve`.
+    /// Records that this fork's child has called `execve`, which ends a `vfork` parent's wait.
     pub(super) fn mark_executed(&mut self) {
         self.has_executed = true;
     }
@@ -214,7 +214,8 @@ impl Tracer {
         self.log_send_error(self.mount.home.unfork(parent, child));
     }
 
-    /// Continues a thread's fork with the child deputy's pid, or fails it with home's errno.
+    /// Continues the fork of thread `tid` after home has tried to fork the deputy. `result` is the new
+    /// deputy's pid, or the errno with which the guest's fork must fail.
     fn continue_fork(&mut self, tid: i32, result: Result<u32, i32>) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -452,7 +453,7 @@ impl Tracer {
         }
     }
 
-    /// Cleans up a fork whose calling thread died before it completed.
+    /// Cleans up after thread `tid` has died in the middle of a fork.
     pub(super) fn abandon_fork(&mut self, parent: u32, tid: i32, fork: Fork) {
         match fork.child {
             Some(pid) if !fork.made => {

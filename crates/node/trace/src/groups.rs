@@ -83,8 +83,9 @@ impl RecentSignals {
     /// Returns the signals that were probably sent to the whole process group of `receiver`. Only signals
     /// received at or after `since` count.
     ///
-    /// A signal qualifies if it came from a terminal or a guest (tested by `is_guest`), or if another guest
-    /// got the same signal at about the same time.
+    /// A siginfo does not say whether the target was a group. This is assumed if the sender is a terminal or
+    /// satisfies `is_guest`. It is also assumed if the sender sent another guest the same signal at about the
+    /// same time.
     fn to_group_since(
         &self,
         receiver: u32,
@@ -108,15 +109,15 @@ impl RecentSignals {
 }
 
 impl Tracer {
-    /// Returns whether a thread has a deliverable pending signal that may have been sent to its process
-    /// group.
+    /// Returns whether a possible process-group signal is pending and deliverable for thread `tid`. Any
+    /// recent signal from `kill` or a terminal counts, since it may have targeted the whole group.
     pub(super) fn has_group_signal(&self, pid: u32, tid: i32) -> bool {
         let set = self.recent_signals.received_by(pid);
         set != 0 && State::of(tid).is_ok_and(|state| state.interrupting(state.pending & set) != 0)
     }
 
-    /// Returns the signals sent to the process group of `parent` since its fork began at `since`. The new
-    /// child must receive them too.
+    /// Returns the process-group signals that `parent` received during a fork. The new child must receive
+    /// them too. `since` is the time at which the fork began.
     pub(super) fn signals_for_child(&self, parent: u32, since: Instant) -> Vec<[u8; INFO_BYTES]> {
         let guests = &self.mount.guests;
         self.recent_signals

@@ -61,7 +61,8 @@ impl Tracer {
         self.check_frozen();
     }
 
-    /// Resumes the guests paused while home was unreachable, except those in a job-control stop.
+    /// Resumes guests now that home is reachable again. A guest stays stopped if another reason applies, such
+    /// as job control.
     pub(super) fn thaw(&mut self) {
         self.frozen = false;
         self.resume_parked(None);
@@ -73,7 +74,7 @@ impl Tracer {
         self.resume_parked(None);
     }
 
-    /// Stops any guest thread that is running although guests are paused because home is unreachable.
+    /// Stops all running guest threads if home is unreachable.
     ///
     /// Sleeping threads are left alone: they use no CPU, and stopping them would make some system calls fail
     /// with `EINTR`. If a thread is stopped just as it goes to sleep, its system call is restarted.
@@ -90,8 +91,7 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a thread must not be resumed from any ptrace stop, because its process is stopped by
-    /// job control or is migrating.
+    /// Returns whether job control or migration forbids resuming thread `tid` from its ptrace stop.
     pub(super) fn is_kept(&self, tid: i32) -> bool {
         let process = self
             .threads

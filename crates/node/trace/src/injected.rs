@@ -8,8 +8,8 @@ use afield_guests::sys::seccomp::Listener;
 
 use super::{Handle, Task};
 
-/// Tracks which guest threads have blocked in a system call injected by the tracer. A callback runs once no
-/// thread is outstanding.
+/// Tracks the progress of system calls that the tracer has injected into guest threads. The callback `then`
+/// runs once every thread's call has blocked, finished or failed.
 #[derive(Debug)]
 pub(crate) struct PendingInjections {
     missing: HashSet<i32>,
@@ -79,8 +79,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Stops waiting for any guest thread to block in an injected system call. The callback passed to
-    /// `expect` is dropped without being run.
+    /// Cancels the wait for injected system calls that `expect` started. The callback passed to `expect` is
+    /// dropped without being run.
     pub fn clear_expected(&self) {
         let former = self.forced().take();
         drop(former);

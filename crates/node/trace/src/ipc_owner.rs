@@ -20,9 +20,9 @@ impl Tracer {
         self.request_hidden_stop(tid);
     }
 
-    /// Makes a stopped thread drop `CAP_IPC_OWNER` if its deputy has just lost that capability. This can
-    /// happen in a uid change or `capset`. The thread must lose it too, because the node's kernel checks
-    /// access to System V IPC.
+    /// Drops `CAP_IPC_OWNER` in a stopped thread whose deputy has just lost that capability. A deputy can
+    /// lose it through a uid change or `capset`. The thread's capabilities must match, because the node's
+    /// kernel checks access to System V IPC.
     pub(crate) fn drop_ipc_owner(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

@@ -81,21 +81,23 @@ struct Thread {
     fork: Option<fork::Fork>,
     /// Number of times that the current fork was restarted for signals.
     fork_restarts: u32,
-    /// The registers and signal mask to restore at a new child's first stop, if the tracer rewrote its fork
-    /// into `clone3`.
+    /// The registers and signal mask to restore at this new child's first ptrace stop. Set if the tracer
+    /// rewrote the parent's fork into `clone3`, which changes both.
     child_fixup: Option<fork::ChildFixup>,
-    /// Whether the thread's system call got `EINTR` from the FUSE server, which the tracer must change to
-    /// `ERESTARTSYS`.
+    /// Whether the tracer must change the current system call's `EINTR` into `ERESTARTSYS`. A FUSE server
+    /// cannot return `ERESTARTSYS` itself.
     restart: bool,
     /// Fix-up to apply to the result of the current system call.
     correction: Option<Correction>,
-    /// The system call, made by the guest or injected, whose syscall-exit stop the tracer is waiting for.
+    /// The system call in progress, if the tracer must act when it returns. The call may be the guest's own
+    /// or an injected one.
     operation: Option<PendingOperation>,
     /// The system calls that the tracer is about to start intercepting. It installs a seccomp filter for them
     /// at this thread's next ptrace stop.
     pending_filter: Option<&'static [u32]>,
-    /// The `O_PATH` descriptors that the thread was sent with `SCM_RIGHTS` and has yet to get. Seccomp cannot
-    /// install such descriptors, so each waits in a temporary socket until the thread's next ptrace stop.
+    /// The `O_PATH` descriptors from an `SCM_RIGHTS` message that the tracer has yet to install. Seccomp
+    /// cannot install such descriptors, so each stays queued in a temporary socket until this thread's next
+    /// ptrace stop.
     pending_descriptors: Option<Received>,
     /// Set while the tracer keeps the thread stopped; says how to resume it.
     parked: Option<Resume>,
@@ -107,8 +109,10 @@ struct Thread {
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
-    /// Whether this thread must stop in the tracer when it exits, for a child's `PR_SET_PDEATHSIG`. The stop
-    /// requires `PTRACE_O_TRACEEXIT`; `needs_exit_option` is true until that option has been set.
+    /// Whether the tracer needs a ptrace stop when this thread exits. A child has asked, with
+    /// `PR_SET_PDEATHSIG`, to be signalled at that exit.
+    ///
+    /// The stop requires `PTRACE_O_TRACEEXIT`; `needs_exit_option` is true until that option has been set.
     wants_exit_stop: bool,
     needs_exit_option: bool,
     /// The thread has reached its `PTRACE_EVENT_EXIT` stop.
@@ -153,8 +157,8 @@ impl Thread {
     }
 }
 
-/// The reason why the tracer waits for a thread's syscall-exit stop, with the state needed to handle that
-/// stop.
+/// A system call in progress that needs the tracer's attention when it returns. Each variant holds the state
+/// for handling the syscall-exit stop.
 #[derive(Debug)]
 enum PendingOperation {
     /// The thread is in `rt_sigtimedwait`. The value is the address at which the call stores the siginfo.
@@ -164,18 +168,20 @@ enum PendingOperation {
     /// The thread is executing an injected `seccomp` call that adds a filter. The saved registers describe
     /// the guest's own system call, which runs afterwards.
     Installing(Registers),
-    /// The thread is executing injected system calls that replace the pidfd from `CLONE_PIDFD` with one for
-    /// the child's deputy.
+    /// The thread is executing injected system calls to replace the pidfd from `clone(CLONE_PIDFD)`. The new
+    /// pidfd refers to the child's deputy instead of the child on the node.
     HandingOver(Box<clone_pidfd::Handover>),
     /// The thread is writing to a descriptor held at home, such as a socket. The node lifts `RLIMIT_FSIZE`
     /// for this write.
     Exempt,
-    /// A `seccomp` call injected after the guest's own call to add a filter, for example to trace writes.
+    /// The thread is executing an injected `seccomp` call that adds a filter. The filter may, for example,
+    /// intercept writes. The guest's own system call has already finished.
     InstallingFilter(Box<limits::FilterInstallation>),
     /// The thread is executing injected system calls to receive `O_PATH` descriptors. Seccomp cannot install
     /// such descriptors, so afield passes each through a temporary socket.
     Extracting(Box<received_paths::Extraction>),
-    /// `flock` on a directory, with the call's original registers.
+    /// The thread is in an `ioctl` that the tracer substituted for a directory `flock`. The value holds the
+    /// registers of the `flock` call, to be restored afterwards.
     Locking(Box<Registers>),
     /// System calls that the tracer makes a thread execute while its process is stopped, for example to
     /// receive descriptors.
@@ -201,8 +207,8 @@ struct Process {
     executing: bool,
     /// The process must be killed as soon as it exists.
     killed: bool,
-    /// The siginfos of signals from home that are held back until this process has been created and has
-    /// executed its program.
+    /// The siginfos of signals from home that arrived too early to be delivered. They are delivered once this
+    /// process exists and is running its program.
     early_signals: Vec<[u8; 128]>,
     /// Whether the tracer intercepts the process's reads. It does so from the process's first signalfd on, to
     /// correct the siginfos that are read.
@@ -225,8 +231,8 @@ struct Process {
     /// Where the process dies after a core-dumping signal. If possible, it first migrates home, so that the
     /// core is dumped there.
     death: Death,
-    /// The original scheduling priorities of the process's threads. The node overrides them when the process
-    /// migrates here, and restores them when it leaves.
+    /// The scheduling priorities that the process's threads had before migrating here. The node may lower
+    /// them on arrival, and restores these values when the process leaves.
     priorities: OwnPriorities,
     /// Whether the process has the seccomp filter that stops `getrusage` in the tracer.
     has_usage_filter: bool,
@@ -285,8 +291,9 @@ pub struct Tracer {
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// The fork time of each new guest whose deputy is not ready yet, by pid. These deputies were forked in
-    /// advance, and home has yet to confirm that they are in the right process group.
+    /// Maps each new guest whose deputy is not ready yet to its fork time. These deputies were forked in
+    /// advance, and may not be in the right process group yet. The fork time determines which process-group
+    /// signals a guest has missed.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,
@@ -295,13 +302,14 @@ pub struct Tracer {
     /// Whether the node's kernel file caches are being invalidated. Meanwhile, the tracer does not resume
     /// guest threads from ptrace stops.
     is_invalidating: bool,
-    /// The pids of the guests that are being kept stopped for descriptor replacement or migration. Some of
-    /// their threads may not have stopped yet.
+    /// The pids of the guests that must currently stay stopped. afield stops them in order to replace their
+    /// descriptors or to migrate them. Some of their threads may not have stopped yet.
     quiesced: HashSet<u32>,
     /// The pids of guests that are marked as paused, but whose threads the tracer has yet to stop.
     pausing: HashSet<u32>,
     quiesce_request: Option<quiesce::QuiesceRequest>,
-    /// The time of the next `RLIMIT_CPU` check for each guest that has used CPU time on other machines, by pid.
+    /// The time of each migrated guest's next `RLIMIT_CPU` check, by pid. The tracer enforces the limit
+    /// because the node's kernel does not count CPU time used on other machines.
     cpu_limit_checks: HashMap<u32, Instant>,
 }
 
@@ -630,9 +638,10 @@ impl Tracer {
         self.resume_or_park_at(tid, how, false);
     }
 
-    /// Resumes a guest thread from a ptrace stop, or leaves it stopped if, for example, its process is paused
-    /// or migrating. `calm` is true if the thread is about to return to user mode, with no system call in
-    /// progress.
+    /// Resumes a guest thread from a ptrace stop, unless the thread must stay stopped. It must, for example,
+    /// while its process is paused or migrating.
+    ///
+    /// `calm` is true if the thread is about to return to user mode, with no system call in progress.
     fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -732,8 +741,8 @@ impl Tracer {
         self.handle.started(pid, Err(died()));
     }
 
-    /// Serves the queued FUSE requests, so that guests' file closes reach home ahead of the tracer's next
-    /// message.
+    /// Sends guests' pending file closes to home, by serving all queued FUSE requests. The kernel reports
+    /// closes asynchronously, so the tracer's next message could otherwise overtake them.
     fn flush_closes(&self) {
         if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
             debug!("the FUSE server: {error}");

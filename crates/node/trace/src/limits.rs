@@ -29,12 +29,14 @@ use crate::signalfd::filter_call;
 /// limit for some writes, and must not restore it before that check.
 const BEGIN_MAX: Duration = Duration::from_millis(20);
 
-/// Tracks the writes for which a process's `RLIMIT_FSIZE` is temporarily lifted. They go to descriptors held
-/// at home, such as sockets, which the node's kernel mistakes for regular files.
+/// Tracks a process's writes that are exempt from `RLIMIT_FSIZE`. The node's kernel mistakes home's sockets,
+/// pipes and terminals for regular files. The tracer therefore lifts the limit during each write to a
+/// descriptor held at home.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
-    /// The threads currently in a write that is exempt from `RLIMIT_FSIZE`. Each is paired with its voluntary
-    /// context switch count at the start of the write; a higher count shows that it has blocked.
+    /// The threads currently in a write that is exempt from `RLIMIT_FSIZE`. Each entry also holds the
+    /// thread's count of voluntary context switches from before the write. Once the thread's count rises, the
+    /// write has blocked and is past the kernel's limit check.
     threads: Vec<(i32, Option<u64>)>,
     /// The process's soft `RLIMIT_FSIZE`, saved while the limit is lifted.
     soft: u64,
@@ -50,7 +52,8 @@ impl Exempt {
     }
 }
 
-/// State of a `seccomp` call that the tracer injects after a thread's own system call to add a filter.
+/// State of a thread while it executes an injected `seccomp` call to add a filter. The tracer injects the
+/// call after one of the thread's own system calls has finished.
 #[derive(Debug)]
 pub(super) struct FilterInstallation {
     /// The registers with which the thread resumes after the injected `seccomp` call.
@@ -103,8 +106,9 @@ impl Tracer {
         }
     }
 
-    /// Injects a `seccomp` call to install the filter scheduled for thread `tid`, which is stopped after a
-    /// system call. Returns false if no filter is scheduled or the injection fails.
+    /// Starts installing the pending seccomp filter of thread `tid`, by injecting a `seccomp` call. The
+    /// thread must be stopped after a system call. Returns false if no filter is pending or the injection
+    /// fails.
     pub(super) fn install_filter(&mut self, tid: i32) -> bool {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return false;

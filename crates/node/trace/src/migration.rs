@@ -13,7 +13,7 @@ use super::limits::has_no_guest_filters;
 use super::quiesce::has_ended;
 use super::{Resume, Thread, Tracer, siginfo};
 
-/// The reason why a guest cannot be captured for migration.
+/// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CaptureError {
     /// A thread has not yet stopped where its state can be saved; a retry may succeed.

@@ -105,7 +105,10 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Cancels an `open` retry because a signal arrived. The original call is restarted afterwards.
+    /// Abandons the tracer's retry of an `open` without `O_NOFOLLOW`, because a signal has arrived.
+    ///
+    /// The guest's original `open` normally restarts after the signal. But if that call opened the symlink
+    /// itself and the descriptor is still open, the guest gets that descriptor; a restart would leak it.
     pub(crate) fn end_opening(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

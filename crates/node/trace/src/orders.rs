@@ -56,7 +56,7 @@ pub enum Order {
     Kill { pid: u32 },
     /// Stop all threads of guest `pid`, because job control has stopped its deputy.
     Hold { pid: u32 },
-    /// Resume a guest paused by `Hold`.
+    /// Resume guest `pid` from a job-control stop, undoing `Hold`.
     Release { pid: u32 },
     /// Answer a forwarded call that was interrupted at home. The thread is stopped as it leaves the call, so
     /// that the kernel processes `error` (such as `-ERESTARTSYS`) as it would for a signal.
@@ -66,8 +66,8 @@ pub enum Order {
         notification: u64,
         error: i64,
     },
-    /// Let the node's kernel execute an intercepted `stat`, then replace the uid and gid in its result with
-    /// the file's real ones at home.
+    /// Let the node's kernel execute an intercepted `stat`, then correct the reported owner. The guest must
+    /// see the uid and gid that the file has at home.
     AnswerStopping {
         tid: i32,
         listener: Arc<Listener>,
@@ -92,11 +92,11 @@ pub enum Order {
     /// Complete a guest's socket receive call that delivers descriptors. Before it returns, install any
     /// `O_PATH` descriptors and, if needed, start intercepting `lseek`.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`. These calls may now refer to
-    /// descriptors held at home.
+    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`. The process may now use these
+    /// calls on descriptors held at home.
     ///
-    /// The tracer installs a seccomp filter when the thread's current system call ends. The callback `then`
-    /// runs earlier, as soon as the installation is scheduled.
+    /// The tracer schedules a seccomp filter and immediately runs the callback `then`. The filter is
+    /// installed when the thread's current system call ends.
     Watch {
         tid: i32,
         watch: Watch,
@@ -107,13 +107,13 @@ pub enum Order {
     Quiesce {
         pids: Vec<u32>,
         sender: Option<i32>,
-        /// Whether to delay the callback by at least `QUIESCE_POLL_INTERVAL`. This gives the guests' threads
-        /// time to reach their ptrace stops.
+        /// Whether to wait at least `QUIESCE_POLL_INTERVAL` before reporting that the guests have stopped.
+        /// The delay gives their threads time to reach their ptrace stops.
         later: bool,
         then: Task<OnQuiesced>,
     },
-    /// Make one thread of each listed guest, which is already stopped, execute the given system calls. Then
-    /// run `then`.
+    /// Inject system calls into stopped guests, then run the callback `then`. `calls` pairs each guest's pid
+    /// with the calls for one of its threads to execute.
     InjectCalls {
         calls: Vec<(u32, Vec<InjectedCall>)>,
         then: Task<OnInjected>,
@@ -124,7 +124,7 @@ pub enum Order {
     /// Guest `pid` has called `prctl(PR_SET_PDEATHSIG)`. Arrange for its parent thread to stop in the tracer
     /// on exit, then complete the call with `answer`.
     WatchParent { pid: u32, answer: CallAnswer },
-    /// Check for pending signals on a thread that is blocked in a forwarded call.
+    /// Interrupt the system call that thread `tid` forwarded to home, if a signal is pending.
     CheckSignals { tid: i32 },
     /// Pause all guests because home is unreachable.
     Freeze,
@@ -174,8 +174,9 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// A callback that runs once interception of `lseek` or `readlink` is scheduled for a guest. It is then safe
-/// to answer the guest's current system call: the seccomp filter will be installed before the call returns.
+/// A callback that runs once the tracer has scheduled a guest's new seccomp filter. The filter intercepts
+/// `lseek` or `readlink`. The callback may answer the guest's current system call, because the filter will be
+/// installed before that call returns.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
 /// A closure to run on the tracer thread.
@@ -190,7 +191,7 @@ impl<T> std::fmt::Debug for Task<T> {
     }
 }
 
-/// An intercepted call and the result to answer it with.
+/// A prepared reply to a guest's system call, which is blocked in a seccomp notification.
 #[derive(Debug)]
 pub struct CallAnswer {
     /// The calling thread.
@@ -208,7 +209,7 @@ pub struct CallAnswer {
 pub struct Orders {
     sender: Sender<Order>,
     receiver: Mutex<Receiver<Order>>,
-    /// An eventfd that is readable while commands may be queued.
+    /// An eventfd that wakes the tracer when a command is queued.
     event: OwnedFd,
     /// A signalfd for `SIGCHLD`, readable when a guest has stopped or exited.
     children: OwnedFd,
@@ -226,8 +227,10 @@ impl Orders {
         })
     }
 
-    /// Queues a command for the tracer. The queue needs no size limit, because commands stem from events such
-    /// as guests' system calls and home's messages, of which only a bounded number can be in flight.
+    /// Queues a command for the tracer.
+    ///
+    /// The queue needs no size limit. Each command stems from an event, such as a guest's system call or a
+    /// message from home, and the number of events in flight is bounded.
     pub fn send(&self, order: Order) {
         // The receiver lives as long as `self`.
         let _ = self.sender.send(order);

@@ -16,11 +16,10 @@ use super::{CallAnswer, Process, Resume, Tracer, resume};
 const EXITING: u64 = 4;
 
 impl Tracer {
-    /// Starts watching for the exit of a guest's parent thread, then completes the guest's
-    /// `prctl(PR_SET_PDEATHSIG)`.
+    /// Handles a guest's `prctl(PR_SET_PDEATHSIG)`, and completes the call with `answer`.
     ///
-    /// The tracer needs a ptrace exit stop for this. Otherwise the kernel reports a main thread's exit only
-    /// after all other threads have exited.
+    /// Arranges for the guest's parent thread to stop in the tracer when that thread exits. Without this
+    /// stop, the kernel would report a main thread's exit only after all other threads had exited.
     pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
@@ -142,8 +141,8 @@ impl Tracer {
     }
 }
 
-/// Returns whether a thread is exiting or has `SIGKILL` pending, as it does when another thread ends the
-/// process.
+/// Returns whether a thread is gone, is exiting or has `SIGKILL` pending. When one thread ends a process, the
+/// kernel makes `SIGKILL` pending for the others.
 fn ends(tid: i32) -> bool {
     afield_link::machine::read_proc(format!("/proc/{tid}/stat"))
         .ok()

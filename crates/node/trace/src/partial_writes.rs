@@ -177,7 +177,7 @@ impl Tracer {
 }
 
 impl PartialWrite {
-    /// Returns whether the original call was `write` or `writev` rather than a socket call.
+    /// Returns whether the guest's interrupted call was `write` or `writev`, not a socket call.
     fn is_plain_write(&self) -> bool {
         [libc::SYS_write, libc::SYS_writev].contains(&(self.registers.orig_rax as i64))
     }
@@ -199,8 +199,9 @@ impl PartialWrite {
     }
 }
 
-/// If a thread's blocking write or `MSG_WAITALL` receive has just returned a short count, returns what is
-/// left to transfer.
+/// Returns the untransferred remainder of a thread's system call after a short count. Applies only to
+/// blocking writes and sends, and to `recvfrom` with `MSG_WAITALL`. Returns `None` for other calls and for
+/// regular files.
 fn rest_of((tid, leader): (i32, i32), registers: &Registers) -> Option<PartialWrite> {
     let done = u64::try_from(registers.rax as i64)
         .ok()

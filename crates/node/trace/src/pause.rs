@@ -8,7 +8,7 @@ use afield_image::Swap;
 
 use super::Tracer;
 
-/// Maximum number of simultaneous pauses that home can impose on one guest.
+/// Maximum number of home's pause requests that can apply to one guest at once.
 const PAUSES_MAX: usize = 64;
 
 /// A reason for keeping a guest paused. Several can apply at once, and the guest resumes when none is left.
@@ -64,7 +64,8 @@ impl Tracer {
         }
     }
 
-    /// Frees the memory of a stopped, checkpointed guest on the node, after home has saved its contents.
+    /// Frees a guest's memory on the node after home has swapped it out to disk. The guest must be stopped
+    /// and checkpointed.
     pub fn release_memory(&mut self, pid: u32, swap: &Swap) -> Result<(), String> {
         let released = self.mount.guests.inject(pid, || swap.release());
         released.map_err(|error| error.to_string())

@@ -17,7 +17,7 @@ pub struct PrecopyState {
     /// The Unix socket that delivers a migrating guest's descriptors to the target process. The value is a
     /// descriptor number in that process.
     pub channel: u32,
-    /// Number of descriptors to pass to a migration's target process over the socket `channel`. They become
+    /// Number of descriptors that the process being restored receives over the socket `channel`. They become
     /// descriptors 0 to `count - 1`, in order of arrival.
     pub count: u32,
     /// The descriptor numbers that the migrating guest does not use. The restored process receives dummy

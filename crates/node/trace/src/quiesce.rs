@@ -27,17 +27,17 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// blocked in a call forwarded to home.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The callback of a request to stop guests. It runs on a worker thread, with the argument `true`, once all
-/// their threads are stopped or blocked.
+/// A callback that runs once the tracer has stopped a set of guests. It runs on a worker thread.
 ///
-/// A guest thread's system call can trigger such a request. If that thread exits first, the callback runs
-/// early with `false`.
+/// The argument is `true` if all the guests' threads are stopped or blocked. It is `false` if the stop was
+/// for a guest thread's system call, and that thread has since exited. In that case other threads may still
+/// be running.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The guest thread, if any, whose system call requires the guests to be stopped. The tracer need not
-    /// stop this thread, which is already blocked in that call.
+    /// The guest thread, if any, whose system call triggered this request to stop guests. That thread is
+    /// already blocked in its call, so the tracer need not stop it.
     sender: Option<i32>,
     /// The earliest time at which the tracer may report that the guests have stopped. The delay gives their
     /// threads time to reach a ptrace stop, since a thread can appear stopped before it gets there.
@@ -50,7 +50,8 @@ pub(super) struct QuiesceRequest {
 pub struct InjectedCall {
     number: u64,
     arguments: [u64; 6],
-    /// Data to place in guest memory and pass by address as the fourth argument.
+    /// The struct, if any, that the injected system call's fourth argument points to. The tracer copies it
+    /// into guest memory before the call.
     data: Option<[u8; DATA_BYTES]>,
 }
 
@@ -108,8 +109,8 @@ pub(super) struct Injection {
     begun: bool,
 }
 
-/// The system calls that fail with `EINTR` if their thread is stopped while blocked on a socket with a
-/// timeout.
+/// The system calls that honour a socket's send or receive timeout. If a timeout is set, a ptrace stop makes
+/// a blocked call fail with `EINTR` instead of restarting.
 const TIMED: [i64; 12] = [
     libc::SYS_read,
     libc::SYS_readv,
@@ -157,13 +158,14 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest's threads are stopped, or being stopped, to replace its descriptors or to
-    /// migrate it.
+    /// Returns whether `quiesce` has stopped guest `pid` or is stopping it. afield stops a guest this way to
+    /// replace its descriptors or to migrate it.
     pub(super) fn is_quiescing(&self, pid: u32) -> bool {
         self.quiesced.contains(&pid)
     }
 
-    /// Returns whether a thread must be kept stopped when it is next about to return to user mode.
+    /// Returns whether the tracer must keep thread `tid` from returning to user mode. This applies, for
+    /// example, while the guest is paused or a debugger is attached.
     pub(super) fn must_stay_stopped(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
             let is_wanted = thread.attached.is_some()
@@ -175,8 +177,8 @@ impl Tracer {
         })
     }
 
-    /// Completes a pending request to stop guests: runs its callback if all their threads are now stopped or
-    /// blocked.
+    /// Checks whether the guests passed to `quiesce` have stopped. Once all their threads are stopped or
+    /// blocked, schedules the callback passed to `quiesce`.
     pub(super) fn check_quiesced(&mut self) {
         let Some(stilling) = &self.quiesce_request else {
             return;
@@ -209,8 +211,8 @@ impl Tracer {
 
     /// Returns whether guest `pid` is a `vfork` child whose parent is still suspended.
     ///
-    /// A child does not count while it migrates to call `execve` on another machine. That migration gives the
-    /// child its own copy of the parent's memory.
+    /// Returns false if the child is migrating in order to call `execve` on another machine. That migration
+    /// gives the child its own copy of the parent's memory.
     pub(super) fn is_vfork_child(&self, pid: u32) -> bool {
         let register = self.mount.guests.lock();
         if register
@@ -224,7 +226,8 @@ impl Tracer {
         forks.any(|fork| fork.waits_for(pid))
     }
 
-    /// Requests a stop, invisible to the guest, before a thread's next return to user mode.
+    /// Makes thread `tid` stop before it next returns to user mode. The tracer hides this stop from the
+    /// guest, for example by restarting an interrupted system call.
     pub(super) fn request_hidden_stop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.has_hidden_stop = true;
@@ -400,8 +403,9 @@ impl Tracer {
         resume(tid, Resume::Run(0));
     }
 
-    /// Hides a tracer-requested stop from a thread, by restarting its interrupted call or completing its
-    /// partial write.
+    /// Undoes the side effects of a ptrace stop that the guest must not notice. If the stop made a system
+    /// call fail with `EINTR`, the call is restarted. If the stop cut a write short, the remainder is
+    /// scheduled.
     pub(super) fn hide_stop(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -428,8 +432,8 @@ impl Tracer {
 }
 
 impl Thread {
-    /// Returns whether the thread can be interrupted: the tracer is neither keeping it stopped nor running an
-    /// injected system call in it.
+    /// Returns whether the tracer may stop this thread now. Returns false if the thread is already being kept
+    /// stopped or is executing an injected system call.
     pub(super) fn can_be_stopped(&self) -> bool {
         !self.is_in_injected_call() && self.parked.is_none()
     }

@@ -14,8 +14,9 @@ use tracing::debug;
 use super::{CallAnswer, PendingOperation, Resume, Tracer, Watch};
 use crate::signalfd::RED_ZONE_BYTES;
 
-/// Describes the descriptors in an `SCM_RIGHTS` message that need the tracer's help. The tracer must install
-/// `O_PATH` descriptors in the receiving guest, and intercept `lseek` on seekable files held at home.
+/// The work left for the tracer after a guest receives descriptors with `SCM_RIGHTS`. The tracer must install
+/// any `O_PATH` descriptors, because seccomp cannot. If the guest received a seekable file held at home, the
+/// tracer must also start intercepting `lseek`.
 #[derive(Debug)]
 pub struct Received {
     /// Descriptor numbers of temporary sockets, each to be replaced by the `O_PATH` descriptor queued in it.
@@ -159,8 +160,9 @@ impl Tracer {
         begun.is_ok()
     }
 
-    /// Injects the next system call needed to replace a temporary socket with the `O_PATH` descriptor queued
-    /// in it.
+    /// Injects the next system call for installing an `O_PATH` descriptor in a guest. The descriptor is
+    /// queued in a temporary socket. The thread receives it with `recvmsg`, duplicates it over the socket
+    /// with `dup3`, and closes the extra copy.
     fn inject_extraction_step(&mut self, tid: i32, taking: Extraction) -> io::Result<()> {
         let scratch = Scratch::of(&taking.registers);
         let cloexec = if taking.received.cloexec {

@@ -1,5 +1,5 @@
-//! Fixes up system call results before they reach the guest, mainly `stat` results for objects that the
-//! node's kernel cannot report correctly.
+//! Corrects system call results before the guest sees them. Most corrections are to `stat`, because the
+//! node's kernel cannot describe every file as home's kernel would.
 
 use afield_abi::syscalls::READLINK_AT_HOME;
 use afield_guests::sys::memory;
@@ -215,13 +215,11 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Overwrites a guest's `stat` result with the file's attributes at home.
+/// Overwrites a guest's `stat` result, `shown`, with home's `struct stat`, `truth`. `shown` is a `struct
+/// statx` if `extended` is true, otherwise a `struct stat`.
 ///
-/// `shown` is the result: a `struct statx` if `extended` is true, otherwise a `struct stat`. `truth` is
-/// home's `struct stat`.
-///
-/// For regular files, directories and devices, `st_dev` must match what the guest sees by path. It is set to
-/// `here`, or left unchanged if `here` is `None`.
+/// Regular files, directories and devices do not get home's `st_dev`. The guest can also `stat` them by path,
+/// and both results must agree. Their `st_dev` is set to `here`, or left unchanged if `here` is `None`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];

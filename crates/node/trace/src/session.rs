@@ -45,8 +45,8 @@ pub trait Session: Debug + Send + Sync {
     /// Discards all pending calls of a process that is being killed.
     fn abandon_calls_of(&self, pid: u32);
 
-    /// Returns the threads whose system call at home may need interrupting for a timer signal. These threads
-    /// are waiting for home's reply, and their process has an armed timer.
+    /// Returns the threads that are waiting for home while their process has an armed timer. The tracer polls
+    /// them, because a timer signal may have to interrupt the system call at home.
     fn threads_under_timer(&self) -> Vec<i32>;
 
     /// Returns the number of calls that await a reply from home.

@@ -20,8 +20,9 @@ const FIRST_REAL_TIME: i32 = 32;
 
 /// Maximum number of siginfos stored per process for one non-real-time signal.
 ///
-/// If such a signal is sent repeatedly, the kernel keeps only one instance pending, and the tracer cannot
-/// tell which. It is normally the first since the last delivery, but the process may have discarded that one.
+/// The kernel coalesces repeated sends of such a signal into one pending instance. Several siginfos are
+/// stored because the tracer cannot tell which instance is pending. Normally it is the first one sent since
+/// the last delivery, but the process may have discarded that instance.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
@@ -146,8 +147,9 @@ impl SignalInfos {
 
 /// Returns whether the siginfo `shown` indicates a sender on the node but outside the sandbox.
 ///
-/// Signals that afield relays from home do not count. Neither do thread-directed signals: only afield sends
-/// those from outside, to emulate signals from the kernel.
+/// afield itself sends two kinds of signals from outside, and both yield false. It relays signals from home,
+/// and it sends thread-directed signals to emulate those of the kernel. No other outside process is expected
+/// to send thread-directed signals.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()

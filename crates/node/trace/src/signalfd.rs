@@ -57,8 +57,9 @@ pub(crate) fn is_read(number: u64) -> bool {
 }
 
 impl Tracer {
-    /// Handles the seccomp stop of `signalfd`, first installing a seccomp filter that traces reads if the
-    /// process lacks one.
+    /// Handles the seccomp stop of a `signalfd` call. The tracer must correct the siginfos that guests read
+    /// from a signalfd. It therefore first installs a seccomp filter to intercept reads, unless the process
+    /// already has one.
     pub(crate) fn signal_descriptor(&mut self, tid: i32, registers: Registers) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -205,8 +206,8 @@ pub(crate) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io:
     Ok(registers)
 }
 
-/// Returns the address and length of each range of guest memory filled by a `read`-family system call, given
-/// that the call returned `total` bytes.
+/// Returns the guest buffers that a `read`-family call has filled, as `(address, length)` pairs. `total` is
+/// the call's return value.
 fn pieces_of(tid: i32, registers: &Registers, total: usize) -> io::Result<Vec<(u64, usize)>> {
     let number = registers.orig_rax as i64;
     if number == libc::SYS_read || number == libc::SYS_pread64 {

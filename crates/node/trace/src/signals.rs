@@ -37,8 +37,9 @@ use tracing::debug;
 
 use super::{EARLY_SIGNALS_MAX, Handle, Order, PendingOperation, Resume, Tracer, siginfo};
 
-/// Polling interval for threads blocked at home while their process has an armed timer. No event reports a
-/// signal that becomes pending during a seccomp notification.
+/// Interval at which the tracer checks for timer signals on threads waiting for home. Only processes with an
+/// armed timer are checked. Polling is needed because no event reports a new signal while a thread is blocked
+/// in a seccomp notification.
 const TIMER_POLL: Duration = Duration::from_millis(5);
 
 const ERESTARTSYS: i64 = 512;
@@ -139,8 +140,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(20);
 /// read returns.
 const PROBE_THREADS_MAX: usize = 5;
 
-/// A request for a helper thread to check whether a process is blocked in `sigtimedwait`: the pid, and a
-/// channel for the answer.
+/// Asks a helper thread whether a process is blocked in `sigtimedwait`. The fields are the pid and a channel
+/// for the answer.
 type ProbeRequest = (i32, Sender<bool>);
 
 static PROBE_THREAD: Mutex<Option<Sender<ProbeRequest>>> = Mutex::new(None);
@@ -215,8 +216,8 @@ fn force_restart(tid: i32) {
     }
 }
 
-/// Returns whether a signal handler would interrupt the thread's current system call if the process ran
-/// without afield. Calls that can block are interruptible, unless made on a non-blocking socket.
+/// Returns whether a signal handler could interrupt the thread's current system call without afield. Calls
+/// that can block are interruptible, unless made on a non-blocking socket.
 fn is_interruptible(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
@@ -250,9 +251,9 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 impl Tracer {
     /// Delivers a signal that home sent before guest `pid` had started.
     ///
-    /// The signal may have targeted the whole process group, so it is also recorded for any child being
-    /// forked. Recording bypasses the tracer's command queue; otherwise a fork could complete first, and the
-    /// child would miss the signal.
+    /// If the signal targeted a process group, any child that the guest is forking must get it too. This
+    /// method therefore records the signal immediately, not through the tracer's command queue. Otherwise the
+    /// fork could complete first, and the child would miss the signal.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -377,9 +378,9 @@ impl Tracer {
         }
     }
 
-    /// Returns whether a guest's signal was sent by a process on the node that is not a guest. A batch system
-    /// or service manager sends such signals when shutting a node down, and guests must survive them in order
-    /// to migrate away.
+    /// Returns whether a guest's signal came from a non-guest process on the node. A batch system or service
+    /// manager sends such signals when shutting a node down. Guests must survive them in order to migrate
+    /// away.
     fn is_from_node(&self, tid: i32, pid: u32, signal: i32) -> bool {
         if !ptrace::signal_info(tid).is_ok_and(|shown| siginfo::is_from_outside(&shown)) {
             return false;

@@ -13,8 +13,9 @@ use super::{Handle, Order, Tracer};
 /// Maximum number of pre-forked deputies recorded for one guest's future children. Home creates only a few.
 const EACH_MAX: usize = 64;
 
-/// The spare deputies of each parent pid, oldest first. Home forks spares in advance, so that a guest's
-/// `fork` need not wait for home. A parent is either a guest or itself a spare.
+/// The pids of spare deputies, by parent pid and oldest first. Home forks spares in advance, so that a
+/// guest's `fork` need not wait for home. A spare can have spares of its own, so a parent need not be a guest
+/// yet.
 #[derive(Debug, Default)]
 pub(super) struct Spares(Mutex<HashMap<u32, VecDeque<u32>>>);
 
@@ -61,8 +62,8 @@ impl Handle {
         self.spares.take_all(parent);
     }
 
-    /// Gives the spare deputies of `parent` back to home, which discards them. Home forked them in advance
-    /// for future children of `parent`, and has now asked for them back.
+    /// Gives up the unused deputies that home pre-forked for future children of `parent`. Called at home's
+    /// request. The node reports their pids, and home then discards them.
     pub fn give_back_spares(&self, parent: u32) {
         let pids = self.spares.take_all(parent);
         if !pids.is_empty() {
@@ -82,9 +83,10 @@ impl Tracer {
         Some(child)
     }
 
-    /// Delivers the process-group signals that the new guest `child` has missed since its fork. Its deputy
-    /// was forked in advance, and home has only now confirmed that the deputy is in the process group of
-    /// `parent`.
+    /// Delivers the process-group signals that the new guest `child` has missed since its fork.
+    ///
+    /// The child's deputy was forked in advance, and may have been in another process group. This method is
+    /// called once home confirms that the deputy is in the group of `parent`.
     pub(super) fn settled(&mut self, parent: u32, child: u32) {
         let Some(since) = self.settling.remove(&child) else {
             return;

@@ -14,9 +14,10 @@ use super::Handle;
 /// Where to report whether a guest has started successfully.
 #[derive(Debug)]
 pub(super) enum StartWaiter {
-    /// Home waits for the result, because it asked to start the guest as a new job.
+    /// The guest is a new job. Home waits to learn whether it has started.
     Job(Answer<Result<(), SpawnError>>),
-    /// Report the result to the thread that is restoring a guest migrating to this node.
+    /// The guest is migrating here. The thread that restores it waits on this channel to learn whether the
+    /// new process has started.
     Moved(Sender<Result<(), SpawnError>>),
 }
 
@@ -25,8 +26,8 @@ impl Handle {
         self.starting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports the result of starting guest `pid` to the requester, if one is waiting: home for a new job, or
-    /// the restoring thread for a migration.
+    /// Reports whether guest `pid` has started successfully. For a new job, the result goes to home. For a
+    /// migration, it goes to the thread that restores the guest. Does nothing if neither is waiting.
     pub fn started(&self, pid: u32, result: Result<(), SpawnError>) {
         let starting = self.starting().remove(&pid);
         match starting {

@@ -1,7 +1,7 @@
-//! Continues the resource usage of a guest that has moved to this node.
+//! Preserves a guest's resource usage totals when it migrates to this node.
 //!
-//! The node's kernel counts from zero, and its counters cannot be set. A moved guest therefore gets a seccomp
-//! filter that stops `getrusage` in the tracer, which adds the earlier usage to the result. The tracer also
+//! The node's kernel counts from zero, and its counters cannot be set. The tracer therefore intercepts a
+//! migrated guest's `getrusage` with a seccomp filter, and adds the earlier usage to the result. It also
 //! checks the total CPU time against `RLIMIT_CPU`. Guests that were started here are not affected.
 
 use std::io;
@@ -47,7 +47,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Adds the resources that a guest used on earlier machines to its freshly captured `image`.
+    /// Adds a guest's resource usage on earlier machines to its new checkpoint, `image`. The node's kernel
+    /// has counted only the usage on this node.
     pub(super) fn add_earlier_usage(&self, process: &Process, ids: &[ThreadId], image: &mut Image) {
         image.usage_on_nodes = image.usage;
         image.usage_on_nodes.add(&process.usage_on_other_nodes);
@@ -61,7 +62,8 @@ impl Tracer {
         }
     }
 
-    /// Handles the seccomp stop of `getrusage`. Requests a stop after the call if its result needs correcting.
+    /// Handles the seccomp stop of `getrusage`. If the guest has used resources on other machines, arranges
+    /// to add them to the call's result.
     pub(super) fn usage_call(&mut self, tid: i32, registers: &Registers) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

@@ -67,8 +67,8 @@ impl Watches {
     }
 }
 
-/// Maps `readlink` or `readlinkat` to the fake system call number that makes afield answer the call instead
-/// of the node's kernel. Used for `/proc/PID/fd/N` links.
+/// Returns the fake system call number that replaces `readlink` or `readlinkat`. The tracer substitutes it
+/// for `/proc/PID/fd/N` links, so that afield answers the call instead of the node's kernel.
 pub(super) fn link_at_home(number: u64) -> Option<u32> {
     match u32::try_from(number).ok()? {
         nr::READLINK => Some(READLINK_AT_HOME),
@@ -96,8 +96,9 @@ impl Tracer {
         true
     }
 
-    /// Handles the seccomp stop of `lseek` or `readlink`. If the call concerns a descriptor open at home,
-    /// changes its system call number so that afield answers it instead of the node's kernel.
+    /// Handles the seccomp stop of `lseek` or `readlink`. The node's kernel cannot answer these calls for a
+    /// descriptor held at home. Where that may apply, the tracer substitutes a fake system call number, which
+    /// afield intercepts and answers.
     pub(super) fn watched_call(&mut self, tid: i32, watch: Watch, registers: &Registers) {
         let process = self.threads.get(&tid).map(|thread| thread.pid);
         let Some(pid) = process else { return };

@@ -37,14 +37,15 @@ pub struct FilterOptions {
     /// Whether file owners' user and group IDs must be translated between home and the sandbox. If so, the
     /// `stat` and `chown` families are intercepted.
     pub correct_owners: bool,
-    /// Whether a file size limit applies, in which case calls that can exceed it stop in the tracer.
+    /// Whether guests have an `RLIMIT_FSIZE`. If so, the tracer intercepts system calls that can exceed the
+    /// limit, such as `write`.
     pub limit_files: bool,
     /// Whether the System V IPC and POSIX message queue calls in [`IPC_CALLS`] raise a seccomp user
     /// notification.
     pub notify_ipc: bool,
 }
 
-/// The calls that reach a System V object or a POSIX message queue by its key, id or name.
+/// The System V IPC calls that take a key or ID, plus `mq_open` and `mq_unlink`.
 pub const IPC_CALLS: [u32; 13] = [
     nr::SHMGET,
     nr::SHMAT,
@@ -61,8 +62,10 @@ pub const IPC_CALLS: [u32; 13] = [
     nr::MQ_UNLINK,
 ];
 
-/// Calls that can exceed the file size limit and take the descriptor as their first argument. `sendfile` is
-/// omitted: it raises a seccomp notification, which takes precedence over a ptrace stop.
+/// The system calls that the tracer intercepts in a process with an `RLIMIT_FSIZE`. Each can extend a file
+/// and takes the descriptor as its first argument.
+///
+/// `sendfile` is omitted: it raises a seccomp notification, which takes precedence over a ptrace stop.
 pub const FILE_WRITES: [u32; 7] = [
     nr::WRITE,
     nr::WRITEV,
@@ -193,7 +196,8 @@ pub fn build(options: &FilterOptions) -> Vec<SockFilter> {
     program
 }
 
-/// Builds a filter, stacked on the sandbox's, that makes `calls` stop in the tracer.
+/// Builds a seccomp filter that returns `SECCOMP_RET_TRACE` for `calls` and allows everything else. It is
+/// installed in addition to the sandbox's main filter.
 pub fn tracing(calls: &[u32]) -> Vec<SockFilter> {
     let mut program = vec![
         instruction(LOAD, 0, 0, OFFSET_ARCH),

@@ -48,15 +48,15 @@ pub enum Role {
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// Cumulative acknowledgement: the number of packets that the sender of this packet has consumed from its
-    /// peer. An RPC request counts as consumed once answered, and any other packet once read.
+    /// A cumulative acknowledgement: the number of packets consumed in the opposite direction. An RPC request
+    /// counts as consumed once answered, and any other packet once read.
     pub done: u64,
     /// The payload written by the client.
     pub body: Vec<u8>,
 }
 
-/// The error returned when a mailbox client cannot send directly to its peer, because too much data is still
-/// unacknowledged.
+/// The error returned when a direct channel between mailbox clients has a full send buffer. Packets stay in
+/// that buffer until the peer acknowledges them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full;
 
@@ -196,8 +196,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns all packets that the remote mailbox client has not acknowledged, so that they can be resent
-    /// once its end of the channel is ready.
+    /// Returns all sent packets that the remote mailbox client has not acknowledged. The caller resends them
+    /// once the remote end of the channel is ready.
     pub fn retransmit(&self) -> impl Iterator<Item = Packet> {
         let first = self.written - self.kept.len() as u64 + 1;
         let done = self.done();
@@ -208,8 +208,8 @@ impl Endpoint {
         })
     }
 
-    /// Closes this end of the direct channel, and returns the state that the mailbox server needs to resume
-    /// relaying.
+    /// Closes this end of a direct channel between mailbox clients, and returns its final state. The mailbox
+    /// server needs that state to resume relaying the clients' messages.
     pub fn close(&mut self) -> EndpointState {
         EndpointState {
             written: self.written,
@@ -237,8 +237,8 @@ impl Endpoint {
     }
 }
 
-/// The outstanding messages that the mailbox server takes over when a direct channel between two clients
-/// closes.
+/// The messages left in flight when a direct channel between two mailbox clients closes. The mailbox server
+/// takes over their delivery.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
     /// The unread messages or unanswered RPC requests that the mailbox server must take over. They were in

@@ -126,8 +126,9 @@ pub struct MailboxInfo {
 #[derive(Debug)]
 struct QueuedMessage {
     message: Message,
-    /// Whether the message has been granted space in the mailbox. If so, it counts against the mailbox's size
-    /// limits while it is queued.
+    /// Whether the mailbox has accepted this message for storage. A stored message counts against the
+    /// mailbox's size limits while it is queued. A message that is not stored stays queued only while its
+    /// sender waits.
     is_stored: bool,
     is_repeated: bool,
     /// Whether the client that sent this message has disconnected or stopped waiting for the result of the
@@ -140,8 +141,8 @@ struct QueuedMessage {
 }
 
 impl QueuedMessage {
-    /// Addresses `outcome` to this message's sender, by adding the sender's request ID and connection.
-    /// Returns `None` if the sender is not waiting for a result.
+    /// Builds a notification of `outcome` for this message's sender. The tuple holds the sender's request ID,
+    /// its connection and `outcome`. Returns `None` if the sender is not waiting for a result.
     fn outcome(&self, outcome: Outcome) -> Option<(Ticket, Connection, Outcome)> {
         let wants = !self.is_orphan && self.message.acknowledgement != Acknowledgement::None;
         wants.then_some((self.message.ticket, self.message.connection, outcome))
@@ -478,8 +479,9 @@ impl Mailboxes {
         true
     }
 
-    /// Removes a send or receive request whose client has stopped waiting. A message that is already stored
-    /// or delivered is kept, unless it expects a reply.
+    /// Removes a send or receive request whose client has stopped waiting. A sent message is kept if it is
+    /// already stored or delivered. An RPC request is always dropped, because its reply would have no
+    /// recipient.
     fn abandon(&mut self, ticket: Ticket) {
         if let Some(receiver) = self.receivers.remove(&ticket) {
             self.by_connection.remove(&(receiver.connection, ticket));

@@ -89,7 +89,8 @@ pub enum Change {
 struct Registered {
     service: Service,
     is_cut_off: bool,
-    /// Sequence number of the last lookup that listed this service first, for round-robin ordering.
+    /// When this service last came first in a lookup result, as a sequence number. Lookups sort by this
+    /// value, so that services with the same name take turns.
     last_lookup: u64,
 }
 

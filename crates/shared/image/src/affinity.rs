@@ -13,8 +13,8 @@ fn cpus_of(tid: i32) -> Vec<u16> {
         .collect()
 }
 
-/// Lists the CPUs on which thread `tid` may run, if they are fewer than the calling thread's. Otherwise
-/// returns an empty list, meaning no restriction.
+/// Returns the CPUs to which thread `tid` is pinned, or an empty list if unpinned. A thread counts as pinned
+/// if its affinity mask has fewer CPUs than the calling thread's.
 pub fn restriction(tid: i32) -> Vec<u16> {
     let cpus = cpus_of(tid);
     if cpus.len() < cpus_of(0).len() {
@@ -24,8 +24,8 @@ pub fn restriction(tid: i32) -> Vec<u16> {
     }
 }
 
-/// Pins a thread to `wanted.len()` CPUs from the caller's affinity mask, or to the whole mask if `wanted` is
-/// empty. CPUs in `occupied` are avoided where possible.
+/// Pins a thread to as many CPUs as `wanted` lists. The CPUs are chosen from the caller's affinity mask,
+/// avoiding `occupied` where possible. If `wanted` is empty, the thread gets the caller's whole mask.
 pub fn restrict(tid: i32, wanted: &[u16], occupied: &[u16]) -> std::io::Result<()> {
     let mut set = CpuSet::new();
     for cpu in choose(cpus_of(0), wanted, occupied) {

@@ -58,8 +58,8 @@ pub fn capture(threads: &[ThreadId], sleepers: &SleepSamples) -> Result<Image, E
     capture_with(threads, sleepers, Injection::Fast)
 }
 
-/// Captures the image of a process like [`capture`]. `injection` selects whether the process must survive if
-/// its tracer dies during the capture.
+/// Like [`capture`], but with a choice of how system calls are injected. `injection` selects whether the
+/// captured process must survive the death of its tracer.
 pub(crate) fn capture_with(
     threads: &[ThreadId],
     sleepers: &SleepSamples,
@@ -339,11 +339,11 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
     injector.call_checked(leader, "ignoring SIGTRAP", call).map(drop)
 }
 
-/// Returns the index of the process's executable in `maps.files`, adding it if necessary.
+/// Returns the index of the process's executable in `maps.files`, adding an entry if necessary.
 ///
-/// Files are compared by path, because `stat` could wait for another machine that is itself waiting for this
-/// capture. The "(deleted)" suffix need not match, because it can come and go: the kernel also appends it to
-/// FUSE entries that need a new lookup.
+/// Files are compared by path, because `stat` could deadlock: the machine that serves the file may be waiting
+/// for this capture. A path's "(deleted)" suffix need not match. The kernel also appends that suffix
+/// temporarily, while a FUSE entry needs a new lookup.
 fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     let path = std::fs::read_link(format!("/proc/{tid}/exe")).step("the program's path")?;
     let shown = path.as_os_str().as_encoded_bytes();
@@ -513,12 +513,13 @@ fn capture_process_state(
     })
 }
 
-/// Returns the mask of `MEMBARRIER_CMD_REGISTER_*` commands that a process has issued. Each such command is
-/// the corresponding barrier command shifted left by one.
+/// Finds a process's `membarrier` registrations by making the process try each barrier. Linux before 6.3
+/// cannot report them directly.
 ///
-/// Linux before 6.3 cannot report registrations, so the process is made to try each barrier. A private
-/// barrier succeeds only if registered. The global barrier always succeeds and so always counts as
+/// A private barrier succeeds only if registered. The global barrier always succeeds and so always counts as
 /// registered, which is harmless.
+///
+/// Returns a mask of `MEMBARRIER_CMD_REGISTER_*` commands. Each is its barrier command shifted left by one.
 fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error> {
     let barriers = [
         libc::MEMBARRIER_CMD_GLOBAL_EXPEDITED,
@@ -534,8 +535,8 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
-/// Detects whether the process has enabled `MCL_FUTURE` and `MCL_ONFAULT` with `mlockall`. These flags apply
-/// to every new mapping, so they can be inferred from the newly mapped `scratch`.
+/// Returns the `MCL_FUTURE` and `MCL_ONFAULT` flags that the process has set with `mlockall`. They affect
+/// every new mapping, so this inspects `scratch`, which the tracer has just mapped in the process.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
     let invalidate = Call::new(
         libc::SYS_msync,
@@ -671,8 +672,10 @@ impl<'a> CallBatch<'a> {
         }
     }
 
-    /// Adds one system call to this batch for each item in `of`, and returns the index of the first call
-    /// added. `call` builds a system call from an item and the address of an output buffer in the tracee.
+    /// Adds one system call to this batch for each item in `of`. Returns the index of the first new call.
+    ///
+    /// The closure `call` builds each system call. It receives the item and the tracee address at which to
+    /// store the output.
     fn add<T>(&mut self, of: &[T], call: impl Fn(&T, u64) -> Call) -> usize {
         let first = self.calls.len();
         let calls = of.iter().enumerate();

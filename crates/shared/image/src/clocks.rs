@@ -13,7 +13,8 @@ const NS_PER_SECOND: i64 = 1_000_000_000;
 /// The clocks' names in `/proc/PID/timens_offsets`.
 const NAMES: [&str; 2] = ["monotonic", "boottime"];
 
-/// Readings or offsets of the monotonic and the boot-time clock, in nanoseconds.
+/// A pair of nanosecond values for `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. They are either clock readings or
+/// time namespace offsets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Clocks(pub [i64; 2]);
 

@@ -12,7 +12,7 @@ use crate::image::{Image, Timer};
 use crate::origin;
 use crate::sys::memory;
 
-/// Offset of the `clock_gettime` code within the [origin page](crate::origin).
+/// Offset of afield's replacement `clock_gettime` within a migrated process's [origin page](crate::origin).
 pub(crate) const CODE: u64 = origin::TRAMPOLINES - CPU_CLOCK_CODE.len() as u64;
 /// Offset of the [`ClockOffsets`] table within the [origin page](crate::origin).
 pub(crate) const TABLE: u64 = CODE - CPU_CLOCK_TABLE_DISTANCE;

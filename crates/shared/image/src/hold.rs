@@ -108,8 +108,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Waits for a thread to stop after `PTRACE_INTERRUPT`. If its instruction pointer is in `avoided`, lets
-    /// the thread run briefly and stops it again, a limited number of times.
+    /// Waits for a thread to stop after `PTRACE_INTERRUPT`, preferably outside the address range `avoided`. A
+    /// thread that stops inside the range is run briefly and stopped again, a limited number of times.
     fn await_stop(&mut self, tid: i32, avoided: &std::ops::Range<u64>) -> Result<(), Error> {
         let mut attempts = 0..VDSO_ATTEMPTS_MAX;
         loop {
@@ -141,8 +141,8 @@ impl StoppedProcess {
         }
     }
 
-    /// Keeps the ptrace stop from making system calls such as `epoll_wait` fail with `EINTR`. Not needed if
-    /// the process's image is captured, because the capture has the same effect.
+    /// Makes the threads restart system calls that the ptrace stop interrupted. Otherwise calls such as
+    /// `epoll_wait` would fail with `EINTR`. Capturing the process's image already does this.
     pub fn hide_stop(&self) {
         for thread in &self.threads {
             // This fails only if the thread has been killed.
@@ -173,8 +173,8 @@ impl StoppedProcess {
     }
 }
 
-/// Returns whether a thread is gone or about to disappear. An exited thread that is still traced does not
-/// count, because its tracer must reap it first.
+/// Returns whether a thread is gone or about to disappear. Returns false for a traced zombie, which remains
+/// until its tracer reaps it.
 fn is_vanishing(tid: i32) -> bool {
     match procfs::status(tid) {
         Ok(status) => status.has_ended && status.tracer == 0,

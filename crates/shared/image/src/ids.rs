@@ -6,12 +6,13 @@ use crate::image::Image;
 use crate::pages;
 use crate::sys::memory;
 
-/// Returns whether a process's non-leader threads can be restored with new IDs. Keeping the old IDs requires
-/// privilege.
+/// Returns whether a process's non-leader threads can be restored with new IDs.
 ///
-/// The program's copy of each ID must then be patched. That works only if the copy is at the thread's
-/// `clear_child_tid` address, where the C library stores it. `pieces` is the process's captured memory: the
-/// complete output of [`crate::Pages`].
+/// Without privilege, a restore cannot keep the old IDs, so it must patch the IDs stored in the program's
+/// memory. That works only if each ID is at its thread's `clear_child_tid` address, where the C library
+/// stores it.
+///
+/// `pieces` is the process's captured memory: the complete output of [`crate::Pages`].
 pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> bool {
     let mut wanted: Vec<(u64, u32)> = image
         .threads
@@ -89,10 +90,10 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
     Ok(())
 }
 
-/// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`.
+/// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`. `address` points
+/// to a word that may be the lock's owner field. Each returned value `n` denotes a field at `address - n`.
 ///
-/// `address` points to the presumed owner field. Each result is a field's distance in bytes before `address`.
-/// The caller will overwrite these fields, so the result is empty unless the whole structure looks like a
+/// The caller will overwrite these fields. So none are returned unless the surrounding memory looks like a
 /// lock held by `id`.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;

@@ -86,8 +86,8 @@ pub struct Image {
     /// The process's resource usage, as `getrusage` reports it.
     #[serde(default)]
     pub usage: Usage,
-    /// The resources that the process has used on nodes since it last left home. Home's kernel has not counted
-    /// them.
+    /// The process's `getrusage` totals on nodes since it last left home. Home's kernel has not counted this
+    /// usage.
     #[serde(default)]
     pub usage_on_nodes: Usage,
     /// The flags of `mlockall` that apply to future mappings.
@@ -163,9 +163,10 @@ impl Signal {
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// Returns a copy of the siginfo that can stay pending during system call injection. A kernel-generated
-    /// `SIGTRAP` or `SIGSYS` gets the code `SI_USER`. With its original code, the signal would be delivered
-    /// between injected calls: the kernel dequeues synchronous signals first, even if blocked.
+    /// Returns a copy of this siginfo that can stay pending during system call injection.
+    ///
+    /// The kernel dequeues synchronous signals first, even if blocked, so one would be delivered between
+    /// injected calls. To prevent that, a kernel-generated `SIGTRAP` or `SIGSYS` gets the code `SI_USER`.
     pub(crate) fn as_sent(&self) -> Self {
         let mut info = self.0.clone();
         if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())

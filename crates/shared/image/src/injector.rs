@@ -40,7 +40,8 @@ impl Caller {
 /// The signal mask of a thread while it runs injected system calls: all signals but `SIGTRAP` are blocked.
 pub const ALL_BUT_TRAP: u64 = !(1 << (libc::SIGTRAP - 1));
 
-/// Location in the tracee of the code that runs a batch of system calls, and of its list of calls.
+/// The tracee memory used to inject a batch of system calls. It holds an array of calls and the machine code
+/// that executes them.
 #[derive(Debug, Clone, Copy)]
 struct Stub {
     code: u64,
@@ -103,8 +104,9 @@ impl Injector {
         Ok(injector)
     }
 
-    /// Prepares a stopped thread for injected system calls, like [`Caller::prepare`]. With
-    /// `Injection::Recoverable`, its signals are blocked only during each call rather than from now on.
+    /// Prepares a stopped thread for injected system calls. With `Injection::Fast`, this is
+    /// [`Caller::prepare`], which blocks the thread's signals immediately. With `Injection::Recoverable`,
+    /// signals are blocked only during each call.
     pub(crate) fn prepare(&self, tid: i32) -> Result<Caller, Error> {
         match self.rescue {
             Some(_) => Ok(Caller {

@@ -151,8 +151,7 @@ impl Mapping {
         )
     }
 
-    /// Returns whether this mapping is `MAP_SHARED`, maps the same file as `other`, and covers every file
-    /// offset that `other` does.
+    /// Returns whether this is a `MAP_SHARED` mapping that covers `other`'s range of the same file.
     pub(crate) fn shares_range_of(&self, other: &Self) -> bool {
         let (
             Content::File {
@@ -307,9 +306,11 @@ fn protection_of(permissions: &str) -> u32 {
 /// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
 pub struct Maps {
-    /// Mappings in ascending order of address. `smaps` does not show where guard regions
-    /// (`MADV_GUARD_INSTALL`) are. So if a mapping may contain any, its `guards` field covers the whole
-    /// mapping until a later scan locates them.
+    /// The process's mappings, in ascending order of address.
+    ///
+    /// Their `guards` fields are provisional, because `smaps` does not locate guard regions
+    /// (`MADV_GUARD_INSTALL`). If a mapping may contain such regions, `guards` covers the whole mapping until
+    /// a later scan finds them.
     pub mappings: Vec<Mapping>,
     /// The files that back the mappings.
     pub files: Vec<MappedFile>,
@@ -487,8 +488,8 @@ mod tests {
         assert!(is_refused("1000-2000 rw-s 0 00:01 5 /SYSV00000000 (deleted)"));
     }
 
-    /// Reads the mappings of an idle child. They must not change meanwhile, because the kernel lists only a
-    /// few per read.
+    /// A process's mappings are parsed correctly. The test uses an idle child, because `smaps` takes several
+    /// reads and the mappings must not change in between.
     #[test]
     fn mappings_of_a_process_are_read() {
         use std::io::{BufRead, Write};

@@ -1,9 +1,9 @@
-//! Transfers the contents of a migrating process's memfd, using the process's descriptor instead of a
-//! mapping.
+//! Transfers the contents of a migrating process's memfd. The memfd is accessed through its descriptor, so it
+//! need not be mapped.
 //!
-//! Each transferred chunk holds data, its file offset (`u64`), the descriptor number (`u32`) and the tag
-//! [`MARK`]. The tag distinguishes it from a chunk of ordinary memory, which ends with a count of address
-//! ranges.
+//! Each transferred chunk holds data, the file offset (`u64`), the descriptor number (`u32`) and the tag
+//! [`MARK`]. A chunk of ordinary memory ends with a count of address ranges instead, so the tag tells the two
+//! apart.
 
 use std::fs::File;
 use std::io;

@@ -1,12 +1,13 @@
-//! Catches `SIGILL` in processes at home whose program was executed on a CPU with more features.
+//! Catches `SIGILL` in processes that have moved home from a CPU with more features.
 //!
-//! Guests always have a tracer; a process at home normally has none. One thread traces such a process, and
-//! the children that it forks, until they execute another program. It passes on every signal except a
-//! `SIGILL` for a missing instruction, which it reports while the faulting thread stays stopped.
+//! Guests always have a tracer, but a process at home normally has none. So one monitor thread traces these
+//! processes and their forked children, until they execute another program. On a `SIGILL` for a missing
+//! instruction, the monitor keeps the faulting thread stopped and reports the fault. All other signals are
+//! delivered.
 //!
-//! A thread has only one tracer, and each move is made by a different thread. Between two tracers the traced
-//! thread must not run its program, so it is `Parked`. The monitor is global for the same reason: every
-//! [`StoppedProcess`](crate::StoppedProcess) in this process has to go through it.
+//! A thread can have only one tracer, so each migration must take over from the monitor. During the handover,
+//! the traced thread is `Parked` in a spin loop so that its program cannot run. The monitor is global because
+//! every [`StoppedProcess`](crate::StoppedProcess) must request such a handover.
 
 use std::collections::HashMap;
 use std::io;
@@ -84,8 +85,8 @@ pub fn detach(tid: i32) {
     }
 }
 
-/// Has the `SIGILL` monitor detach from a process's threads, so that the caller can trace them. The result is
-/// empty if the process is not monitored, or did not stop in time.
+/// Asks the `SIGILL` monitor to stop tracing a process, so that the caller can attach. Returns the detached
+/// threads, or none if the process is not monitored or did not stop in time.
 pub(crate) fn take(pid: i32) -> Vec<Parked> {
     let (sender, threads) = sync_channel(1);
     send(Request::Take(pid, sender));
@@ -109,9 +110,11 @@ pub(crate) struct Parked {
 }
 
 impl Parked {
-    /// Prepares a stopped thread for a handover to another tracer, and detaches from it. The thread spins in
-    /// a loop until the new tracer attaches. Returns `None` if the thread needs no `SIGILL` monitoring,
-    /// because this CPU has every feature of its original CPU.
+    /// Detaches from a stopped thread, leaving it in a spin loop until another tracer attaches. The loop
+    /// keeps the program from running while no tracer would catch its `SIGILL`.
+    ///
+    /// Returns `None` on failure, or if no tracer is needed because this CPU has every feature of the
+    /// program's original CPU.
     fn new(tid: i32) -> Option<Self> {
         let origin = Origin::recorded(tid)
             .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
@@ -126,8 +129,8 @@ impl Parked {
         })
     }
 
-    /// Ends the thread's spin loop by restoring its registers and signal mask. The calling thread must have
-    /// seized and stopped it.
+    /// Restores a thread's registers and signal mask after a handover between tracers. During the handover,
+    /// the thread ran a spin loop instead of its program. The caller must have seized and stopped the thread.
     pub(crate) fn unpark(self) {
         // These fail only if the thread has been killed.
         let _ = ptrace::set_registers(self.tid, &self.registers);
@@ -146,7 +149,7 @@ enum State {
     /// restored at its first stop.
     Adopted(Box<Parked>),
     Running,
-    /// The thread has raised `SIGILL` and stays stopped until afield has decided whether to move its process
+    /// The thread is stopped after raising `SIGILL`. afield has yet to decide whether to migrate the process
     /// or deliver the signal.
     Faulted,
     /// The thread is stopped for a handover to another tracer, which has called [`take`].
@@ -157,10 +160,10 @@ enum State {
 struct Monitor {
     /// Maps the id of each thread that is traced for `SIGILL` to its process's pid and its tracing state.
     threads: HashMap<i32, (i32, State)>,
-    /// Pending requests to take over tracing a process ([`take`]), by pid, with their deadlines.
+    /// Pending requests from other tracers to [`take`] over a monitored process. The key is the pid, and the
+    /// value is the reply channel and the deadline.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
-    /// Pids of the processes whose `SIGILL` the monitor has reported and for which `resolve` has not been
-    /// called yet.
+    /// Pids of the processes with a reported but unresolved `SIGILL`. A call to `resolve` removes the pid.
     reported: Vec<i32>,
 }
 

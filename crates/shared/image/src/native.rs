@@ -19,17 +19,20 @@ use crate::settings::prctl;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 
-/// Namespaces that a process must share with the calling process in order to leave home. Other namespaces may
-/// differ: the deputy stays in them, so they still apply to the guest's system calls.
+/// Namespaces that must match the caller's before a process may leave home. Other namespaces may differ: the
+/// deputy stays in them, so they still apply to the guest's system calls.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
 
 /// The maximum number of stacked Landlock rulesets.
 const LANDLOCK_LAYERS_MAX: usize = 16;
 
-/// Checks that a thread has the caller's namespaces and root directory, no enforced security profile other
-/// than the caller's, and at most `filters` seccomp filters.
+/// Checks that a thread has no confinement that migration to a node would lose.
+///
+/// The thread must have the caller's namespaces and root directory, and at most `filters` seccomp filters. If
+/// it has an enforced security profile, that must match the caller's too.
 ///
 /// # Errors
+///
 /// A refusal that names the confinement.
 pub fn check_confinement(tid: i32, filters: u32) -> Result<(), Error> {
     let status = procfs::status(tid)?;

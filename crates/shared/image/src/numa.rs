@@ -39,8 +39,11 @@ impl MemoryPolicy {
         (mode != 0).then_some(Self { mode, nodes })
     }
 
-    /// Sets this policy for the memory in `span`, or for the thread `caller` if that is `None`. If the machine
-    /// has none of the policy's NUMA nodes, all of its own are used. Does nothing on a kernel without NUMA.
+    /// Applies this NUMA policy to the memory in `span`. If `span` is `None`, applies it to the thread
+    /// `caller` instead.
+    ///
+    /// If none of the policy's NUMA nodes exists on this machine, all available NUMA nodes are used. Does
+    /// nothing on a kernel without NUMA.
     pub(crate) fn apply(
         &self,
         injector: &mut Injector,

@@ -1,9 +1,11 @@
-//! Records, inside a moved process, the machine on which its program was executed.
+//! Records the machine on which a migrated process last called `execve`.
 //!
-//! The record has to be inherited by `fork`, discarded by `execve` and independent of any daemon, so it lives
-//! in the process's memory: in the *origin page*, directly below the vDSO that the program found at startup.
-//! The first move turns that vDSO into ordinary memory and creates the page (see `restore::vdso`), which also
-//! holds the [offsets of the CPU-time clocks](crate::cpu_clocks).
+//! The record must be inherited by `fork`, discarded by `execve` and independent of any daemon. So it is
+//! stored in a page of the process's own memory, called the *origin page*. That page also holds the [offsets
+//! of the CPU-time clocks](crate::cpu_clocks).
+//!
+//! The first move creates the page directly below the program's original vDSO, and turns that vDSO into
+//! ordinary memory (see `restore::vdso`).
 
 use afield_abi::arch::native::cpu::{Cpu, Features};
 use afield_abi::arch::native::portable;
@@ -13,17 +15,15 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the serialized `Origin` in the origin page. Migration adds that page just below a process's
-/// original vDSO, to record where the program started.
-///
-/// The offset is not 0, because the vDSO reads the start of that page as kernel data and must find zeros.
+/// Offset of the serialized `Origin` in the page below a migrated process's original vDSO. It records where
+/// the program started. The start of that page must stay zero, because the vDSO reads it as kernel data.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
-/// Offset of a spin loop in the origin page. Migration adds that page just below a process's original vDSO. A
-/// thread spins there during a handover between two tracers, so that its program does not run untraced.
+/// Offset of a spin loop in the page below a migrated process's original vDSO. While one tracer hands a
+/// thread over to another, the thread spins there so that its program does not run untraced.
 pub(crate) const SPIN: u64 = 0xd00;
-/// Offset of the vDSO trampolines in the origin page. Migration adds that page just below a process's
-/// original vDSO. The trampolines redirect calls from that vDSO to the current kernel's.
+/// Offset of the trampolines in the page below a migrated process's original vDSO. The program still calls
+/// that vDSO, and the trampolines redirect the calls to the current kernel's.
 pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
@@ -34,21 +34,23 @@ const MAGIC: &[u8] = b"afield origin 1\n";
 pub struct Origin {
     /// The CPU on which the process last called `execve`.
     pub cpu: Cpu,
-    /// The features of the original CPU that were hidden from the program's libraries, to keep it portable.
+    /// The CPU features that afield hid from the program's libraries at startup. Hiding them lets the process
+    /// migrate to CPUs that lack them.
     pub hidden: Features,
     /// Address of the page that stores this `Origin` inside the process. `None` until a move has created that
     /// page.
     pub(crate) page: Option<u64>,
-    /// Address ranges of vDSO copies from intermediate machines, kept because a thread may still return into
-    /// them.
+    /// Address ranges of vDSO copies left by the process's second and later moves. They stay mapped because a
+    /// thread may still return into them.
     pub(crate) retired_vdsos: [Option<Span>; 4],
-    /// Mask of the XSAVE components that the process was permitted to use on any machine that it has run on.
+    /// Mask of the XSAVE components that the process has permission to use. It includes permissions granted
+    /// on earlier machines.
     pub(crate) permitted_components: u64,
 }
 
 impl Origin {
-    /// Reads the record of the machine on which the process started its program. Returns `None` unless an
-    /// earlier move stored one in the process's memory.
+    /// Reads a migrated process's record of the machine on which its program started. The first move stores
+    /// that record in the process's memory. Returns `None` if there is no record.
     pub fn recorded(tid: i32) -> Option<Self> {
         let mut auxiliary = std::fs::read(format!("/proc/{tid}/auxv")).ok()?;
         let page = u64::from_ne_bytes(*vdso_entry(&mut auxiliary)?).checked_sub(PAGE_BYTES)?;
@@ -58,8 +60,8 @@ impl Origin {
         (origin.page == Some(page)).then_some(origin)
     }
 
-    /// Describes the machine on which a process started its program: the one recorded by an earlier move, or
-    /// else this one.
+    /// Describes the machine on which a process last called `execve`. If no migration has left a record in
+    /// the process, that is the local machine.
     pub fn of(tid: i32) -> Self {
         Self::recorded(tid).unwrap_or_else(|| Self {
             cpu: local_cpu(),

@@ -58,12 +58,11 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Adds a chunk of final page contents to the buffer of pre-copied pages. The chunk was read after the
-    /// source process's last stop. Replacing the older versions here means that each page is restored only
-    /// once.
+    /// Updates the buffer of pre-copied pages with a chunk read after the process's final stop. Overwriting
+    /// the older versions in the buffer means that each page is restored only once.
     ///
-    /// `present` lists the process's populated private memory, in ascending order. A chunk with any other
-    /// page, such as shared memory, is returned instead of buffered.
+    /// `present` lists the process's populated private memory, in ascending order. If the chunk contains
+    /// anything else, such as shared memory, it is returned to the caller instead.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {
@@ -79,12 +78,12 @@ impl PageBuffer {
 }
 
 impl Filler {
-    /// Writes the pre-copied pages from a [`PageBuffer`] into the process being restored, by calling
-    /// [`Filler::fill_within`] on several threads.
+    /// Writes the pre-copied pages from a [`PageBuffer`] into the process being restored. Several threads
+    /// call [`Filler::fill_within`] in parallel.
     ///
-    /// Each chunk is freed as soon as it is written, so that the kernel can reuse its memory for the
-    /// process's next pages. That halves peak memory usage and, in a virtual machine, avoids a hypervisor
-    /// fault per page.
+    /// Each chunk is freed as soon as it is written, so that the kernel can reuse that memory for the next
+    /// pages. This halves peak memory usage. In a virtual machine, it also avoids a hypervisor fault per
+    /// page.
     pub fn fill_in_parallel(&self, chunks: VecDeque<Vec<u8>>, within: &[Span]) -> io::Result<()> {
         let cpus = std::thread::available_parallelism().map_or(1, usize::from);
         let threads = cpus.min(THREADS_MAX).min(chunks.len() / BATCH_CHUNKS);

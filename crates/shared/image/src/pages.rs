@@ -1,4 +1,5 @@
-//! Reads the pages that a move must transfer, namely those not backed by a file.
+//! Reads the memory pages that a migration must transfer. Pages that the target can read from a mapped file
+//! are skipped.
 
 use std::fs::File;
 use std::io;
@@ -38,12 +39,11 @@ pub(crate) enum PageSelection {
     All,
     /// Pages that have ever been written.
     Present,
-    /// Pages that have ever been written, in mappings still registered for dirty-page tracking.
+    /// Selects all pages ever written, but only in mappings registered for dirty-page tracking.
     ///
-    /// Mappings created since tracking began are skipped, because the target machine does not have them yet.
-    /// The target may have an older mapping at the same address that cannot hold the pages. For example, the
-    /// dynamic loader first maps a library past the end of its file, then maps the library's data over that
-    /// part.
+    /// This skips mappings created since tracking began, which the target machine does not have yet. At their
+    /// addresses, the target may still have an older mapping that cannot be written. For example, the dynamic
+    /// loader first maps a library past the end of its file, then replaces that part with the library's data.
     Tracked,
     /// Pages written since the previous scan. The scan write-protects them again.
     Written,
@@ -66,7 +66,7 @@ pub struct Pages {
     files: Vec<Reader>,
     /// Whether the process is running, so that pages may be unmapped before they are read.
     is_running: bool,
-    /// The userfaultfd that tracks the process's dirty pages, held open so that tracking continues while the
+    /// The userfaultfd that tracks the process's dirty pages. Holding it open keeps tracking active while the
     /// pages are read.
     pub(crate) tracker: Option<OwnedFd>,
 }
@@ -121,7 +121,7 @@ fn is_unsupported(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::EINVAL))
 }
 
-/// Returns the ranges of an image whose pages must be transferred, in reverse order.
+/// Returns the address ranges to scan for a migrating process's pages, highest address first.
 pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
     let is_memory = |mapping: &Mapping| match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
@@ -149,7 +149,8 @@ pub(crate) fn scan_ranges(image: &Image) -> Vec<ScanRange> {
 }
 
 impl Pages {
-    /// Creates a reader for all pages of a stopped process that are not backed by a file.
+    /// Creates a reader for the memory pages needed to migrate a stopped process. Pages that the target can
+    /// read from a mapped file are skipped.
     pub fn new(tid: i32, image: &Image) -> io::Result<Self> {
         Self::with(tid, scan_ranges(image), false)
     }
@@ -363,8 +364,8 @@ const HEAD_BYTES: usize = 16;
 /// Size of the last field of a chunk of memory pages, which gives its number of address ranges.
 const COUNT_BYTES: usize = 4;
 
-/// Builds a chunk of memory pages inside the buffer into which they were read. The pages to transfer are
-/// moved to the front, overwriting the skipped ones.
+/// Packs a buffer of memory pages into a chunk for transfer, in place. The pages to send are moved to the
+/// front, overwriting those that need not be sent.
 #[derive(Default)]
 pub(crate) struct ChunkBuilder {
     pub(crate) spans: Vec<Span>,

@@ -32,7 +32,8 @@ pub(crate) fn copy_name(path: &str) -> Vec<u8> {
         .collect()
 }
 
-/// If `file` is a memfd into which an earlier move copied a deleted file, returns that file's original path.
+/// Returns the path of the deleted file that the memfd `file` stands in for. Migration replaces deleted
+/// mapped files with such memfds. Returns `None` for any other file.
 fn copied_from(file: &MappedFile) -> Option<&[u8]> {
     file.path
         .strip_prefix(b"/memfd:")?
@@ -85,10 +86,11 @@ fn end_of_file(memory: &File, span: Span) -> u64 {
 }
 
 impl Image {
-    /// Marks the mappings of deleted files in a stopped process at home, so that all their pages are
-    /// transferred. Files that serve as shared memory are left out.
+    /// Marks a process's mappings of deleted files, so that migration transfers all their pages. The process
+    /// must be stopped at home. Files that serve as shared memory are not marked.
     ///
     /// # Errors
+    ///
     /// If a deleted file cannot be read.
     pub fn copy_removed_files(&mut self, tid: i32) -> Result<(), Error> {
         let mut is_shared = vec![false; self.files.len()];
@@ -105,8 +107,8 @@ impl Image {
         })
     }
 
-    /// Marks the mappings of previously copied deleted files to be copied again. An earlier move replaced
-    /// each such file with a memfd that has the same contents.
+    /// Marks memfd copies of deleted files, so that migration transfers all their mapped pages. An earlier
+    /// move created these memfds because its target could not open the deleted files.
     pub(crate) fn keep_copies(&mut self, tid: i32) -> Result<(), Error> {
         self.copy_files(tid, |_, file| copied_from(file).is_some())
     }

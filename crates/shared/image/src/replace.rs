@@ -111,8 +111,11 @@ fn place_arguments(
     Ok((place, length, [place + (pointers * 8) as u64, place, environment]))
 }
 
+/// Prepares a stopped process for an injected `execve`.
+///
 /// Clears `FD_CLOEXEC` on the `kept` descriptors. Also unregisters each thread's robust futex list and
-/// `clear_child_tid` address, so that the kernel does not write to shared memory when the threads exit.
+/// `clear_child_tid` address. Otherwise the kernel could write to shared memory when `execve` ends the
+/// threads.
 fn prepare_exec(
     injector: &mut Injector,
     callers: &[Caller],
@@ -134,8 +137,8 @@ fn prepare_exec(
 /// `sizeof(struct robust_list_head)`
 const ROBUST_BYTES: u64 = 24;
 
-/// Undoes [`prepare_exec`]: registers each thread's robust futex list and `clear_child_tid` address again,
-/// and sets `FD_CLOEXEC` on the `kept` descriptors.
+/// Undoes [`prepare_exec`]. Each thread gets its robust futex list and `clear_child_tid` address back, and
+/// the `kept` descriptors get `FD_CLOEXEC`.
 fn undo_prepare_exec(
     injector: &mut Injector,
     callers: &[Caller],

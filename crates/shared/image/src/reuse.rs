@@ -14,8 +14,8 @@ use crate::sys::memory::Span;
 /// if these flags are the same in both.
 const KIND: u32 = flags::DROPPABLE | flags::GROWS_DOWN;
 
-/// Returns the address ranges of anonymous memory, each with its flags masked by `KIND`. Adjacent mappings
-/// are merged if those flags are equal.
+/// Merges adjacent anonymous mappings into contiguous address ranges. Mappings are merged only if their
+/// `flags & KIND` are equal. Returns each range with that value.
 fn runs(mappings: &[Mapping]) -> Vec<(Span, u32)> {
     let mut runs: Vec<(Span, u32)> = Vec::new();
     let anonymous = |mapping: &&Mapping| matches!(mapping.content, Content::Anonymous { .. });

@@ -1,11 +1,11 @@
-//! Searches a process's captured memory for values that migration would make stale, such as the device and
-//! inode numbers of an open directory.
+//! Searches a process's captured memory for values that migration would make stale. For example, a program
+//! may have stored the device and inode numbers of an open directory.
 
 use crate::image::Image;
 use crate::pages;
 
-/// Calls `test` on each pair of adjacent, aligned 64-bit words in a process's captured memory, and returns
-/// the first `Some` result. Stack memory below a thread's stack pointer is ignored.
+/// Searches a process's captured memory for two adjacent, aligned 64-bit words. Calls `test` on each such
+/// pair and returns the first `Some` result. Stack memory below a thread's stack pointer is ignored.
 pub fn find_words<'a, T>(
     image: &Image,
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,

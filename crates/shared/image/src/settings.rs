@@ -42,7 +42,7 @@ const PR_GET_MDWE: i32 = 66;
 const PR_SET_MEMORY_MERGE: i32 = 67;
 const PR_GET_MEMORY_MERGE: i32 = 68;
 const IOPRIO_WHO_PROCESS: u64 = 1;
-/// The `getpriority` system call returns this minus the nice value.
+/// The offset in the raw `getpriority` result, which is `NICE_BIAS - nice`.
 const NICE_BIAS: i64 = 20;
 
 pub(crate) fn prctl(option: i32, first: u64, second: u64) -> Call {
@@ -190,8 +190,8 @@ pub struct NodePriorities {
     memory_policy: Option<MemoryPolicy>,
 }
 
-/// The scheduling and OOM priorities that a guest's threads had before the node imposed its own, by thread
-/// id.
+/// The original scheduling and OOM priorities of a guest's threads, by thread id. A node overrides these
+/// priorities while the guest runs there.
 #[derive(Debug, Default)]
 pub struct OwnPriorities(HashMap<(u32, Setting), i64>);
 

@@ -1,11 +1,10 @@
-//! Pre-copy: reads pages while the process runs, so that it is paused only for the pages it dirtied last.
+//! Copies a process's memory while the process runs (pre-copy), to shorten a migration's pause.
 //!
 //! The kernel tracks dirty pages, and each [round](Tracking::round) returns those written since the previous
-//! one. Finally the process is stopped and captured, and [`Tracking::finish`] returns the rest.
+//! round. Finally the process is stopped and captured, and [`Tracking::finish`] returns the rest.
 //!
-//! A page counts as dirty when the kernel pins it for a call that fills it, although the data may arrive much
-//! later, as with a `read` from FUSE. Tracking must therefore start or be reset only while no such call is in
-//! progress.
+//! Tracking must not start or be reset while a system call is writing to the process's memory. The kernel
+//! marks a page dirty when the call pins it, but the data may arrive much later, as with a `read` from FUSE.
 
 use std::collections::HashSet;
 use std::fs::File;
@@ -49,8 +48,8 @@ impl Tracking {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
-    /// Starts tracking dirty pages like [`begin`](Self::begin), but needs no image of the process's state, so
-    /// the process is stopped for less time.
+    /// Starts tracking a process's dirty pages without first capturing its state. This needs a shorter stop
+    /// than [`begin`](Self::begin), which requires a captured image.
     pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {
         let leader = process
             .threads
@@ -104,11 +103,11 @@ impl Tracking {
         })
     }
 
-    /// Starts a pre-copy round and returns a reader for its pages: all tracked pages at first, then those
-    /// written since the previous round.
+    /// Starts a pre-copy round and returns a reader for the pages to send. The first round covers all tracked
+    /// pages, and each later round covers those written since the previous one.
     ///
-    /// The process may run during the first round. During later rounds it may run only if none of its system
-    /// calls is writing to its memory.
+    /// The process may keep running. After the first round, however, no system call may be writing to the
+    /// process's memory during a round.
     pub fn round(&mut self) -> io::Result<Pages> {
         let wanted_pages = match std::mem::replace(&mut self.begun, true) {
             true => PageSelection::Written,
@@ -142,10 +141,13 @@ impl Tracking {
         Ok(bytes)
     }
 
-    /// Returns the pages written since the previous round. All threads must be stopped outside system calls
-    /// during this call, but may run while the pages are read.
+    /// Starts another pre-copy round and returns the pages written since the previous one.
+    ///
+    /// While this function runs, all threads must be stopped, and none may be inside a system call. They may
+    /// resume before the returned pages are read.
     ///
     /// # Errors
+    ///
     /// After an error some writes may go unreported, so the pre-copy must be discarded.
     pub fn next_round(&mut self) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
@@ -165,11 +167,11 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Extends dirty-page tracking to all private mappings in `image`, and starts a pre-copy round. Otherwise
-    /// behaves like [`next_round`](Self::next_round).
+    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also tracks new private mappings in
+    /// `image`.
     ///
-    /// The round may include pages of new mappings. So the destination must be able to store pages at any
-    /// address, as a checkpoint file can.
+    /// The destination does not know those mappings yet. It must therefore accept pages at any address, as a
+    /// checkpoint file does.
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();

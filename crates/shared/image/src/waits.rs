@@ -126,8 +126,8 @@ fn recorded(tid: i32, registers: &Registers) -> Option<Wait> {
     })
 }
 
-/// Writes the number and deadline of a thread's interrupted system call below the thread's stack. They
-/// migrate with the process's memory, so the next capture finds them on any machine.
+/// Saves a thread's interrupted timed wait below the thread's stack. The record holds the system call number
+/// and the deadline. It migrates with the process's memory, so the next capture finds it on any machine.
 fn record(tid: i32, registers: &Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],
@@ -170,8 +170,8 @@ fn remaining_ns(tid: i32, call: i64, arguments: &[u64; 6], slept_ns: u64) -> Opt
     Some(duration?.saturating_sub(slept_ns))
 }
 
-/// Returns the call number and deadline of a stopped thread's interrupted timed wait, if any. Also saves them
-/// below the thread's stack for later checkpoints.
+/// Returns the timed wait, such as `nanosleep`, in which a thread was stopped, if any. The wait's system call
+/// number and deadline are also saved below the thread's stack, for later checkpoints.
 pub(crate) fn wait_of(tid: i32, registers: &Registers, slept_ns: u64, now_ns: u64) -> Option<Wait> {
     if registers.result() != RESTART_BLOCK {
         return None;

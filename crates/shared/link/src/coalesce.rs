@@ -13,8 +13,8 @@ use crate::frame::Frame;
 /// Maximum time that a frame is delayed so that more data can be merged into it.
 pub const DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// Idle time after which the flush thread stops polling and sleeps until the next frame is delayed for
-/// coalescing.
+/// Idle time after which the thread that sends delayed frames stops polling. The thread then sleeps until
+/// another frame is delayed for coalescing.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Briefly delays one outgoing frame so that more data can be merged into it. A background thread sends the
@@ -68,8 +68,8 @@ impl Coalescer {
         Some(sent)
     }
 
-    /// Lets `extend` append to the frame that is being delayed for coalescing. Returns false if there is no
-    /// such frame or it was left unchanged.
+    /// Merges more data into the delayed outgoing frame by calling `extend` on it. Returns false if no frame
+    /// is delayed, or if `extend` returns false because it added nothing.
     pub fn extend(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         if !self.has_frame.load(Ordering::SeqCst) {
             return false;
@@ -80,8 +80,9 @@ impl Coalescer {
         }
     }
 
-    /// Delays `frame` so that more data can be merged into it, after passing any previously delayed frame to
-    /// `send`. Returns `frame` as the error if no flush thread is running.
+    /// Delays an outgoing frame so that more data can be merged into it. Only one frame can wait, so any
+    /// earlier one is first passed to `send`. Returns `Err(frame)` if the thread that sends delayed frames is
+    /// not running.
     pub fn hold(&self, frame: Frame, send: impl FnOnce(Frame)) -> Result<(), Frame> {
         let mut state = self.lock();
         if !state.has_flusher || state.stopped {

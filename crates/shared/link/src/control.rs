@@ -33,8 +33,8 @@ pub trait Node {
     /// index.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// Tells the node that guests may now have different Linux capabilities despite sharing home's uid. A
-    /// FUSE reply cached for one guest may therefore be wrong for another.
+    /// Tells the node that guests with home's uid may now differ in their Linux capabilities. A FUSE reply
+    /// cached for one guest may therefore be wrong for another.
     #[maybe]
     fn rights_differ(&self);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
@@ -43,10 +43,10 @@ pub trait Node {
     /// Kills a guest immediately because its deputy is gone. Home does not need the guest's exit status.
     #[maybe]
     fn kill(&self, pid: u32);
-    /// Offers the node a pre-forked deputy, `pid`, for the next child of `parent`. When `parent` forks, the
-    /// node may give the child this pid without waiting for home, and then calls [`Home::forked`].
+    /// Offers the node a spare deputy, forked in advance for the next child of `parent`.
     ///
-    /// `parent` is a guest or another pre-forked deputy.
+    /// When `parent` forks, the node may give the child the spare's `pid` without waiting for home. The node
+    /// then calls [`Home::forked`]. `parent` may be a guest or another spare deputy.
     #[maybe]
     fn spare(&self, parent: u32, pid: u32);
     /// Tells the node that the spare deputies of guest `parent` are gone. Home had forked them in advance for
@@ -59,9 +59,11 @@ pub trait Node {
     /// guest's future children. The node calls [`Home::unfork`] for each one that it has not used.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges a fork that the node reported with [`Home::forked`]. Home first forwards all signals that
-    /// the parent's deputy has received so far. The node can then give the child any process group signals
-    /// that it has missed since the fork.
+    /// Acknowledges a fork that the node reported with [`Home::forked`].
+    ///
+    /// The child ran before home knew of the fork, so it may have missed signals sent to its process group.
+    /// Before acknowledging, home forwards all signals that the parent's deputy has received. The node can
+    /// then pass the missed ones to the child.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -77,17 +79,18 @@ pub trait Node {
     /// Tells the node that a descriptor polled by guest `pid` is ready at home. `handle` identifies the
     /// descriptor, and `events` holds the `POLL*` bits.
     ///
-    /// Poll results can arrive out of order, so `look` gives this result's sequence number (see
+    /// `look` is a sequence number, needed because poll results can arrive out of order (see
     /// [`crate::wire::HandleReply::poll_sequence`]).
     #[maybe]
     fn ready(&self, pid: u32, handle: u64, events: u32, look: u32);
-    /// Lets a crashing guest die on the node. After [reporting the crash](Home::crashes), the node keeps the
-    /// guest stopped in case home wants to move it back to dump core.
+    /// Lets a crashing guest die on the node. The node has kept the guest stopped since [reporting the
+    /// crash](Home::crashes), so that the guest could migrate home to dump core instead.
     #[maybe]
     fn dies(&self, pid: u32);
 
-    /// Resumes a guest on its current node instead of moving it to another CPU model. The guest has been
-    /// stopped since the node called [`Home::needs_cpu`]. Does nothing if the guest has already been moved.
+    /// Declines a node's request to move a guest to another CPU model ([`Home::needs_cpu`]). The guest has
+    /// been stopped since that request, and now resumes on the same node. Does nothing if the guest has
+    /// already been moved.
     #[maybe]
     fn keep_cpu(&self, pid: u32);
     /// Returns the pids of all guests, so that home can kill those whose deputies are gone.
@@ -99,7 +102,8 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn statistics(&self, stages: bool) -> Statistics;
-    /// Returns the node's load. Takes a moment if there is no recent sample.
+    /// Returns the node's CPU and memory load. If the node has no recent measurement, the reply is briefly
+    /// delayed while it takes one.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn load(&self) -> Load;
@@ -107,8 +111,8 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn uses(&self) -> Vec<GuestUsage>;
-    /// Returns those of `pids` that are guests on this node, plus every guest that shares memory with them,
-    /// directly or transitively.
+    /// Finds the guests that share memory with any of `pids`, directly or through other guests. The result
+    /// also includes each of `pids` that is a guest on this node.
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
@@ -120,25 +124,25 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
-    /// Starts tracking a running guest's dirty pages, so that its memory can be copied ahead of a move;
+    /// Starts tracking a guest's dirty pages, so that memory can be copied while it runs.
     /// [`stay`](Self::stay) cancels the tracking.
     ///
-    /// Returns a snapshot of the guest's state, and for how many nanoseconds the guest was paused. The
-    /// snapshot lists an open file only if home maintains that file's offset.
+    /// Returns a snapshot of the guest's state, and how long the guest was paused, in nanoseconds. The
+    /// snapshot lists only those open files whose offsets home maintains.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
-    /// Starts a round of pre-copying a guest's memory. [`pages`](Self::pages) then sends the pages dirtied
-    /// since the previous round began, or all pages in the first round.
+    /// Starts a round of pre-copying a guest's memory. Home then fetches the round's memory with
+    /// [`pages`](Self::pages). The first round has all pages, and each later round has those dirtied since
+    /// the previous one began.
     ///
-    /// If the guest is stopped and its memory has been read, as after a periodic checkpoint, the node resumes
-    /// the guest and keeps tracking its dirty pages.
+    /// After a periodic checkpoint, the guest is stopped and its memory has been read. In that state, this
+    /// call resumes the guest and keeps tracking its dirty pages.
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// Starts another round of pre-copying a guest's memory, if the guest has dirtied between `least` and
-    /// `most` bytes. Returns for how many nanoseconds the guest was paused to start the round, or `None` if
-    /// no round was started.
+    /// Starts another pre-copy round if the guest has dirtied between `least` and `most` bytes. Starting a
+    /// round briefly pauses the guest. Returns that pause in nanoseconds, or `None` if no round was started.
     #[at_most_once]
     #[later]
     fn next_round(&self, pid: u32, least: u64, most: u64) -> Result<Option<u64>, String>;
@@ -161,8 +165,8 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn depart(&self, pid: u32, follows: bool) -> Result<MovedGuest, Refusal>;
-    /// Asks the node for the next chunk of a departing guest's memory, which arrives in a separate frame
-    /// before this RPC's reply. Returns the chunk's length, or 0 when none remains.
+    /// Requests the next chunk of a departing guest's memory. The node sends the chunk in a separate frame,
+    /// then replies with the chunk's length. A length of 0 means that no memory remains to be sent.
     #[at_most_once]
     #[later]
     fn pages(&self, pid: u32) -> Result<u32, String>;
@@ -183,14 +187,14 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn prepare(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Updates an arriving guest's process with the guest's final state. The process was
+    /// Applies a migrating guest's final state to its new process on this node. That process was
     /// [prepared](Self::prepare) from an earlier snapshot, to receive pre-copied memory. After an error the
     /// process is unusable.
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Replies once all memory chunks sent so far have been written to the arriving guest, or a write has
-    /// failed.
+    /// Waits until the node has written all memory sent so far into an arriving guest. Returns an error if a
+    /// write has failed.
     #[at_most_once]
     #[later]
     fn filled(&self, pid: u32) -> Result<(), String>;
@@ -208,13 +212,13 @@ pub trait Node {
     /// `way` identifies the channel to the peer's node, or is 0 if both guests are on this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Asks the node to hand the mailbox connection `end` back to home. The node stops delivering the
-    /// connection's messages directly and calls [`Home::returned`], so that home can relay them again.
+    /// Tells the node to stop bypassing home for the mailbox connection `end`. The node sends the
+    /// connection's state with [`Home::returned`], so that home can relay the messages again.
     #[maybe]
     fn recall(&self, end: u64);
-    /// Tells the node that home is relaying the mailbox connection `end` again. This includes the messages
-    /// that were already queued. During the switch from direct delivery, the node blocks the guest's system
-    /// calls on the connection; they can now continue.
+    /// Tells the node that home is relaying the mailbox connection `end` again, including queued messages.
+    /// The guest's system calls on the connection can now continue. The node blocked them during the switch
+    /// from direct delivery.
     #[maybe]
     fn restore(&self, end: u64);
     /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
@@ -222,20 +226,22 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn introduce(&self) -> Result<Fingerprint, String>;
-    /// Makes the node listen for a few seconds for a direct connection from another node, whose key must have
-    /// the fingerprint `from`. Returns the listening node's address and key fingerprint.
+    /// Makes the node listen for a direct connection from another node. It listens for a few seconds, and
+    /// accepts only a peer with the key fingerprint `from`. Returns the listener's address and key
+    /// fingerprint.
     #[at_most_once]
     #[later]
     fn listen(&self, way: u64, from: Fingerprint) -> Result<(SocketAddr, Fingerprint), String>;
-    /// Opens a direct node-to-node channel, with id `way`, to the node that listens on `at` and has the key
-    /// fingerprint `key`.
+    /// Makes the node connect directly to another node at address `at`. The other node must have the key
+    /// fingerprint `key`. `way` is the id of the new channel.
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
     /// Delivers an ordering barrier that another node [sent through home](Home::mark).
     ///
-    /// Messages on the direct node-to-node channel `way` must not overtake earlier traffic through home. So
-    /// this node delays them until the barrier with sequence number `mark` arrives.
+    /// Messages sent directly between nodes must not overtake earlier traffic through home. So this node
+    /// holds such messages until their barrier arrives. `way` identifies the direct channel, and `mark` is
+    /// the barrier's sequence number.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
@@ -261,7 +267,8 @@ pub trait Home {
     /// the pid from a [deputy forked in advance](Node::spare).
     #[maybe]
     fn forked(&self, parent: u32, pid: u32);
-    /// Silently discards a forked or pre-forked child deputy that is not needed after all.
+    /// Tells home to discard the unused deputy `pid`, without notifying its parent. Home forked that deputy,
+    /// on request or in advance, for a child of guest `parent`.
     #[maybe]
     fn unfork(&self, parent: u32, pid: u32);
     /// Reports that the guest executed a new program. `name` is the command name, at most 15 bytes;
@@ -290,8 +297,8 @@ pub trait Home {
     #[maybe]
     fn crashes(&self, pid: u32, core: u64);
 
-    /// Reports that a guest may need a different CPU model, for example after `SIGILL`. It is stopped until
-    /// it has been moved, or until [`Node::keep_cpu`].
+    /// Reports that a guest may need a different CPU model, for example after `SIGILL`. The guest stays
+    /// stopped until home moves it or calls [`Node::keep_cpu`].
     #[maybe]
     fn needs_cpu(&self, pid: u32, need: CpuNeed);
     /// Tells home that the node failed a guest's system call with `errno`, because afield does not support
@@ -314,7 +321,8 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn vacate(&self) -> u32;
-    /// Asks home to move a paused guest off this node, which cannot spare the `bytes` of memory that it uses.
+    /// Asks home to move a paused guest away because this node is short of memory. `bytes` is the guest's
+    /// memory usage.
     #[at_most_once]
     #[later]
     fn evict(&self, pid: u32, bytes: u64) -> Result<(), String>;
@@ -347,19 +355,21 @@ pub trait Home {
     /// earlier messages have all been sent to home; later ones bypass home.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to relay the messages of the mailbox connection `end` again. Either the node can no longer
-    /// deliver them directly, or the guest uses the connection in a way that only home supports.
+    /// Asks home to resume relaying the mailbox connection `end`, whose messages currently bypass home. The
+    /// node asks when it can no longer deliver them directly, or when the guest needs a feature that only
+    /// home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// Hands the mailbox connection `end` back to home. The node has been delivering the connection's
-    /// messages directly. Home needs the encoded `state` to resume relaying them.
+    /// Tells home that the node has stopped delivering a mailbox connection's messages directly. `end`
+    /// identifies the connection. `state` is its encoded state, which home needs to resume relaying the
+    /// messages.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
     /// Sends an ordering barrier through home to another node.
     ///
-    /// Messages on the direct node-to-node channel `way` must not overtake earlier traffic through home. So
-    /// the other node delays them until the barrier with sequence number `mark` arrives. Home queues the
-    /// barrier behind all its pending traffic to that node.
+    /// Messages sent directly between nodes must not overtake earlier traffic through home. So home queues
+    /// the barrier behind that traffic, and the receiving node holds the messages until the barrier arrives.
+    /// `way` identifies the direct channel, and `mark` is the barrier's sequence number.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Reports that the node-to-node channel `way` is disconnected.
@@ -377,8 +387,8 @@ pub enum CpuNeed {
         /// The features of the CPU on which the program was started.
         origin: Features,
     },
-    /// The guest has executed a program with a command-line option whose effect depends on the local CPU,
-    /// such as `-march=native`. The string is that option.
+    /// The guest executed a program with a CPU-dependent option, such as `-march=native`. The string is that
+    /// option.
     NativeFlag(String),
 }
 
@@ -442,8 +452,8 @@ pub struct Statistics {
     pub held: u32,
     /// Number of guest system calls that are waiting for a reply from home.
     pub calls: u32,
-    /// Latency breakdown of the `statistics` RPC on the node. Measured only if home has set that RPC's
-    /// `stages` argument.
+    /// How long the node spent in each stage of serving the `statistics` RPC. Measured only if home has set
+    /// that RPC's `stages` argument.
     pub served: ServerTimings,
 }
 

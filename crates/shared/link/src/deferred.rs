@@ -1,9 +1,9 @@
-//! Deferred FUSE requests: file creations, attribute changes and copies that a node reports to the guest as
-//! successful without waiting for home.
+//! Lets a node report success for some FUSE requests without waiting for home. These *deferred* requests are
+//! file creations, attribute changes and copies.
 //!
-//! Home executes such a request before handling any later frame from the node, and replies as usual. A guest
-//! may use a new file before that reply arrives, so home and the node both derive the file's inode ID and
-//! handle from the request's ID.
+//! Home executes a deferred request before handling any later frame from the node, and replies as usual. A
+//! guest may use a new file before that reply arrives. So home and the node both derive the file's inode ID
+//! and handle from the request's ID.
 
 use afield_abi::fuse::RequestHeader;
 

@@ -36,8 +36,8 @@ pub enum Change<'a> {
         /// The name of the entry.
         name: &'a [u8],
     },
-    /// Invalidates an inode's attributes and therefore its access checks, including search permission for a
-    /// directory.
+    /// Invalidates an inode's cached attributes and permission checks. For a directory, this includes search
+    /// permission.
     Attributes {
         /// The inode id.
         inode: u64,
@@ -59,7 +59,7 @@ pub struct FreshAttributes {
     pub attributes: Attributes,
 }
 
-/// The decoded payload of a frame in which home invalidates parts of a node's caches.
+/// The decoded payload of a cache invalidation frame, which home sends to a node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Invalidations<'a> {
     /// The invalidations, in wire order.
@@ -131,10 +131,11 @@ pub fn append_fresh_attributes(payload: &mut Vec<u8>, now: &FreshAttributes) -> 
     Ok(())
 }
 
-/// Appends an entry that invalidates cached process information to an invalidation frame's payload. The node
-/// then discards the parent pids, resource limits and host name that it has cached from home.
+/// Adds a "process information is stale" entry to an invalidation frame's payload. The entry makes the node
+/// discard its cached parent pids, resource limits and host name.
 ///
 /// # Errors
+///
 /// The payload would be too long; it is left unchanged.
 pub fn append_process_info_stale(payload: &mut Vec<u8>) -> Result<(), WireError> {
     if payload.len() + size_of::<Head>() > BYTES_MAX {

@@ -8,9 +8,11 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cgroup::{Groups, Memory};
 
-/// Reads a file of `/proc` that contains a thread's name, which need not be UTF-8: the kernel cuts it at 15 bytes.
+/// Reads a `/proc` file as text, replacing invalid UTF-8. Thread names can be invalid, because the kernel
+/// truncates them at 15 bytes.
 ///
 /// # Errors
+///
 /// If the file cannot be read.
 pub fn read_proc(path: impl AsRef<std::path::Path>) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
@@ -23,7 +25,7 @@ pub struct CpuTimes {
     pub at: Instant,
     /// Total busy time of the CPUs.
     pub busy: Duration,
-    /// The part of `busy` spent in the kernel or at normal or higher priority.
+    /// The CPUs' busy time, excluding user time of processes with a positive nice value.
     pub busy_without_nice: Duration,
 }
 
@@ -91,14 +93,14 @@ impl Cpus {
         (self.allowed as u32).max(1)
     }
 
-    /// Returns the maximum fraction of a CPU that one program can get.
+    /// Returns how much of one CPU a program can get. This is 1 unless the cgroup quota is less than one CPU.
     pub fn fraction_max(self) -> f64 {
         self.allowed.min(1.0)
     }
 
-    /// Returns how many CPUs are unavailable to this process because of other programs. `others` is the
-    /// number of CPUs that those programs keep busy. The result is `others`, or 0 if this process has its own
-    /// cgroup CPU quota, as in a container.
+    /// Returns how many CPUs this process loses to other programs. Normally that is `others`, the number of
+    /// CPUs that they keep busy. It is 0 if a cgroup quota already limits this process to part of the
+    /// machine, as in a container.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,

@@ -46,15 +46,18 @@ pub enum PassedDescriptor {
     InFlight(u64),
 }
 
-/// Returns the name for a placeholder memfd. When a guest passes a descriptor to another guest on the same
-/// node, only the placeholder travels through the socket at home. The node holds the real descriptor under
-/// the id `promise`, which the name encodes.
+/// Returns the name for a memfd that stands in for an `SCM_RIGHTS` descriptor.
+///
+/// When guests on the same node pass a descriptor, only this placeholder travels through their socket at
+/// home. The node keeps the real descriptor under the id `promise`, which the name encodes.
 pub fn placeholder_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
-/// Parses the id from a placeholder memfd's `/proc/PID/fd` link. The placeholder travels through a socket at
-/// home while the node holds the real descriptor under that id. Returns `None` for any other file.
+/// Extracts the id from a placeholder memfd's `/proc/PID/fd` link target. Returns `None` for any other file.
+///
+/// When guests on the same node pass a descriptor, only the placeholder travels through their socket at home.
+/// The node keeps the real descriptor under this id.
 pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
@@ -110,9 +113,9 @@ pub struct FileLocation {
 /// A descriptor that a deputy has received for its guest over a UNIX socket (`SCM_RIGHTS`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// The id by which the node refers to the received descriptor. Normally this is one of
-    /// [`ReceiveRequest::handles`]. If `is_placeholder` is set, the real descriptor never left the node, and
-    /// this is its id there.
+    /// The node's id for a descriptor received with `SCM_RIGHTS`. Normally this is one of
+    /// [`ReceiveRequest::handles`]. If `is_placeholder` is set, the node already holds the real descriptor
+    /// under this id.
     pub handle: u64,
     /// Whether the received descriptor is only a placeholder memfd. The real descriptor was sent by another
     /// guest on the same node, and never left that node.
@@ -194,8 +197,8 @@ struct ObjectHead {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct PassedHead {
-    /// How the `SCM_RIGHTS` descriptor is identified. 0: by its handle at home; 1: by a path that home
-    /// reopens; 2: by the id under which the node holds it.
+    /// The kind of descriptor that a guest sends with `SCM_RIGHTS`. 0: already open at home, identified by a
+    /// handle. 1: a file that home reopens by path. 2: held on the node, identified by an id.
     kind: U32,
     /// Identifies the descriptor being sent with `SCM_RIGHTS`. This is home's handle for a descriptor at
     /// home, or the node's id for a descriptor on the node.
@@ -407,8 +410,8 @@ pub fn encode_incoming(messages: &[Incoming<'_>], objects: &[Object]) -> Vec<u8>
 
 /// Decodes home's reply to a guest's `recvmsg` or `recvmmsg` into messages and passed descriptors.
 ///
-/// `wanted` is the node's request. Decoding fails if the messages exceed the requested count or sizes. It
-/// also fails if a new descriptor's handle is a duplicate or is not in `wanted.handles`.
+/// Fails if the reply does not fit the node's request, `wanted`. The messages must not exceed the requested
+/// count or sizes. Each new descriptor must have a distinct handle from `wanted.handles`.
 pub fn decode_incoming<'a>(
     bytes: &'a [u8],
     wanted: &ReceiveRequest,

@@ -16,9 +16,10 @@ use crate::wire::{Inherited, Spawn, plain_error};
 #[error("{why}")]
 pub struct Refusal {
     pub why: String,
-    /// The guest is in a transient state, such as forking, and may be movable shortly.
+    /// Whether retrying the move soon may succeed. Set if the guest is in a transient state, such as forking.
     pub is_temporary: bool,
-    /// The obstacle may be either transient or permanent, so home retries for a short time only.
+    /// Set if afield cannot tell whether the reason for refusing the move will go away. Home then retries the
+    /// move, but only briefly.
     #[serde(skip)]
     pub may_be_temporary: bool,
 }
@@ -72,8 +73,8 @@ pub enum SwapStep {
     /// Start swapping the guest's memory out to home's disk. Home then fetches that memory by calling
     /// [`pages`](crate::control::Node::pages).
     Save,
-    /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate, as if
-    /// that memory had been pre-copied.
+    /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate; the
+    /// saved pages then count as pre-copied memory.
     Release,
     /// Resume the guest. Home has sent all of the swapped-out memory back to the node.
     Resume,
@@ -126,7 +127,7 @@ pub struct MovedGuest {
     /// Whether the guest ignores `SIGCHLD`, and its `sigaction` flags for that signal. Home's kernel needs
     /// only these parts of the disposition.
     pub sigchld_disposition: (bool, u32),
-    /// The guest may have requested a parent-death signal.
+    /// Whether the guest might have set a parent-death signal (`PR_SET_PDEATHSIG`).
     pub death_signal: bool,
     /// The guest's connections to afield mailboxes, whose messages can bypass home.
     pub mailboxes: Vec<MailConnection>,

@@ -13,9 +13,9 @@ use rustix::time::{ClockId, Timespec, clock_gettime};
 use crate::migration::Refusal;
 use crate::sys::compare::{is_watched, other_table, same_table};
 
-/// Age below which a process counts as just forked. Such a process will probably call `execve` or close its
-/// inherited descriptors soon. So if it prevents a move by sharing an open file, the error is marked
-/// temporary.
+/// Age in seconds below which a process counts as just forked. If such a process prevents a move by sharing
+/// an open file, the move is worth retrying. The process will probably call `execve` or close its inherited
+/// descriptors soon.
 const YOUNG_SECONDS: u64 = 2;
 
 /// A registration of an epoll instance: descriptor, events and user data.
@@ -76,8 +76,8 @@ impl Info {
             .filter_map(|lock| lock.split_ascii_whitespace().nth(1))
     }
 
-    /// Returns the entries of an epoll instance's interest list, each with an index. Several entries can have
-    /// the same descriptor number; the index tells those apart, counting from 0.
+    /// Returns the entries of an epoll instance's interest list. Several entries can have the same descriptor
+    /// number. So each comes with the count of earlier entries that have its number.
     pub fn registrations(&self) -> Vec<(Registration, u32)> {
         let mut counts = std::collections::HashMap::new();
         // `5 events:       19 data:                5  pos:0 ino:61af sdev:7`
@@ -93,15 +93,15 @@ impl Info {
     }
 }
 
-/// Builds the error that refuses a move because of descriptor `number`. `row` describes the unsupported kind
-/// of state, and `link` is the descriptor's link target in `/proc`.
+/// Builds an error saying that descriptor `number` prevents a migration. `row` describes the kind of
+/// unsupported state, and `link` is the descriptor's link target in `/proc`.
 pub fn refuse(row: Row, number: u32, link: &[u8]) -> Refusal {
     let link = String::from_utf8_lossy(link);
     Refusal::new(row.refusal(format_args!("descriptor {number} ({link})")))
 }
 
-/// Another process that may share descriptors with a migrating process. The first value is the pid to show in
-/// error messages. The second is the local id of any of its threads.
+/// Another process that may share descriptors with a migrating process, as `(pid, tid)`. `pid` is shown in
+/// error messages. `tid` identifies any of the process's threads on this machine.
 pub type Other = (u32, i32);
 
 /// Builds the error that refuses a move because two processes share an open file. The error is marked
@@ -140,12 +140,11 @@ pub fn check_table(leader: i32, others: impl IntoIterator<Item = Other>) -> Resu
     }
 }
 
-/// Returns the interest list of a migrating process's epoll instance. The callback `sharer` finds another
-/// process that has the instance open.
+/// Returns the interest list of a migrating process's epoll instance.
 ///
-/// A shared instance prevents the move, unless its descriptor has `FD_CLOEXEC`. The exception is for forked
-/// children, such as pool workers, which often inherit an instance and never use it. In that case, the result
-/// covers only the files that the migrating process has open.
+/// Refuses the move if another process shares the instance; the callback `sharer` looks for one. Sharing is
+/// tolerated if the descriptor has `FD_CLOEXEC`, because forked children such as pool workers often inherit
+/// an instance and never use it. The list then covers only the files that the migrating process has open.
 pub fn epoll_registrations(
     (tid, epoll): (i32, u32),
     sharer: impl FnOnce() -> Option<Other>,

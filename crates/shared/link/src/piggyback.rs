@@ -1,6 +1,5 @@
-//! Sends updates, such as cache invalidations, as extra frames immediately before or after another frame.
-//! They are generated while that frame is given its place in the sending order, so that no other frame can
-//! come in between.
+//! Sends updates, such as cache invalidations, as extra frames immediately before or after another frame. The
+//! updates are generated under the link's send lock, so that no unrelated frame can come in between.
 
 use std::fmt;
 
@@ -35,10 +34,10 @@ impl PiggybackFrames {
 /// Hook that supplies updates, such as cache invalidations, to send ahead of each frame. It runs under the
 /// lock that orders frames, so it must not write to any link and should be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Adds to `news` the updates, such as cache invalidations, that must precede the frame being sent.
+    /// Adds to `news` the updates, such as cache invalidations, to send before an outgoing frame.
     ///
-    /// If that frame carries file contents, `about` is the file's inode id. Sending one part of a file must
-    /// not by itself invalidate the parts already sent.
+    /// If that frame carries part of a file, `about` is the file's inode id. The implementation must not
+    /// invalidate earlier parts of that file merely because another part is being sent.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 
@@ -58,8 +57,8 @@ pub struct ReplyContext<'a> {
     pub trailer: &'a mut Trailer<'a>,
 }
 
-/// The callbacks that supply extra frames, such as cache invalidations, to send just before and after one
-/// frame.
+/// Callbacks that supply extra frames to send immediately before and after an outgoing frame. The extra
+/// frames carry updates such as cache invalidations.
 pub(crate) struct FrameHooks<'a> {
     pub piggyback: Option<&'a dyn Piggyback>,
     pub answer: Option<ReplyContext<'a>>,

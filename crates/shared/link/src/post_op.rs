@@ -23,8 +23,8 @@ use crate::wire::WireError;
 /// the new attributes of the affected inodes to its reply.
 pub const RECORDS_MAX: usize = 3;
 
-/// Inode flag: home watches this directory's entries for changes, so the node may cache a removed name as a
-/// negative entry.
+/// Inode flag: home watches this directory's entries for changes. After removing a name, the node may
+/// therefore cache that the name does not exist.
 pub const ENTRIES_WATCHED: u32 = 1;
 
 /// Inode flag: the file has no `security.capability` extended attribute.
@@ -40,8 +40,8 @@ pub const HAS_BIRTH_TIME: u32 = 8;
 /// Inode flag: the process that made the FUSE request has write permission on this directory. The node may
 /// cache this fact, because home sends an invalidation if the permission changes.
 pub const WRITABLE: u32 = 16;
-/// Inode flag: this directory's file system has ample free space. Together with [`EMPTY`], it means that home
-/// expects creating files in the directory to succeed. The node may then [report success without waiting for
+/// Inode flag: this directory's file system has ample free space. If [`EMPTY`] is also set, creating a file
+/// in the directory is expected to succeed. The node may then [report success without waiting for
 /// home](crate::deferred).
 pub const DEFERRABLE: u32 = 1 << 8;
 

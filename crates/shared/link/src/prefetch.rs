@@ -92,8 +92,8 @@ pub enum Item<'a> {
     Listing {
         /// The directory's inode id.
         inode: u64,
-        /// Whether the listing includes inode ids and attributes as well as names. They are included only for
-        /// cacheable entries, and each such entry counts as one FUSE lookup of its inode.
+        /// Whether the directory listing includes inode ids and attributes as well as names. Even then, only
+        /// cacheable entries have them. Each such entry increments its inode's FUSE lookup count.
         full: bool,
         /// The directory entries, in `READDIRPLUS` reply format.
         entries: &'a [u8],

@@ -62,8 +62,8 @@ pub struct ObjectSpec {
     pub flags: [U32; 2],
     /// Padding; always zero.
     pub padding: U32,
-    /// The handles (numeric ids) for the descriptors of the recreated object. A pipe or socket pair has one
-    /// per end, with 0 for a closed end. Other objects use only the first.
+    /// The ids to assign to the recreated kernel object's descriptors. A pipe or socket pair has one id per
+    /// end, with 0 for a closed end. Other objects use only the first element.
     pub ends: [U64; 2],
     /// A parameter that depends on the object's [`Kind`], such as a pipe's capacity or an eventfd's count.
     pub value: U64,

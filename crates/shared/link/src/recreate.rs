@@ -32,8 +32,9 @@ const CAPACITY_BYTES_MAX: usize = 16 << 20;
 /// such as an eventfd, use only the first element.
 pub type CreatedEnds = [Option<OwnedFd>; 2];
 
-/// Recreates a kernel object, such as a pipe, from its description `making` and its saved `contents`. Returns
-/// `None` for an epoll instance, which depends on other objects.
+/// Recreates a kernel object, such as a pipe, that existed on another machine. `making` describes the object,
+/// and `contents` is its saved data. Returns `None` for an epoll instance, which cannot be recreated without
+/// the descriptors that it watches.
 pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<CreatedEnds, Errno>>, WireError> {
     let wanted = making.ends.map(|end| end.get() != 0);
     Ok(Some(match Kind::from_wire(making.kind.get()) {
@@ -54,9 +55,9 @@ pub fn make(making: &ObjectSpec, contents: &[u8]) -> Result<Option<Result<Create
 pub struct RecreatedObjects(HashMap<u64, CreatedEnds>);
 
 impl RecreatedObjects {
-    /// Takes the descriptor for one end of a recreated pipe or similar kernel object. A non-empty `making` is
-    /// an encoded description, from which the object is created first. If `making` is empty, an earlier call
-    /// must have created the object.
+    /// Removes and returns one end of a recreated pipe or similar kernel object. The first call for an object
+    /// passes its encoded description in `making`, which creates both ends. A later call for the other end
+    /// passes an empty `making`.
     pub fn take(&mut self, object: u64, end: u8, making: &[u8]) -> io::Result<OwnedFd> {
         let malformed = || io::Error::from(io::ErrorKind::InvalidData);
         if !making.is_empty() {
@@ -279,8 +280,8 @@ fn pair(making: &ObjectSpec, wanted: [bool; 2], ends: &Pair) -> Result<CreatedEn
     Ok([wanted[0].then_some(one), wanted[1].then_some(other)])
 }
 
-/// Queues data for the other end of a socket pair. There is no reader yet, so all of it must fit in the
-/// buffer.
+/// Restores a socket pair's unread data by sending `pieces` from the end `from`. No process is reading yet,
+/// so all the data must fit in the socket buffer.
 fn fill(from: &OwnedFd, pieces: &[Vec<u8>]) -> Result<(), Errno> {
     let size = options::get(from.as_fd(), libc::SO_SNDBUF).map_err(errno)?;
     let mut enlarged = false;

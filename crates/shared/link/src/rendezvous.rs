@@ -1,8 +1,8 @@
 //! Decides which shared file mappings force a process to run at home. `afield run --spread` puts a job's
 //! processes on several machines, where they cannot communicate through shared memory.
 
-/// The kind of object that a guest is about to map with `MAP_SHARED`. When the node reports the `mmap` call
-/// to home, this value replaces the address argument.
+/// The kind of object that a guest is about to map with `MAP_SHARED`. The node reports such an `mmap` call to
+/// home, and sends this value in place of the address argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.
@@ -15,8 +15,8 @@ pub enum Mapped {
 /// depends on these files, so mapping them does not force a process to run at home.
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
-/// Classifies `program`'s `MAP_SHARED` mapping of `path`. Returns the kind of file if the mapping might be
-/// used to communicate with other processes. Returns `None` if the mapping works on any machine.
+/// Decides whether `program` might communicate with other processes through a `MAP_SHARED` mapping of `path`.
+/// If so, returns the kind of file. `None` means that the mapping works on any machine.
 pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
     if is_linker(program) || STATISTICS.into_iter().any(contains) {

@@ -91,8 +91,10 @@ impl SharedReader {
         }
     }
 
-    /// Reads the available frames and passes them to `each`. Normally the socket is not read again after a
-    /// read has emptied it. Set `signalled` after a wakeup for new data, to force a read.
+    /// Reads the link's available frames and passes them to `each`.
+    ///
+    /// Set `signalled` if the thread was woken for new data. Otherwise, a socket that the previous read
+    /// emptied is assumed to be still empty.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 use crate::migration::MovedGuest;
 use crate::wire::Descriptor;
 
-/// Prefix of the temporary name that home gives an unlinked file, so that the target of a migration can open
-/// it.
+/// Prefix of the temporary name that home gives an unlinked file. The name lets a migration's target machine
+/// open the file.
 pub const ALIAS_PREFIX: &str = ".afield-removed-";
 
 /// Identifies a memory object or file that migrating processes share. The values are its device (major,
@@ -35,14 +35,14 @@ pub struct MemoryFile {
     /// The memfd's size, mode and seals. If several descriptors refer to the same memfd, this is `Some` for
     /// only one of them.
     pub attributes: Option<Attributes>,
-    /// The pid and descriptor number through which to reopen this memfd. The target machine sets this if it
-    /// has already recreated the memfd for another restored process.
+    /// Another restored process's descriptor for this memfd, as `(pid, fd)`. The target machine sets this
+    /// once it has recreated the memfd, so that later processes reopen the same one.
     pub origin: Option<(u32, u32)>,
 }
 
 impl MemoryFile {
-    /// Describes a read-write descriptor for the shared memory object `id`, which the target machine
-    /// recreates as a memfd. The memfd's name is taken from `path`, the object's path as `/proc` shows it.
+    /// Describes the shared memory object `id` as a read-write memfd, for recreation after a migration.
+    /// `path` is the object's path as `/proc` shows it, and supplies the memfd's name.
     pub fn new(id: ObjectId, path: &[u8]) -> Self {
         Self {
             id,

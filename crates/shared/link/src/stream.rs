@@ -151,8 +151,8 @@ impl Reader {
     /// Returns the next frame, or `None` if none has begun to arrive. May block for the rest of a partly
     /// received frame.
     ///
-    /// If `trusts` is set and the previous read from a socketpair was short, the socket is assumed to be
-    /// still empty and is not read. This is safe only if the caller is woken whenever new data arrives.
+    /// Setting `trusts` saves a system call on a socketpair: if the previous read emptied the socket, it is
+    /// assumed to be still empty. This is safe only if the caller is woken whenever new data arrives.
     pub fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         match &mut self.half {
             Half::Direct(direct) => direct.read_frame_now(trusts),
@@ -215,8 +215,8 @@ impl Direct {
     /// Returns the next frame, or `None` if none has begun to arrive. Blocks for the rest of a partly
     /// received frame.
     ///
-    /// If `trusts` is set and the previous read was short, the socket is assumed to be still empty and is not
-    /// read. This is safe only if the caller is woken whenever new data arrives.
+    /// Setting `trusts` saves a system call: if the previous read emptied the socket, it is assumed to be
+    /// still empty. This is safe only if the caller is woken whenever new data arrives.
     fn read_frame_now(&mut self, trusts: bool) -> Result<Option<Frame>, LinkError> {
         if self.range.is_empty() {
             if std::mem::take(&mut self.drained) && trusts {
@@ -304,12 +304,13 @@ struct WriterShared {
     piggyback: OnceLock<Arc<dyn Piggyback>>,
     /// The frame delayed for coalescing, which is sent before the next frame.
     held: Arc<Coalescer>,
-    /// The id of the last frame written, or [`NO_ID`] if it had none. The peer's reply to that frame resets
-    /// this to 0. A socketpair preserves order, so 0 means that the peer has read every frame.
+    /// The id of the last frame written, or 0 once the peer has answered it. A socketpair preserves order, so
+    /// 0 means that the peer has read every frame. A frame without an id is recorded as [`NO_ID`].
     last: AtomicU64,
 }
 
-/// Sentinel value meaning that the last frame written to a link had no id, so the peer will not reply to it.
+/// Sentinel recorded as a link's last written frame id when that frame has no id. The peer does not reply to
+/// such a frame.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -331,10 +332,11 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a data frame, followed immediately by any cache invalidations from `answer`.
+    /// Writes a data frame, immediately followed by any cache invalidations that `answer`'s callback
+    /// produces.
     ///
-    /// If the frame is large, later frames may overtake it. `stream` identifies the receiving process, so
-    /// that processes get equal shares of the bandwidth for large frames.
+    /// A large frame is sent as bulk data, which later frames may overtake. `stream` identifies the receiving
+    /// process, so that the link can share bulk bandwidth equally among processes.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -358,10 +360,10 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, Some(answer))
     }
 
-    /// Sends a frame after a short delay, so that it can still [be extended](Self::extend_held).
+    /// Sends a frame after a short delay, during which it can [be extended](Self::extend_held).
     ///
-    /// The delay ends after one millisecond or at the next write, so later frames do not overtake this one.
-    /// If the delayed send fails, the caller gets no error, as with any frame in flight.
+    /// The frame is sent after one millisecond, or sooner if another frame is written, so the order is
+    /// preserved. If the delayed send fails, the caller gets no error, as with any frame in flight.
     pub fn hold_frame(&self, frame: Frame) -> Result<(), LinkError> {
         match self.shared.held.hold(frame, |frame| self.write_held(&frame)) {
             Ok(()) => Ok(()),
@@ -491,8 +493,9 @@ impl Writer {
             .compare_exchange(id, 0, Ordering::SeqCst, Ordering::SeqCst);
     }
 
-    /// Returns true if the peer has [replied](Self::answered) to the last frame written, and so has read all
-    /// frames. Always returns false for a link between two machines.
+    /// Returns true if the peer is known to have read every frame. The evidence is that the peer has
+    /// [replied](Self::answered) to the last frame written. Always returns false for a link between two
+    /// machines.
     pub fn is_quiet(&self) -> bool {
         // Check the held frame first: `last` is updated before a frame stops being held.
         !self.shared.held.has_frame() && self.shared.last.load(Ordering::SeqCst) == 0

@@ -1,10 +1,10 @@
-//! The payload of a [`Streams`](crate::frame::Kind::Streams) frame, in which home updates a node on the state
-//! of sockets and pipes that use read-ahead and write-behind. Home sends pending updates before any other
-//! message.
+//! The wire format of home's updates to a node about sockets and pipes. The updates support read-ahead and
+//! write-behind. Home sends pending updates in a [`Streams`](crate::frame::Kind::Streams) frame before any
+//! other message.
 //!
-//! The payload is a sequence of records, each a [`Head`] followed by newly received data. A record is valid
-//! until the next record for the same socket or pipe, or until the node sends a request on that socket or
-//! pipe.
+//! The payload is a sequence of records. Each describes one socket or pipe, with a [`Head`] followed by newly
+//! received data. A record becomes stale when home sends a newer one, or when the node sends a request on
+//! that socket or pipe.
 
 use afield_abi::syscalls::nr;
 use zerocopy::little_endian::{U32, U64};
@@ -16,7 +16,7 @@ use crate::wire::{self, HandleOp, WireError};
 /// bandwidth-delay product at 1 Gbit/s and a 32 ms round trip.
 pub const WINDOW_BYTES: usize = 8 << 20;
 
-/// Low-water mark for socket and pipe read-ahead: home sends more of a stream once the node has at most this
+/// Low-water mark for read-ahead on a socket or pipe. Home sends more data once the node has at most this
 /// many unread bytes.
 pub const LOW_WATER_BYTES: usize = 256 << 10;
 
@@ -62,25 +62,23 @@ pub const WITHHELD: u32 = 16;
 
 /// Flag: the node reads home's socket directly, because both are on the same machine.
 ///
-/// Instead of data, home's update then carries a byte count that limits how much the node may read. The count
-/// is the bytes unread at the last [`FULL_STATE`] update, plus those received since.
+/// Home's update then carries no socket data, only a limit on how many bytes the node may read. The limit is
+/// cumulative: the bytes that were unread at the last [`FULL_STATE`] update, plus those received since.
 pub const DIRECT: u32 = 32;
 
 /// Flag: some of the guest's earlier writes have not reached home's kernel. A node on home's machine must not
 /// write to the socket directly for now, because the new data would overtake those writes.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: this update from home only sets how much the node may write without waiting.
+/// Flag: this update only grants write credit for a job's inherited pipe, terminal or file. The credit lets
+/// the node write without waiting for home. Any other access still needs a request to home.
 ///
-/// It is used for output that a job inherited: a pipe, terminal or file. For any other access, the node must
-/// ask home. If the pipe or terminal is new to the node, the update also carries an `fstat` result as its
-/// data.
+/// If the pipe or terminal is new to the node, the update's data is an `fstat` result.
 pub const OUTPUT: u32 = 512;
 
-/// A special byte count in a `Consume` message, which ends direct reading of a socket.
-///
-/// A node on home's machine can read home's socket itself. The node sends this value when it no longer can,
-/// and home must then send it the incoming data.
+/// A special byte count in a `Consume` message: the node has stopped reading directly. A node on home's
+/// machine can read home's socket itself. After this message, home must send the socket's incoming data to
+/// the node instead.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
@@ -107,8 +105,8 @@ impl StreamUpdate<'_> {
 /// buffered on their way to home's kernel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The operation on the socket or pipe may overtake the guest's buffered writes. Waiting for those writes
-    /// could deadlock, because the peer may accept them only after the guest has read the peer's data.
+    /// The socket or pipe operation may overtake the guest's buffered writes. Waiting for those writes could
+    /// deadlock: the peer may not read them until the guest has read the peer's own output.
     Unordered,
     /// The operation on the socket or pipe must wait until the guest's buffered writes to it have reached
     /// home's kernel.

@@ -35,8 +35,8 @@ impl Side {
         }
     }
 
-    /// Returns whether home or the node has the older afield, judging by an RPC interface mismatch. `self` is
-    /// the local side.
+    /// Works out from an RPC interface mismatch which side runs the older afield. `self` is the local side:
+    /// home or the node.
     pub fn older_by_interface(self, error: &BindError) -> Self {
         match error {
             BindError::Version { ours, theirs, .. } if theirs > ours => self,
@@ -58,10 +58,9 @@ impl fmt::Display for Side {
     }
 }
 
-/// Builds a node's error message for a home with a different protocol version.
-///
-/// The message gives the node's afield version, then advice on upgrading. The advice is included because the
-/// oldest afield releases print the message without adding any.
+/// Builds a node's error message for a home with a different protocol version. The message gives the node's
+/// afield version, then advice on upgrading. The node must supply the advice because the oldest homes print
+/// this message without advice of their own.
 pub fn refusal(home_protocol: u32) -> String {
     let older = Side::Node.older(home_protocol);
     format!("{}; {older}", env!("CARGO_PKG_VERSION"))

@@ -71,8 +71,8 @@ pub struct Hello {
     /// A counter that increases each time home's afield daemon restarts. The node kills any guests that this
     /// home started under a lower value.
     pub epoch: u64,
-    /// Up to [`MOUNT_POINTS_MAX`] of home's mount points below `/`, each listed before those beneath it. A
-    /// final entry describes `/` itself.
+    /// Home's mount points, with parents listed before their children. The exception is `/`, which comes
+    /// last. At most [`MOUNT_POINTS_MAX`] mount points below `/` are listed.
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
@@ -126,8 +126,8 @@ pub struct Welcome {
     /// Whether the node caches file contents. If so, home adds a file's chunk hashes or data when it replies
     /// to an open; see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// Number of home's file systems that guests on this node see as separate devices. They are the first
-    /// ones in home's mount list. The number is at least 1, because the root file system is always included.
+    /// How many of home's file systems this node's guests see as separate devices. File systems are counted
+    /// in home's order, starting with the root file system, so the value is at least 1.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -170,8 +170,8 @@ pub enum Inherited {
     Path { path: Vec<u8>, flags: u32, offset: i64 },
     /// A file in home's file system that a [migrating](crate::migration) guest has open.
     ///
-    /// The source machine sets `node`, the file's ID in home's file server. Home then fills in `path` and the
-    /// inode number `inode`. The target machine reopens `path`, provided that it still names the same inode.
+    /// The source machine sets `node` to the file's FUSE inode ID. Home adds the `path` and the real inode
+    /// number, `inode`. The target machine reopens `path`, provided that it still names the same inode.
     File {
         node: u64,
         path: Vec<u8>,
@@ -182,11 +182,11 @@ pub enum Inherited {
     /// A `dup` of an earlier descriptor of the same process. `number` is the original, and is lower than the
     /// duplicate's number.
     Duplicate { number: u32 },
-    /// A pipe or similar object in the node's kernel, held only by the migrating guest.
+    /// A pipe or similar object in the node's kernel, used only by the migrating guest.
     ///
-    /// The target recreates it from `spec`: an [`ObjectSpec`](crate::promotion::ObjectSpec), followed by the
-    /// object's contents. The two ends of a pipe or socket pair share the id `object`, and only the first end
-    /// has a non-empty `spec`.
+    /// The target recreates the object from `spec`, which holds an
+    /// [`ObjectSpec`](crate::promotion::ObjectSpec) and the object's contents. A pipe or socket pair has one
+    /// entry per end, both with the same `object` id. The second entry's `spec` is empty.
     NodeLocal { object: u64, end: u8, spec: Vec<u8> },
     /// An `epoll` instance with its flags and its interest list of (descriptor, events, user data).
     Epoll {
@@ -257,8 +257,9 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// Selects the device numbers that `stat` reports in the guest. With `None`, the guest may see the node's
-    /// own numbers. With `Some`, it sees home's numbers, except those that this list maps to other values.
+    /// Selects the `st_dev` values that `stat` reports in the guest. With `None`, the guest may see the
+    /// node's own values. With `Some`, the guest sees home's values, and the list gives replacements for
+    /// individual ones.
     pub devices: Option<DeviceNumbers>,
     /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,
@@ -314,11 +315,12 @@ pub struct CallHeader {
     pub number: U32,
     /// Number of the system call's memory arguments that follow this header, at most six.
     pub buffers: U32,
-    /// The system call's six arguments. Home ignores pointers for which a buffer follows this header. A
-    /// descriptor of a file that the deputy holds is sent as that file's handle.
+    /// The system call's six arguments. Home ignores a pointer argument's value if the frame includes a
+    /// buffer for that argument. If a descriptor argument refers to a file held by the deputy, the node sends
+    /// the file's handle instead.
     pub arguments: [U64; 6],
-    /// If the call returns a descriptor, the handle by which the node will refer to it (with [`NODE_HANDLE`]
-    /// set); otherwise 0.
+    /// The handle that the node has reserved for the system call's new descriptor. It has [`NODE_HANDLE`]
+    /// set. The value is 0 if the call does not return a descriptor.
     pub result: U64,
 }
 
@@ -363,13 +365,15 @@ pub enum HandleOp {
     /// Poll the deputy's open file for the events in `argument`, without blocking. Reply: the events that are
     /// ready.
     ///
-    /// If none is ready and `size` is 1, home later sends one [`ready`](crate::control::Node::ready)
-    /// notification; see also [`reply_flags::READY`].
+    /// Setting `size` to 1 requests a wakeup. If no event is ready now, home then sends one
+    /// [`ready`](crate::control::Node::ready) notification later. See also [`reply_flags::READY`].
     Poll = 3,
-    /// Call `ioctl` with command `argument` on the deputy's open file. The third `ioctl` argument is a buffer
-    /// of `size` bytes filled from the request's data or, if `size` is 0, the integer in `offset`.
+    /// Call `ioctl` with command `argument` on the deputy's open file.
     ///
-    /// Reply: the return value and that buffer's final contents.
+    /// If `size` is 0, the third `ioctl` argument is the integer in `offset`. Otherwise it points to a buffer
+    /// of `size` bytes, initialized from this operation's data.
+    ///
+    /// Reply: the return value and the buffer's final contents.
     Ioctl = 4,
     /// Call `lseek` on the deputy's open file, with `offset` as the offset and `argument` as `whence`. Reply:
     /// the new file position.
@@ -420,11 +424,13 @@ pub enum HandleOp {
     /// to another. The agent keeps the duplicate until the node calls
     /// [`released`](crate::control::Home::released). Reply: 0.
     Share = 18,
-    /// Call `fcntl` with command `argument` on the deputy's open file, to get or set I/O signal ownership,
-    /// seals or pipe capacity. The third `fcntl` argument is the integer in `offset`, or a buffer of `size`
-    /// bytes filled from the request's data.
+    /// Call `fcntl` with command `argument` on the deputy's open file. Used to get or set I/O signal
+    /// ownership, seals and pipe capacity.
     ///
-    /// Reply: the return value and that buffer's final contents.
+    /// The third `fcntl` argument is either the integer in `offset` or a pointer to a buffer. The buffer has
+    /// `size` bytes, initialized from this operation's data.
+    ///
+    /// Reply: the return value and the buffer's final contents.
     Control = 19,
     /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
     /// its lower half; the data holds the BPF instructions. Reply: 0.
@@ -442,9 +448,11 @@ pub enum HandleOp {
     /// [`ObjectSpec`](crate::promotion::ObjectSpec) with the object's parameters and the handles by which the
     /// node will refer to it. Reply: 0.
     Make = 24,
-    /// Finish setting up a memfd that `Make` created at home, after its contents have been written. The upper
-    /// half of `argument` gives its mode, the lower half its seals, `offset` its file position, and `flags`
-    /// its status flags. Reply: 0.
+    /// Set the mode and seals of a memfd that `Make` created at home. The memfd's contents must already have
+    /// been written.
+    ///
+    /// `argument` holds the mode in its upper half and the seals in its lower half. `offset` is the file
+    /// position, and `flags` holds the status flags. Reply: 0.
     Seal = 25,
     /// Make the deputy open one of its open files a second time. The `offset` field holds the open flags, and
     /// `argument` the handle by which the node will refer to the new descriptor. Reply: 0.
@@ -520,8 +528,8 @@ pub struct HandleHeader {
     /// If home and the node are on one machine, they can pass the data in that memory instead of in the
     /// frame. This works for reads, for writes, and for sending or receiving a single message.
     pub area_offset: U32,
-    /// Length of the operation's data buffer in the memory that home shares with a node on the same machine;
-    /// 0 if that memory is not used.
+    /// Length of this file operation's buffer in shared memory; 0 if there is none. Home and a node on the
+    /// same machine can pass data through shared memory instead of in the frame.
     pub area_length: U32,
 }
 
@@ -536,9 +544,9 @@ pub mod tty_signals {
     pub const SIGTTOU_MASKED: u32 = 1 << 31;
 }
 
-/// `ERESTARTSYS`. Home returns it, negated, if a signal interrupted a guest's forwarded call before the call
-/// had any effect. Home sends the signal first, so the guest handles it and then restarts the call if the
-/// signal's action allows.
+/// The kernel's `ERESTARTSYS`. Home returns `-RESTART` if a signal interrupted a forwarded system call before
+/// the call had any effect. Home sends the signal before that reply. The guest handles the signal, then
+/// restarts the call if the signal's action allows.
 pub const RESTART: i32 = 512;
 
 /// Header of the reply to an operation on a deputy's open file, followed by data.

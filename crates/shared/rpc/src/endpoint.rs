@@ -25,7 +25,7 @@ use crate::{CallError, Settings, Time, stub};
 
 /// A transport that delivers whole messages to the peer.
 pub trait Connection: Send + Sync + 'static {
-    /// Sends a message. Returns once its position in the connection's order is fixed.
+    /// Sends a message. By the time this returns, no later message can overtake it.
     fn send(&self, message: &[u8]) -> Result<(), CallError>;
 }
 
@@ -304,7 +304,7 @@ impl Inner {
     }
 
     /// Dequeues the outgoing RPC messages for the peer's interface with index `import`. The caller holds the
-    /// endpoint's lock, so no other thread can have queued any of them.
+    /// endpoint's lock, so these are all messages that the caller itself has just queued.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()

@@ -64,7 +64,7 @@ pub enum Envelope<'a> {
     Reply {
         /// The client's session id, copied from the RPC request that this reply answers.
         binding: Binding,
-        /// The sequence number of the RPC request to cancel.
+        /// The sequence number of the RPC request that this reply answers.
         number: u64,
         /// The RPC's marshalled result, or the reason why the server refused to execute the RPC.
         #[serde(borrow, serialize_with = "serialize_outcome")]
@@ -74,7 +74,7 @@ pub enum Envelope<'a> {
     Cancel {
         /// The session id under which the cancelled request was sent.
         binding: Binding,
-        /// The sequence number of the RPC request to cancel.
+        /// The sequence number of the RPC request that this reply answers.
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.
@@ -87,7 +87,8 @@ pub enum Envelope<'a> {
     },
 }
 
-/// Serializes a result as one byte string; by default serde handles a slice byte by byte.
+/// Serializes an RPC's outcome, writing the result bytes as one block. By default, serde would process the
+/// slice byte by byte.
 fn serialize_outcome<S: Serializer>(
     outcome: &Result<&[u8], Refusal>,
     serializer: S,

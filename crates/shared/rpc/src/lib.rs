@@ -133,8 +133,8 @@ pub enum CallError {
 pub struct Settings {
     /// The transport's delivery guarantees.
     pub transport: Transport,
-    /// Maximum number of calls that a client may have outstanding, and of requests that a server executes
-    /// concurrently for one client session.
+    /// Maximum number of concurrent RPCs. A client applies this limit to its outstanding calls. A server
+    /// applies it to each client session's executing requests.
     pub calls_max: usize,
     /// Maximum bytes of replies that a server caches for retransmission, per client session.
     pub reply_cache_bytes_max: usize,

@@ -367,8 +367,8 @@ impl Server {
         }
     }
 
-    /// Returns the state of the session `binding` and restarts its idle timeout, if that session belongs to
-    /// the client at `from`.
+    /// Looks up the client session `binding` and restarts its idle timeout. Returns `None` if the session is
+    /// unknown or does not belong to the client at `from`.
     fn renew_binding(&mut self, now: Time, from: Address, binding: Binding) -> Option<&mut BindingState> {
         let lease = self.settings.lease;
         let bound = self

@@ -133,8 +133,8 @@ impl ServerTimings {
     }
 }
 
-/// Returns the time at which the latest incoming RPC message was decrypted or, on an unencrypted link, read
-/// from the socket.
+/// Returns the time at which the latest incoming RPC message became available as plaintext. On an unencrypted
+/// link, that is when it was read from the socket.
 pub fn stage_before_dispatch() -> u64 {
     time_ns(Stage::Decrypted).max(time_ns(Stage::Arrived))
 }

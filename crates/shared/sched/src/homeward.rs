@@ -1,9 +1,11 @@
 //! Decides when to migrate a job home because it mostly waits for round trips.
 //!
-//! A job's remaining run time is unknown, so it migrates once the time lost to waiting equals the cost of
-//! migrating. Whatever it does next, it has then paid at most twice the optimum. The accumulated loss decays
-//! while the job is not latency-bound. Each migration doubles the threshold for the next, so that a job with
-//! alternating phases does not oscillate.
+//! A job's remaining run time is unknown. So the job migrates once its accumulated waiting time equals the
+//! cost of migrating. As in the ski rental problem, this costs at most twice as much as the best choice in
+//! hindsight.
+//!
+//! The accumulated time decays while the job is not latency-bound. Each migration doubles the threshold for
+//! the next, so that a job with alternating phases does not oscillate.
 
 use std::time::Duration;
 
@@ -13,10 +15,9 @@ use serde::{Deserialize, Serialize};
 /// computing for the rest of the time: on a busy machine, processes also wait for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// Rate at which a job's past waiting time is forgotten, in seconds per second.
-///
-/// A job migrates home once its waits for round trips add up to the cost of migrating. That total shrinks at
-/// this rate while the job is not latency-bound.
+/// How fast a job's accumulated waiting time decays, in seconds per elapsed second. The decay applies while
+/// the job is not latency-bound. A job migrates home once its accumulated waits for round trips reach the
+/// cost of migrating.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.
@@ -38,7 +39,8 @@ const TIME_MIN: Duration = Duration::from_millis(50);
 /// Cumulative counters of all of a job's processes on their node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct JobCounters {
-    /// Number of round trips that the job made for work that only home can do, as opposed to cache misses.
+    /// Number of the job's round trips for operations that only home can perform. Cache misses are not
+    /// included.
     pub home_trips: u64,
     /// Round trips for cache misses and revalidations on the node.
     pub miss_trips: u64,
@@ -61,11 +63,12 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Returns the job's time spent waiting for home, if the job would run better there.
+    /// Decides whether a job waited so much that it would have run better at home. If so, returns the time
+    /// spent waiting for round trips.
     ///
-    /// `time` is how long the job ran on the node. The wait must be a large part of `time`, at least twice
-    /// the job's CPU time, and at least the cost of a migration. Cache misses do not count, since the node's
-    /// cache will be warm next time. Always `None` on a low-latency link.
+    /// The wait must be a large part of `time`, the job's run time on the node. It must also be at least
+    /// twice the job's CPU time, and at least the cost of a migration. Cache misses do not count, since the
+    /// node's cache will be warm next time. Always returns `None` on a low-latency link.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
@@ -113,11 +116,12 @@ pub struct ReturnPolicy {
 
 impl ReturnPolicy {
     /// Minimum round-trip time at which a job is migrated home because of latency. On a faster link, jobs
-    /// lose little time waiting, and on a busy machine the latency is hard to distinguish from none.
+    /// lose little time waiting. A lower latency is also hard to tell from a busy machine's scheduling
+    /// delays.
     pub const ROUND_TRIP_MIN: Duration = Duration::from_millis(8);
 
-    /// Starts tracking a job that begins on a node at `now`, after `returns` earlier attempts to migrate
-    /// home.
+    /// Starts tracking how long a job on a node waits for home. `returns` is the number of earlier attempts
+    /// to migrate the job home.
     pub fn new(now: Duration, returns: u32) -> Self {
         Self {
             last: (now, JobCounters::default()),
@@ -127,8 +131,8 @@ impl ReturnPolicy {
         }
     }
 
-    /// Records an attempt to migrate the job home, successful or not. The job must lose twice as much time to
-    /// round trips before the next attempt.
+    /// Records an attempt to migrate the job home, successful or not. This doubles the time that the job must
+    /// spend waiting for round trips before the next attempt.
     pub fn returned(&mut self, now: Duration, done: JobCounters) {
         self.returns += 1;
         self.reset(now, done);
@@ -140,9 +144,8 @@ impl ReturnPolicy {
         self.reset(now, done);
     }
 
-    /// Returns whether the job may be latency-bound, judging only by its recent round trips. These are
-    /// counted since the last sample. If the result is false, the caller can skip measuring the job's CPU
-    /// time.
+    /// Returns whether the job's round trips since the last sample could make it latency-bound. This is a
+    /// cheap first check. If it returns false, the caller can skip measuring the job's CPU time.
     pub fn may_be_latency_bound(&self, now: Duration, done: &JobCounters, round_trip: Duration) -> bool {
         let time = now.saturating_sub(self.last.0);
         let trips = done.since(&self.last.1).trips();
@@ -150,8 +153,8 @@ impl ReturnPolicy {
             && round_trip.as_secs_f64() * trips as f64 >= time.as_secs_f64() * WAIT_FRACTION_MIN
     }
 
-    /// Adds a sample of the job's counters. If the job should migrate home now, returns how many round trips
-    /// it waited for and over what period.
+    /// Records a job's current counters and decides whether the job should migrate home now. If so, returns
+    /// the reason: how many round trips the job waited for, and over what period.
     pub fn sample(
         &mut self,
         now: Duration,

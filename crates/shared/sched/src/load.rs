@@ -47,10 +47,9 @@ impl Load {
         }
     }
 
-    /// Estimates how many CPUs are now busy with work that this planner did not place.
-    ///
-    /// As this load report's `age` grows, the estimate shifts from the reported value towards `usual`, the
-    /// load of a typical machine.
+    /// Estimates a machine's current external load from this report, in CPUs. External load is work that this
+    /// planner did not place. As the report's `age` grows, the estimate shifts from the reported value
+    /// towards `usual`, the load of a typical machine.
     pub(crate) fn busy_after(&self, age: Duration, usual: f64) -> f64 {
         // This runs for every node on every placement, so it must be cheap.
         let trust = HALF_LIFE.as_secs_f64() / (HALF_LIFE + age).as_secs_f64();

@@ -10,8 +10,8 @@ use crate::program::Key;
 /// Magic prefix of the file that records which nodes cache which input files.
 const FORMAT: &[u8] = b"afield inputs 1\n";
 
-/// Maximum number of files per generation in the table of nodes' cached files. The table has two generations,
-/// `recent` and `older`.
+/// Maximum number of files in each of the two maps in `FileHolders`. The maps record which nodes cache each
+/// file. When `recent` is full, it replaces `older`.
 const GENERATION_FILES: usize = 8192;
 
 /// Maximum number of nodes that are recorded as caching any one file.

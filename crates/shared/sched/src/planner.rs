@@ -1,15 +1,16 @@
 //! Chooses between home and nodes for each program.
 //!
-//! A program runs where it is expected to finish first, or on a slower node if it would delay other programs
-//! at home by more than the difference. The estimate for home is its CPU time, scaled by how oversubscribed
-//! home's CPUs are; programs that wait for their children, such as build tools, add little load. The estimate
-//! for a node is the CPU time at that machine's speed plus overhead: startup, round trips to home, and
-//! transfer time. A node is eligible while it has a free CPU and enough memory. Home is always eligible.
+//! A program normally runs where it is expected to finish first. Any delay that it would cause to other
+//! programs at home counts against home. The time estimates are refined from observed runs, and home wins
+//! when they are close.
 //!
-//! Once home is full too, a node takes a few more compilers than it has CPUs, so that it has work while others
-//! wait for home. Among similar nodes, the one that caches a program's inputs is chosen.
+//! The estimate for home is the program's CPU time, scaled by how oversubscribed home's CPUs are. Programs
+//! that wait for their children, such as build tools, add little load. The estimate for a node is the CPU
+//! time at that node's speed, plus startup, round trips to home, and transfer time.
 //!
-//! Both estimates are refined from observed runs, and home is preferred when they are close.
+//! Home is always eligible. A node is eligible while it has a free CPU and enough memory. When home is also
+//! full, a node takes a few more compilers than it has CPUs, so that some can run while others wait for home.
+//! Among similar nodes, the one that caches the program's inputs is chosen.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -55,7 +56,8 @@ impl Site {
     }
 }
 
-/// The id under which the planner tracks one run of a program, from choosing its machine until it ends.
+/// The planner's id for one run of a program. It is issued when the planner chooses a machine, and is valid
+/// until the run ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Ticket(u64);
 
@@ -124,8 +126,8 @@ pub struct Pins {
 /// Initial estimate of the overhead of starting a program on a node, excluding round trips.
 const START_COST: Duration = Duration::from_millis(25);
 
-/// Minimum expected speedup for starting a program on a node instead of at home. The time on the node is
-/// multiplied by this factor, and must then still beat home by more than [`GAIN_MIN`].
+/// Minimum expected speedup for starting a program on a node instead of at home. The node is chosen only if
+/// `home_time - node_time * GAIN_FACTOR` exceeds [`GAIN_MIN`].
 const GAIN_FACTOR: f64 = 1.15;
 
 /// Minimum expected time saving for starting a program on a node instead of at home. The time on the node is
@@ -139,8 +141,8 @@ const HOME_PENALTY: f64 = 4.0;
 /// CPU as soon as it starts.
 const LONG: Duration = Duration::from_millis(30);
 
-/// Minimum CPU time for sending a program to a node if it spawns other programs. Only the program's own time
-/// counts. With less, the program stays at home so that its children can be distributed to nodes.
+/// Minimum CPU time for sending a program to a node if it spawns children. The children's CPU time does not
+/// count. Below this threshold, the program stays at home so that its children can be distributed to nodes.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
 /// Initial estimate of an unknown program's load at home, in thousandths of a CPU. It applies to programs
@@ -149,8 +151,8 @@ const UNKNOWN_SHARE: u32 = 500;
 
 /// Ratio of CPU demand to CPU capacity at which home counts as saturated.
 ///
-/// On a saturated machine, programs get less CPU time than they need. The planner therefore assumes that a
-/// program needs a whole CPU if its usage, corrected for contention, reaches [`COMPUTING_SHARE`].
+/// On a saturated machine, measured CPU usage understates what programs need, even after correcting for
+/// contention. So a program whose corrected usage reaches [`COMPUTING_SHARE`] is assumed to need a whole CPU.
 const SATURATION: f64 = 0.9;
 
 /// CPU usage at which a program counts as CPU-bound, as a fraction of one CPU. This threshold applies only
@@ -163,16 +165,17 @@ const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 /// Minimum idle fraction of a CPU that a machine needs to accept a program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Base number of extra compilers per CPU that a fully busy node may accept.
+/// Minimum allowance of extra compilers per CPU when a node is overcommitted.
 ///
-/// Nodes are overcommitted like this when home is also fully busy. The limit rises, up to one per CPU, for
-/// compilers that spend more time waiting for home.
+/// When all machines are busy, a node accepts more compilers than it has CPUs, because some will be waiting
+/// for home. The allowance grows with a compiler's waiting time, up to one extra compiler per CPU.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
 /// How strongly the planner prefers a node that caches a program's input files.
 ///
-/// If all inputs are cached, the node is ranked as if it saved this fraction of the compute time, on top of
-/// the transfer time. Cached inputs thus outweigh small differences in load.
+/// When ranking nodes, the planner deducts this fraction of the compute time if all inputs are cached. The
+/// deduction is in addition to the transfer time saved, so that cached inputs outweigh small differences in
+/// load.
 const LOCALITY_BONUS: f64 = 0.1;
 
 /// Maximum number of tracked programs. Further programs are placed but not tracked.
@@ -218,10 +221,8 @@ struct TrackedProgram {
     executes: bool,
     /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// This run's CPU time at the last update of the program's profile.
-    ///
-    /// When a run takes longer than expected, the planner raises the estimate in the profile. It does so
-    /// again only after the run's CPU time has doubled.
+    /// The CPU time that this run had used when its estimate was last raised. The planner raises a program's
+    /// expected CPU time when a run exceeds it, and again whenever the run's CPU time has doubled.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,
@@ -233,10 +234,11 @@ struct TrackedProgram {
     /// The earliest time at which the program may migrate.
     cooldown_until: Duration,
     family: trees::Family,
-    /// The resource usage of those of the program's descendants that ran on the same node.
+    /// The resource usage of the program's descendants, counting only those on the program's own node.
     remote_descendants: RunUsage,
-    /// The program's last measured progress, as (CPU time including descendants, elapsed time). If progress
-    /// on the node is slow, the planner may start a second copy elsewhere. `None` if no copy may be started.
+    /// The program's last measured progress, or `None` if the program must not run twice. The pair holds the
+    /// CPU time, including descendants, and the elapsed time. If progress on a node is slow, the planner may
+    /// start a second copy elsewhere.
     repeatable: Option<(Duration, Duration)>,
 }
 
@@ -308,7 +310,7 @@ impl Planner {
         node
     }
 
-    /// Records whether a node's CPU is the same model as home's, has all its features, or may lack some.
+    /// Records how closely a node's CPU matches home's.
     pub fn set_cpu(&mut self, node: NodeId, cpu: CpuMatch) {
         self.machine(Site::Node(node)).cpu = cpu;
     }
@@ -335,8 +337,8 @@ impl Planner {
         machine.recent_memory = 0;
     }
 
-    /// Returns and resets the peak number of CPUs used by this planner's programs on `site`. The caller needs
-    /// this to tell its own job's load from that of home's other jobs.
+    /// Returns and resets the peak number of CPUs that this planner's programs used on `site`. This lets the
+    /// caller separate the planner's job from home's other jobs in the machine's load.
     pub fn take_peak_usage(&mut self, site: Site) -> f64 {
         let machine = self.machine(site);
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
@@ -478,8 +480,8 @@ impl Planner {
         }
     }
 
-    /// Records the end of a program, by exit or `execve`. `run.cpu` is as measured on the machine where it
-    /// ran.
+    /// Records that a program has exited or been replaced by `execve`. `run.cpu` is the raw CPU time on the
+    /// program's machine, not yet scaled to home's speed.
     pub fn ended(&mut self, ticket: Ticket, run: &RunUsage, now: Duration) {
         let Some(followed) = self.tickets.remove(&ticket.0) else {
             return;
@@ -542,7 +544,7 @@ impl Planner {
         }
     }
 
-    /// Returns the mean number of CPUs per node that are busy with work this planner did not place.
+    /// Returns the nodes' mean external load, in CPUs. External load is work that this planner did not place.
     fn usual_busy(&self) -> f64 {
         let reports = self.nodes.iter().filter_map(|machine| machine.report);
         let (sum, count) = reports.fold((0.0, 0u32), |(sum, count), (load, _)| {
@@ -678,10 +680,10 @@ impl Machine {
             - f64::from(self.taken) / 1000.0
     }
 
-    /// Estimates a new program's slowdown factor on this node when no CPU is free.
+    /// Estimates how much a new program would be slowed down on this fully busy node.
     ///
-    /// A node may run more programs than it has CPUs, to stay busy while some wait for home. Returns `None`
-    /// if the node already has enough of them. `waiting` is the new program's waiting time divided by its CPU
+    /// A node accepts a few more programs than it has CPUs, because some will be waiting for home. Returns
+    /// `None` if that allowance is used up. `waiting` is the new program's waiting time divided by its CPU
     /// time.
     fn overcommitted_slowdown(&self, idle_cpus: f64, waiting: f64) -> Option<f64> {
         let programs = f64::from(self.taken) / 1000.0;
@@ -704,8 +706,8 @@ impl Machine {
         (self.demand(now) / f64::from(self.cpus())).max(1.0)
     }
 
-    /// Returns the slowdown from CPU contention on a node, where guests get only the time that other work
-    /// leaves.
+    /// Returns the factor by which CPU contention slows down this node's guests. Guests are assumed to get
+    /// only the CPU time that the node's other programs leave unused.
     fn slowdown(&self, now: Duration) -> f64 {
         let Some((load, at)) = &self.report else {
             return 1.0;

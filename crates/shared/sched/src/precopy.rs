@@ -26,12 +26,12 @@ pub struct PrecopyRounds {
 }
 
 impl PrecopyRounds {
-    /// Records a finished pre-copy round and returns the condition for running another.
+    /// Records a finished pre-copy round, which paused the process for `pause` and copied `bytes`. `time` is
+    /// how long the copying took.
     ///
-    /// The round stopped the process for `pause`, then copied `bytes` in `time`. Another round is worthwhile
-    /// if the number of dirty bytes is in the returned range; `None` ends pre-copy. Below the range, copying
-    /// during the final pause is cheaper. Above it, the process dirties memory about as fast as the memory is
-    /// copied.
+    /// Returns the range of dirty byte counts for which another round is worthwhile, or `None` to end
+    /// pre-copy. With fewer dirty bytes, copying them during the final pause is cheaper. With more, the
+    /// process dirties memory about as fast as it can be copied.
     pub fn record(&mut self, bytes: u64, time: Duration, pause: Duration) -> Option<RangeInclusive<u64>> {
         if self.count == 0 {
             self.first_bytes = bytes;

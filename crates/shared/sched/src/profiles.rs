@@ -18,8 +18,8 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// keyed by program name, options and first operand, so marking one Python script does not mark all others.
 const SHARES: &str = "shares";
 
-/// Name of the counter of a program's completed runs at home. The profile table stores one such counter per
-/// program name.
+/// The label under which the profile table counts a program's completed runs at home. There is one such
+/// counter per program name.
 const HOME_RUNS: &str = "home runs";
 
 /// Magic prefix of the profiles file. The version number changes with the format.
@@ -328,7 +328,7 @@ impl Profiles {
     }
 
     /// Raises a program's expected CPU time while the program is still running. `cpu` is the time used so
-    /// far; the run is assumed to need as much again.
+    /// far, and the run is assumed to be half done.
     pub fn learn_at_least(&mut self, program: &Program, cpu: Duration) {
         // Assume that the program will run as long again.
         let least = 2.0 * cpu.as_secs_f32();

@@ -8,10 +8,9 @@ const ARGUMENTS_MAX: usize = 64;
 /// Length to which program names are truncated.
 const NAME_BYTES_MAX: usize = 32;
 
-/// Number of levels of detail at which a command is matched to past runs.
-///
-/// The most specific level compares the program's name, options and first operand; the least specific
-/// compares only the name. Each run's resource usage is recorded at every level.
+/// Number of keys by which a command is matched to past runs. The most specific key covers the program's
+/// name, options and first operand. The least specific covers only the name. Each run's resource usage is
+/// recorded under every key.
 pub(crate) const LEVELS: usize = 3;
 
 /// The planner's identity for a program invocation: its name and three keys, from most to least specific.
@@ -54,8 +53,8 @@ pub fn is_compiler_name(name: &str) -> bool {
     )
 }
 
-/// How closely a machine's CPU matches home's. The variants are ordered from worst to best, and a program's
-/// requirement is the worst match that it accepts.
+/// How closely a machine's CPU matches home's, ordered from worst to best. Also used for the minimum match
+/// that a program requires.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize,
 )]
@@ -114,15 +113,16 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// Returns the profile table's key for a fact about all programs with this name. An example of `fact` is
-    /// "missed instruction", which marks programs that need all of home's CPU features.
+    /// Returns the profile table key for a flag or counter about this program. All programs with the same
+    /// name share the key. `fact` names the flag or counter; for example, "missed instruction" marks programs
+    /// that need all of home's CPU features.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
-    /// Returns the profile table's key for a fact about this command, such as sharing memory. Commands get
-    /// the same key if they have the same program name, options and first operand. Digits in the operand are
-    /// ignored.
+    /// Returns the profile table key for a flag about this command line. `fact` names the flag; for example,
+    /// "shares" marks commands that share memory. Command lines get the same key if their program name,
+    /// options and first operand match, ignoring digits in the operand.
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
         Key(self.pattern).word(fact.as_bytes()).0
     }

@@ -125,8 +125,8 @@ impl<Job> RunQueues<Job> {
         self.any.take(fits)
     }
 
-    /// Dequeues a job for home: a home-only job if there is one, otherwise the first that may run on any
-    /// machine and satisfies `fits`.
+    /// Dequeues a job to run at home. Home-only jobs come first. If there are none, takes the first job that
+    /// satisfies `fits` from the run-anywhere queue.
     pub fn take_for_home(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.home.take(|_| true).or_else(|| self.any.take(fits))
     }
@@ -164,7 +164,7 @@ impl<Job> RunQueues<Job> {
         change(&self.any) || at_home
     }
 
-    /// Maps each job in a queue and its priority through `show`, in queue order.
+    /// Calls `show(job, priority)` for each job in a queue, in order, and returns the results.
     pub fn list<T>(&self, line: QueueKind, show: impl Fn(&Job, i32) -> T) -> Vec<T> {
         self.queue(line).with(|jobs| {
             jobs.iter()

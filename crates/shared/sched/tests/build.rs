@@ -128,8 +128,8 @@ impl Build {
         }
     }
 
-    /// Removes finished programs and starts an assembler for each finished compiler. Returns the number of
-    /// assemblers that finished, that is, of files built.
+    /// Removes the finished programs from the simulated build, and returns how many files they completed. A
+    /// finished compiler starts an assembler, and a finished assembler completes a file.
     fn end(&mut self) -> usize {
         let (ended, running) = std::mem::take(&mut self.running)
             .into_iter()
@@ -220,8 +220,9 @@ fn slow_machines_are_used_to_the_end_of_a_build() {
     assert!(ratio < 1.1, "{ratio}");
 }
 
-/// The planner still offloads work when external load takes most of home's CPU half of the time. It must not
-/// mistake programs starved at home for programs that need no CPU.
+/// The planner still sends work to nodes when external load starves home's programs. It must not mistake a
+/// starved program for one that needs no CPU. In this test, external load takes most of home's CPU for half
+/// of the time.
 #[test]
 fn throttled_home_offloads_work() {
     let ratio = mean(true);

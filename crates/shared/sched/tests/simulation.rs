@@ -125,8 +125,9 @@ impl Simulation {
         Self { machines, jobs, seed }
     }
 
-    /// Runs all jobs in arrival order, placed by the planner if `planned` is set and otherwise on the truly
-    /// fastest free machine. Returns the mean turnaround time and the makespan.
+    /// Simulates all jobs and returns their mean turnaround time and the makespan. Jobs start in arrival
+    /// order. If `planned` is set, the planner places them. Otherwise an omniscient scheduler picks the
+    /// fastest free machine.
     fn run(mut self, planned: bool) -> (f64, f64) {
         let mut random = Random::new(self.seed ^ 1);
         let home = Load {

@@ -18,8 +18,8 @@ const VFORK_CALLS: [i64; 5] = [
     libc::SYS_exit_group,
 ];
 
-/// How many times to read `/proc/PID/syscall` to detect a `vfork`. The file shows no system call while the
-/// thread is running.
+/// Maximum number of reads of `/proc/PID/syscall` when checking for a `vfork`. One read may not suffice,
+/// because the file shows no system call while the thread is running.
 const SAMPLES: u32 = 50;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(10);
 

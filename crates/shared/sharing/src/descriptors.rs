@@ -24,9 +24,9 @@ fn is_same(one: &OpenFile, other: &OpenFile) -> bool {
 impl Survey {
     /// Selects which descriptors of shared memory and mapped files migrate with process `pid`.
     ///
-    /// The target reopens these files, and reopening preserves neither locks nor a shared offset. A
-    /// descriptor therefore stays with the deputy if the file is locked, or if a process that is not
-    /// migrating shares the offset.
+    /// The target machine reopens these files, which loses locks and shared file offsets. So a locked file's
+    /// descriptor stays with the deputy. The same applies if the descriptor shares its offset with a process
+    /// that is not migrating.
     pub fn carried(&self, pid: u32) -> Vec<&OpenFile> {
         let is_carried = |file: &&OpenFile| {
             let is_bound = |user: &User| {
@@ -43,11 +43,11 @@ impl Survey {
         files.filter(is_carried).collect()
     }
 
-    /// Describes a migrating process's descriptors of shared memory and mapped files.
+    /// Describes descriptors of shared memory and mapped files, so that another machine can recreate them.
     ///
-    /// `files` are the descriptors that [migrate with](Self::carried) process `pid`; the target recreates
-    /// them from the result. `order` lists all processes that migrate together, in order of creation.
-    /// `locate` supplies the inode ID and path for each [`Inherited::File`] entry.
+    /// `files` are the descriptors that [migrate with](Self::carried) process `pid`. `order` lists all
+    /// processes that migrate together, in the order in which the target creates them. `locate` supplies the
+    /// inode ID and path for each [`Inherited::File`] entry.
     ///
     /// # Errors
     ///

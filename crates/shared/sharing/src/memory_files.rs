@@ -13,8 +13,8 @@ use afield_link::wire::{Descriptor, Inherited};
 use rustix::fs::{MemfdFlags, Mode, OFlags, SealFlags, SeekFrom};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 
-/// The memfds created at the target of a migration, keyed by the device and inode of the original shared
-/// memory.
+/// The memfds that replace shared memory on a migration's target machine. They are keyed by the original
+/// memory's device and inode number.
 #[derive(Debug, Default)]
 pub struct MemoryFiles(HashMap<ObjectId, OwnedFd>);
 
@@ -74,8 +74,8 @@ pub fn mapped_memory(image: &Image, index: usize) -> Option<Inherited> {
         .then(|| Inherited::Memory(Box::new(MemoryFile::new((file.device, file.inode), &file.path))))
 }
 
-/// Collects the descriptor number, size, mode and seals of the memfds in `descriptors`, for
-/// [`set_attributes`] to apply later.
+/// Collects the size, mode and seals of each memfd in `descriptors`, with its descriptor number.
+/// [`set_attributes`] applies them later in the restore.
 pub fn pending_attributes(descriptors: &[Descriptor]) -> Vec<(u32, Attributes)> {
     let pending = |descriptor: &Descriptor| match &descriptor.object {
         Inherited::Memory(file) => Some((descriptor.number, file.attributes?)),

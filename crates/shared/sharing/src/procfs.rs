@@ -111,9 +111,9 @@ pub struct OpenFile {
     pub(crate) offset: i64,
     /// Whether the local kernel holds a file lock that was taken through this descriptor.
     pub(crate) is_locked: bool,
-    /// Whether this descriptor matches a mapped file by device number as well as inode number. This can be
-    /// false even for the same file: on btrfs and overlayfs, `/proc/PID/maps` and `stat` report different
-    /// devices.
+    /// Whether the descriptor's device number matches that of the mapped file in `object`. Their inode
+    /// numbers always match. The devices can differ even for the same file, because `/proc/PID/maps` and
+    /// `stat` disagree on btrfs and overlayfs.
     pub(crate) is_on_device: bool,
 }
 
@@ -180,8 +180,8 @@ pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
     links(tid).filter_map(read).collect()
 }
 
-/// Returns whether a process has a writable shared mapping, or uses a memfd, shared anonymous memory or a
-/// file in `/dev/shm`. Does not check whether any other process uses them.
+/// Returns whether a process might share memory, without looking at any other process. True if it has a
+/// writable shared mapping, or uses a memfd, shared anonymous memory or a file in `/dev/shm`.
 pub fn may_share(tid: i32) -> bool {
     views(tid).iter().any(View::binds) || links(tid).any(|(_, object)| object.is_ipc())
 }

@@ -14,8 +14,8 @@ pub struct Process {
     /// The id under which the process appears in the local `/proc`. It may differ from the process's pid at
     /// home.
     pub tid: i32,
-    /// Whether this process may be added to a migration because it shares memory. False for afield's own
-    /// processes, which only hold descriptors on behalf of guests.
+    /// Whether this process may be migrated along with processes whose memory it shares. False for afield's
+    /// own processes, which only hold descriptors on behalf of guests.
     pub may_join: bool,
 }
 

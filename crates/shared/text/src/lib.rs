@@ -3,7 +3,8 @@
 pub mod file;
 pub mod size;
 
-/// Replaces with `?` every character that could control a terminal, break a line or reorder it.
+/// Makes text safe to display by replacing dangerous characters with `?`. These are control characters,
+/// Unicode line separators and bidirectional formatting characters.
 pub fn printable(text: &str) -> String {
     let is_layout = |letter| matches!(letter, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.replace(|letter: char| letter.is_control() || is_layout(letter), "?")

@@ -13,8 +13,8 @@ use super::order::{Event, INITIAL};
 enum Meaning {
     Send(u64),
     Receive(u64),
-    /// The worker sets the named piece of file state, such as a size or mode, to this value. The write counts
-    /// only if the worker reports no error.
+    /// The worker sets a file property, such as a size or mode. The fields are the property's name and its
+    /// new value. The consistency check counts the write only if the worker reports no error.
     Write(String, u64),
     /// The worker reads the named piece of file state. The value read is the second word of the worker's
     /// reply.

@@ -26,7 +26,8 @@ use workers::{Channel, Fleet, Site};
 /// Number of random file operations per seed. Concurrent tests use twice as many.
 const STEPS: usize = 60;
 
-/// Number of working directory names that successive test runs use in rotation, so that paths are reused.
+/// Number of distinct working directory names for test runs. Successive runs cycle through them, so that
+/// paths are reused.
 const DIRECTORIES: u64 = 3;
 
 /// The test's worker processes, each as (machine, command channel). Together they cover home, both nodes, and
@@ -153,8 +154,9 @@ fn take_turns(arena: &Arena, runs: Runs) {
     native.end();
 }
 
-/// Returns whether a mismatch is a known difference in `rename`. Natively, an unsearchable directory gives
-/// `EACCES` first; FUSE looks up the old name first and can give `ENOENT` (docs/compatibility.md).
+/// Returns whether a wrong result is the documented `rename` difference in docs/compatibility.md. Natively, a
+/// `rename` involving an unsearchable directory fails with `EACCES`. FUSE looks up the old name first, so a
+/// guest can get `ENOENT` instead.
 fn order_of_errors(line: &str, found: &str, expected: &str) -> bool {
     let operation = line.trim_start_matches('@');
     operation.starts_with("rename ") && (found, expected) == ("ENOENT", "EACCES")

@@ -15,9 +15,11 @@ pub enum Event {
     Send(u64),
     /// The process received the message with this number from another test process.
     Receive(u64),
-    /// This value was successfully written to the named register (a tracked piece of file state).
+    /// The process successfully set a file property, such as a size or mode. The fields are the property's
+    /// name and its new value.
     Write(String, u64),
-    /// This value was read from the named register (a tracked piece of file state).
+    /// The process read a file property, such as a size or mode. The fields are the property's name and the
+    /// value read.
     Read(String, u64),
     /// The process read several named pieces of file state and got these values. The reads belong to one file
     /// operation but need not be simultaneous.

@@ -139,8 +139,8 @@ fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer
     (reader, writer, welcome)
 }
 
-/// Opens a session with the node, sends `payload` as a prefetch frame, and returns whether the session still
-/// answers afterwards.
+/// Returns whether a node's session survives receiving `payload` as a prefetch frame. Opens a new session,
+/// sends the frame, and checks that the node still answers an RPC.
 fn survives_prefetch(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
     let (mut reader, writer, welcome) = session(scene, identity, &hello(11, epoch));
     assert_eq!(welcome.refusal, None);

@@ -4,8 +4,8 @@ use afield_e2e::Outcome;
 
 use super::{arena_with, script};
 
-/// Runs the script `outside`, then the script `inside` as root in new user and mount namespaces, with
-/// `root/opt` bind-mounted on `/opt`.
+/// Runs two shell scripts, giving the second a private `/opt`. `outside` runs first. `inside` then runs as
+/// root in new user and mount namespaces, where the test's directory `root/opt` is bind-mounted on `/opt`.
 fn with_own_opt(outside: &str, inside: &str) -> Outcome {
     let mut arena = arena_with("[node.box]\ncommand = [\"sh\"]\n");
     std::fs::write(

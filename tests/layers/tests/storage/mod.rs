@@ -33,8 +33,8 @@ fn differential(script: &str) -> Case {
     Case::home_bash(&format!("{PRELUDE}{script}")).seconds(180)
 }
 
-/// Runs a script that has no native counterpart, and checks its standard output and error, in which the
-/// working directory appears as `.`.
+/// Runs a script and compares its standard output and error with `expected`. The working directory's path is
+/// replaced with `.` before comparing. Used for behaviour that has no native counterpart to compare with.
 fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
     let thread = std::thread::current();
     let name = thread.name().unwrap_or_default();

@@ -31,7 +31,8 @@ use zerocopy::IntoBytes;
 
 use link::{Reply, TestNode, answer_start};
 
-/// The contents of the hidden files, and the name of one of them.
+/// A string that a restricted node must never receive. The test uses it as the contents of the hidden files,
+/// and as a hidden file's name.
 const SECRET: &str = "not-for-the-node";
 
 /// Home's RPCs for `afield mail`, which a node configured with `restrict = true` may not call.
@@ -139,8 +140,8 @@ impl Scene {
         self.node.operate(HandleOp::Open, inode, flags as u64, -1, &[])
     }
 
-    /// Makes the mock node ask home to create a `SOCK_STREAM` socket and then `bind` or `connect` it to
-    /// `address`. `call` is the system call number.
+    /// Makes the mock node request a `bind` or `connect` to `address` at home. `call` is the system call
+    /// number. The call is made on a new `SOCK_STREAM` socket.
     fn attach(&mut self, call: u32, address: &[u8]) -> Reply<u64> {
         let socket = self
             .node
@@ -299,8 +300,8 @@ fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     }
 }
 
-/// Home fulfils the test's forbidden requests if the node is not restricted. This is the control case: it
-/// shows that the requests are not denied merely for being malformed.
+/// Home fulfils for an unrestricted node the requests that it denies to a restricted one. This is the control
+/// case: it shows that the requests are not denied merely for being malformed.
 #[test]
 fn an_unrestricted_home_fulfils_the_requests() {
     let mut scene = Scene::new(false);
@@ -528,10 +529,10 @@ fn syncing_is_allowed_and_changes_nothing() {
     scene.finish(0);
 }
 
-/// After a failed start on the node, the deputy's retry must not run at home.
+/// When a deputy retries a failed start, the program must still run on the node.
 ///
 /// The retry comes from a guest's pid, so home could mistake it for a nested `afield run`. A nested run
-/// executes its program directly instead of sending it to a node.
+/// executes its program directly, which here would run the program at home.
 #[test]
 fn a_deputy_that_starts_again_does_not_execute_the_program() {
     let mut scene = Scene::before_start(true, &["./script"]);

@@ -31,9 +31,9 @@ rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; ech
 
 /// Checks that a build produces the same files as natively despite node failures.
 ///
-/// The command `build` is repeated until the failures have hit enough programs. Each repetition picks a
-/// random element of `sent`, which names the programs to run on nodes. `files` lists the outputs to compare,
-/// relative to the project.
+/// The command `build` is repeated until the injected failures have interrupted enough programs. Each element
+/// of `sent` is a list of programs to run on nodes, and each repetition picks one list at random. `files`
+/// names the outputs to compare, relative to the project.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
     // The Rust toolchain is in the home directory of the user who runs the tests.
     let user = !build.contains("cargo") && rustix::process::geteuid().is_root();

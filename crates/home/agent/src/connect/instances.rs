@@ -1,4 +1,5 @@
-//! Pools of nodes launched by one configured command: assigns jobs to instances and shuts down idle ones.
+//! Manages the nodes that home launches with a configured command, such as `srun`. One command can provide
+//! several nodes. This module assigns jobs to those nodes and shuts down idle nodes.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -23,14 +24,14 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
-    /// The nodes on which jobs with devices are starting, one entry per job. Such a job needs its own
-    /// allocation from a launcher such as `srun`. The launcher may block until home closes another connection
-    /// to that node.
+    /// The node of each starting job that needs devices, such as GPUs. Such a job needs its own allocation
+    /// from a launcher such as `srun`. The launcher may block until home closes its other connections to that
+    /// node.
     allocating: Mutex<Vec<Shell>>,
 }
 
-/// A guard that keeps a node from being shut down as idle while a job is starting there or may need the node
-/// at any time.
+/// A guard that prevents a node's idle shutdown. A job holds one while it starts on the node, or while it may
+/// need the node at any time.
 #[derive(Debug)]
 pub struct Reservation<'a> {
     instances: &'a Instances,
@@ -59,9 +60,9 @@ impl Drop for Reservation<'_> {
 }
 
 impl Instances {
-    /// Reserves a node for a job that targets a launch command, such as `srun`. If the command provides
-    /// several nodes, picks the one with the fewest processes. The reservation keeps the node from being
-    /// released as idle.
+    /// Reserves a starting job's node, to prevent an idle shutdown. This applies only to nodes that home
+    /// launches with a command such as `srun`. If the command provides several nodes, picks the least loaded
+    /// one and updates `request`.
     pub fn choose(&self, request: &mut RunRequest, slots: &Slots) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = &mut request.place else {
             return None;
@@ -88,8 +89,8 @@ impl Instances {
         Some(reservation)
     }
 
-    /// Closes idle node connections that may block a starting job's batch allocation. A job that needs
-    /// devices gets its own allocation, and may have to wait until others on the same node are freed.
+    /// Closes idle connections to nodes where a job that needs devices is starting. Such a job needs its own
+    /// allocation from the batch system. The allocations held by idle connections could keep it waiting.
     fn release_allocations(&self, slots: &Slots) {
         let allocating = lock(&self.allocating).clone();
         let unused: Vec<_> = lock(slots)
@@ -108,8 +109,8 @@ impl Instances {
         }
     }
 
-    /// Keeps a node that was started by a configured command from being shut down as idle, until the result
-    /// is dropped.
+    /// Prevents a node's idle shutdown until the returned guard is dropped. Returns `None` unless home
+    /// launches the node with a configured command, such as `srun`.
     pub fn hold(&self, place: &Place) -> Option<Reservation<'_>> {
         let Place::Shell(shell) = place else {
             return None;
@@ -122,8 +123,9 @@ impl Instances {
         })
     }
 
-    /// Ends the sessions with nodes that were started by a launch command and have reached their idle
-    /// timeout. Returns the time until the next check, or `None` if no launched nodes remain.
+    /// Disconnects from nodes that have reached their idle timeout. This applies only to nodes that home
+    /// launched with a command such as `srun`. Returns the time until the next check, or `None` if no such
+    /// nodes remain.
     pub fn end_idle(&self, slots: &Slots) -> Option<Duration> {
         self.release_allocations(slots);
         let (starting, mut idle) = (lock(&self.reservations), lock(&self.idle));

@@ -42,14 +42,14 @@ impl ProgramTracker {
         self.opened.get_or_insert_with(|| Program::clone(program));
     }
 
-    /// Records that the guest has completed an `execve`. Home does not learn the new program if the node had
-    /// all of that program's files cached.
+    /// Updates the guest's current program after a completed `execve`. Home infers the program from the
+    /// node's file requests. If the node had all the files cached, the program is recorded as unknown.
     pub fn executed(&mut self) {
         (self.now, self.count) = (self.opened.take(), 0);
     }
 
-    /// Returns the program on whose behalf the guest now requests files: the one that an `execve` is loading,
-    /// or else the running one.
+    /// Returns the program to which home attributes the guest's file requests. This is the new program during
+    /// an `execve`, and the running program otherwise.
     fn current(&self) -> Option<&Program> {
         self.opened.as_ref().or(self.now.as_ref())
     }
@@ -99,8 +99,8 @@ pub(crate) fn for_spawn(session: &Session, spawn: &Spawn) -> Result<ProgramTrack
     Ok(executed)
 }
 
-/// Prefetches the ACLs of a file's siblings when its ACL is requested, since a directory listing requests
-/// them all.
+/// Prefetches the ACLs of the other files in a file's directory. Called when the node forwards a `getxattr`
+/// for that file, since a directory listing requests every entry's ACL.
 pub(crate) fn sibling_acls(session: &Session, node: u64) -> Result<(), SessionError> {
     let send = |answers: PrefetchBatch| send_batch(session, &answers);
     Ok(session.files.prefetch_acls(node, send)?)

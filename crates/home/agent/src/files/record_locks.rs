@@ -21,7 +21,7 @@ use zerocopy::FromBytes;
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 
-/// The state of a file request that is waiting for a lock operation.
+/// The state of a node's pending request to acquire, test or release a file lock.
 #[derive(Debug)]
 pub enum PendingLock {
     /// Home's file server is still processing the lock request. The flag is set if the request was cancelled
@@ -259,9 +259,9 @@ fn begin_record_lock(
     session.send_message(deputy, id, &message, is_new.then_some(descriptor))
 }
 
-/// Changes the state of file lock request `id` from `Beginning` to `waiting`. The new state names the deputy
-/// or thread that executes the request. If the request was cancelled meanwhile, removes it instead and
-/// returns `true`.
+/// Records which deputy or thread executes the file lock request `id`. The argument `waiting` replaces the
+/// request's initial state, `Beginning`. If the request was cancelled meanwhile, removes the request instead
+/// and returns `true`.
 fn replace_beginning(session: &Session, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
     let mut waiting = Outstanding::File(waiting);
     // Replace the entry in place, so that a concurrent cancellation always finds it.

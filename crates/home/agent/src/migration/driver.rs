@@ -40,8 +40,8 @@ pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
-    /// Finds the processes that share memory with the processes in `seeds`. Returns their pids, including
-    /// those of the seeds that run on the source machine. The returned flag is `true` if any of them uses a
+    /// Returns the pids of the processes that share memory with any process in `seeds`. A pid from `seeds` is
+    /// itself included if it runs on the source machine. The flag is `true` if any returned process uses a
     /// named POSIX semaphore or shared memory object.
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
@@ -56,7 +56,8 @@ pub(super) trait Source {
     ) -> Result<Option<Duration>, String> {
         Ok(None)
     }
-    /// Stops a process. Returns `true` if it may have begun to share memory since `sharers` was last called.
+    /// Stops process `pid` for migration. Returns `true` if the caller must repeat `sharers`, because the
+    /// process may have begun to share memory since the last search.
     fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
     /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
     /// pids in the order in which the target creates them.
@@ -69,7 +70,8 @@ pub(super) trait Source {
     /// Relinquishes a stopped process to the target machine. After an error it can still be resumed at the
     /// source.
     fn release(&mut self, pid: u32) -> Result<(), String>;
-    /// Ends dirty-page tracking, and resumes the stopped processes that were not released to the target.
+    /// Resumes the stopped processes on the source machine, and ends dirty-page tracking. Skips processes
+    /// that `release` has already handed to the target machine.
     fn resume(&mut self);
 }
 
@@ -104,8 +106,7 @@ pub(super) trait Target {
     }
     /// Resumes the migrated processes on the target machine.
     fn run(&mut self, pids: &[u32]);
-    /// Completes the report of a process's migration with details about the target machine, and logs the
-    /// migration.
+    /// Logs a completed migration, and adds details about the target machine to the migration report.
     fn record(&mut self, _pid: u32, _: &mut Moved) {}
     /// Called when the migration has failed and will not be retried, before the processes resume at the
     /// source.

@@ -39,8 +39,8 @@ const CAP_IPC_LOCK: u64 = 1 << 14;
 /// Capability mask for `CAP_SYS_ADMIN`.
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
-/// For a system call that only works at home, returns the errno that the guest gets if it stays on its node.
-/// Returns `None` for any other call.
+/// Returns the fallback errno for a system call that only works at home. The guest gets this error if it does
+/// not migrate home. Returns `None` for any other call.
 pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
     let arguments = header.arguments.map(|argument| argument.get());
     match syscalls::row(header.number.get())?.class(&arguments) {
@@ -57,8 +57,8 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
 /// The process at the other end of a guest's `ptrace` call: the guest's tracer or its tracee.
 #[derive(Debug, Clone, Copy)]
 enum PtracePeer {
-    /// The pid of the process that will trace the caller of `PTRACE_TRACEME`, and the id of the tracing
-    /// thread (`None` for the main thread).
+    /// The future tracer of a guest that called `PTRACE_TRACEME`. Holds the tracer's pid and thread id
+    /// (`None` for the main thread).
     Tracer(u32, Option<u32>),
     /// The pid of the process that the guest wants to trace with `ptrace`.
     Traced(u32),

@@ -35,9 +35,9 @@ impl ActiveMigrations {
         Ok(self.mark(&mut pids, pid))
     }
 
-    /// Marks process `pid` as migrating along with a process that shares its memory. Fails if `pid` is
-    /// already part of another migration. With `waits`, first waits for that migration to end. The wait has a
-    /// timeout, because the two migrations could deadlock.
+    /// Marks `pid` as migrating, because it shares memory with a migrating process. Fails if another
+    /// migration has already marked `pid`. With `waits`, first waits for the other migration to end. The wait
+    /// has a timeout, because the two migrations could deadlock.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self

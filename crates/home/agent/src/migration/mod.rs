@@ -73,9 +73,11 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest's job spends most of its time on round trips to home. The first field holds the
-    /// measurements. The second is a helper process, which sends CPU-bound programs back to the node when the
-    /// job later executes them. It is `None` if the job already has such a helper.
+    /// The guest's job spends most of its time on round trips to home.
+    ///
+    /// The first field gives the number of round trips and the period measured. The second is a helper
+    /// process that will send the job's later CPU-bound programs back to the node. That field is `None` if
+    /// the job already has such a helper.
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 

@@ -34,9 +34,9 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Completes the description of a migrating process, `guest`, with state from home's kernel: user and
-    /// group ids, working directory, clocks and CPU affinity. Returns a descriptor of the working directory
-    /// if that directory is no longer reachable by its path.
+    /// Adds state from home's kernel to `guest`, the description of a migrating process. That state is the
+    /// user and group ids, working directory, clocks and CPU affinity. Returns a descriptor of the working
+    /// directory if its path no longer leads to it.
     fn fill_in(&self, guest: &mut MovedGuest) -> Result<Option<OwnedFd>, String> {
         let pid = guest.spawn.pid;
         self.session

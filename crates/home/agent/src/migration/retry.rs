@@ -11,7 +11,7 @@ use super::Watcher;
 /// Retry time limit for a migration that the user requested.
 const TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Time limit for retrying each process's migration when several processes are migrated.
+/// Per-process retry time limit when migrating several processes.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
 /// Time limit for retrying a migration whose obstacle may be permanent.
@@ -74,7 +74,8 @@ impl RetryPolicy {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
-    /// Returns whether the migration has had few enough attempts to retry after an obstacle that may be permanent.
+    /// Returns whether the migration is still in its first few attempts. Only in this phase does home retry
+    /// after a failure that may be permanent. The phase lasts at most `TIME_BRIEF`.
     pub(super) fn has_just_begun(&self) -> bool {
         !self.is_over() && self.pause < PAUSE_MAX && Instant::now() + self.time < self.until + TIME_BRIEF
     }

@@ -91,8 +91,9 @@ pub(super) fn check_awake(deputy: &DeputyEntry) -> Result<(), Refusal> {
     }
 }
 
-/// Lets a new, stopped deputy run until it has set its `comm` to `name`. This is the last step in migrating a
-/// process from home while job control has it stopped. The guest stays paused throughout.
+/// Lets a new deputy finish starting up despite a job-control stop. When a stopped process migrates to a
+/// node, the deputy left at home is stopped too. The deputy runs under ptrace until it has set its `comm` to
+/// `name`. The guest stays paused throughout.
 pub(super) fn start_deputy(session: &Session, deputy: &Arc<DeputyEntry>, name: &[u8]) {
     await_settled(deputy.pid);
     if let Ok(_awake) = Awake::new(session, deputy) {

@@ -32,8 +32,8 @@ const PARALLEL_MAX: usize = 8;
 /// home's CPUs free for migrating the node's other guests.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The id under which home pauses and resumes a node's guests during an evacuation. Frozen jobs are paused by
-/// the same RPC, with ids starting at 1.
+/// The id for the RPCs that pause and resume guests while their node is evacuated. `afield freeze` uses the
+/// same RPCs, with ids starting at 1.
 const PAUSE_ID: u64 = 0;
 
 /// Maximum number of passes over a node's guests when evacuating the node. The first pass skips any guest

@@ -16,8 +16,8 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// Threshold for treating a failed load query to a node as a timeout. A query that fails this late has
-/// probably timed out, for example while connecting. Home retries it if the client's deadline allows.
+/// Minimum duration of a failed load query for home to retry it. Such a slow failure is probably a timeout,
+/// for example while connecting to the node. Retries end at the client's deadline.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {

@@ -49,8 +49,8 @@ pub(crate) struct ReturnSupervisor {
 
 impl Agent {
     /// Returns whether a job must start as the child of a supervisor process. A job on a high-latency node
-    /// may migrate home, where a supervisor then uses ptrace to place the job's programs. The supervisor must
-    /// be the parent if home's kernel restricts ptrace to descendants.
+    /// may later migrate home. The supervisor then needs ptrace to send the job's new programs to the node,
+    /// and home's kernel may allow tracing only of descendants.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay
@@ -144,9 +144,9 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Puts a process under the job's supervisor while the process is restored at home. A seccomp filter lets
-    /// the supervisor intercept `execve` and start new programs on the node. If the filter cannot be
-    /// installed, those programs run at home.
+    /// Lets this supervisor intercept the `execve` calls of a process that is migrating home. The supervisor
+    /// can then start the process's new programs on the node. Interception needs a seccomp filter; if
+    /// installing the filter fails, the programs run at home.
     pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {

@@ -50,8 +50,8 @@ const RATE_MIN: f64 = 12.5e6;
 /// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Length of a pause in a job's migration home, in round-trip times. One guest migrates before the pause and
-/// the rest after it. Short-lived children usually exit meanwhile.
+/// Delay between migrating one of a job's guests home and migrating all the rest. The unit is the round-trip
+/// time to the node. Short-lived children usually exit during the delay, and then need no migration.
 const SHORT_TRIPS: u32 = 16;
 
 /// How long home monitors a job before trusting the measured latency to its node. The latency estimate is the
@@ -63,13 +63,14 @@ const SURE_AFTER: Duration = Duration::from_secs(1);
 /// example to compress their output.
 const FORKS_MIN: u32 = 2;
 
-/// A job that is watched in case it would finish sooner at home, with the node that its user chose for it.
+/// A job that home monitors to decide whether it would finish sooner at home. `place` and `name` identify the
+/// node to which the job was sent.
 pub(crate) struct MonitoredJob {
     pub(crate) job: Arc<Job>,
     pub(crate) place: Place,
     pub(crate) name: String,
-    /// A key that identifies later runs of the same command. If this run is slow on the node, those runs
-    /// start at home. `None` disables that.
+    /// The key under which home remembers that this command was slow on the node. Later runs with the same
+    /// key then start at home. With `None`, nothing is remembered.
     pub(crate) program: Option<Program>,
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
@@ -255,7 +256,8 @@ impl<'a> JobMonitor<'a> {
         first.is_some_and(|first| Arc::ptr_eq(&first.job_record, &self.sent.job))
     }
 
-    /// Makes this command start at home next time, if round trips slowed this run down.
+    /// Checks whether round trips to home slowed the job down. If so, makes the next run of the same command
+    /// start at home instead of on the node.
     fn note_loss(&self, done: &JobCounters, time: Duration) {
         let lost = done.lost(time, self.round_trip_max);
         let (Some(program), Some(lost)) = (&self.sent.program, lost) else {

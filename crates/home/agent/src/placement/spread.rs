@@ -112,8 +112,9 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
-    /// Reports the resource usage of a guest and its children to the supervisor of its `--spread` job, when the
-    /// guest exits or moves home. The supervisor adds it to the child usage that the guest's ancestors see.
+    /// Reports a guest's resource usage, including its children's, to the `--spread` job's supervisor
+    /// process. Called when the guest exits or migrates home. The supervisor adds this usage to the child
+    /// totals that the guest's ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         // Processes above the supervisor are outside the job, and their usage is not corrected.
@@ -132,7 +133,7 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
-    /// Notifies the process that schedules this `--spread` job that program `pid` has migrated home.
+    /// Notifies a `--spread` job's supervisor process that program `pid` has migrated home.
     pub fn report_returned(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::Returned(pid));
     }
@@ -142,8 +143,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Node { index, state });
     }
 
-    /// Sends this `--spread` job's scheduler process the CPU time of each running program. Covers only the
-    /// programs on the node of `session`.
+    /// Reports the CPU time of a `--spread` job's running programs to the job's supervisor process. Covers
+    /// only the programs on the node of `session`.
     pub(super) fn report_progress(&self, session: &Session) {
         events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
@@ -202,9 +203,9 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Kills the slow program `pid` after a speculative second run has finished first. `requester` must be
-    /// the pid of the scheduler of the program's `--spread` job. Does nothing if the program's side effects
-    /// cannot be undone, or if the user has frozen the program.
+    /// Kills the slow program `pid` because a second copy has finished first. A `--spread` job's supervisor
+    /// process starts such copies speculatively. Does nothing unless `requester` is that supervisor's pid.
+    /// Also does nothing if the program is frozen, or if its side effects cannot be undone.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;

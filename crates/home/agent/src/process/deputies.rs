@@ -90,14 +90,16 @@ pub struct EntryStatus {
     pub fork_count: u32,
     /// Whether the guest has got past the `execve` that starts its program on the node.
     pub started: bool,
-    /// The guest has dumped core, and the deputy is doing the same.
+    /// Whether the guest has dumped core. The deputy then dumps core too, so that the parent sees the correct
+    /// wait status. The agent deletes the deputy's dump afterwards.
     pub dumps: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
     /// Whether the node has yet to report the `execve` that starts the job. The event log omits that
     /// `execve`, since it already has a start event for the job.
     pub awaits_first_exec: bool,
-    /// Why the deputy is leaving its session, if the guest has exited or migrated home.
+    /// Why the guest is gone from its node: it exited, migrated home or never started. The event log uses
+    /// this when the deputy is unregistered.
     pub departure: Option<crate::stats::events::Departure>,
     /// Whether the deputy was created for a `fork` that was then cancelled. Such a deputy is omitted from
     /// process listings.
@@ -118,8 +120,9 @@ pub struct EntryStatus {
     pub nice: i8,
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// During a migration, the files on which the deputy holds record locks, identified by the source node's
-    /// FUSE inode number and the access mode.
+    /// The files that the deputy had open for record locks before the current migration. Each entry holds the
+    /// FUSE inode number on the source node and the access mode. The entries are moved out of `lock_files` so
+    /// that a `close` on the target node cannot release the locks before the migration commits.
     pub source_lock_files: HashSet<(u64, u32)>,
     /// References that pin the guest's working directory in home's file server, keeping it reachable. When
     /// the guest starts, the directory's ancestors are pinned too.
@@ -135,10 +138,11 @@ pub struct EntryStatus {
     /// a signal to the whole process group as soon as one deputy reports it. This deputy's own report is then
     /// ignored.
     pub early_signals: HashSet<i32>,
-    /// Whether home's daemon has already sent this deputy the memory region that home shares with the node.
+    /// Whether the deputy has received the memory region shared with its guest's node. Only a node that runs
+    /// on the home machine has such a region.
     pub has_area: bool,
-    /// Handles of the passed files that this deputy already has. When one guest passes a descriptor to
-    /// another, home's daemon sends the receiver's deputy a duplicate, unless the file is listed here.
+    /// The handles of this deputy's copies of descriptors passed between guests. When the guest uses a
+    /// received descriptor that is not listed here, the agent sends the deputy a duplicate.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -148,13 +152,13 @@ pub struct EntryStatus {
     pub reported_calls: HashSet<u32>,
     /// The node's messages that the job's user has already seen, kept so that each is shown only once.
     pub shown_notices: HashSet<String>,
-    /// Whether the guest stays on its node instead of migrating home automatically, even for a system call
-    /// that only works at home.
+    /// Whether automatic migration home is disabled for this guest. If so, the guest stays on its node even
+    /// when it makes a system call that only works at home.
     pub stays: bool,
     /// The guest is migrating home to dump core.
     pub crashes: bool,
-    /// Set while home handles a node's report that this guest needs other CPU features. Holds the id of that
-    /// node's connection, so that repeated reports from the node are ignored.
+    /// The id of the node connection that reported this guest as needing other CPU features. Set only while
+    /// home handles the report, so that repeated reports from that node are ignored.
     pub needs_cpu: Option<u64>,
     /// The deputy's messages to its guest, buffered during a migration.
     pub buffered_messages: Option<BufferedMessages>,
@@ -290,9 +294,9 @@ impl DeputyEntry {
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Registers a wait for the deputy to acknowledge the command with sequence number `order`. Deputies
-    /// acknowledge one-way commands only on request. Returns `true` if the caller must send that request, and
-    /// `false` if it was already sent.
+    /// Records that the agent needs the deputy to acknowledge command number `order`. Commands have no reply,
+    /// so the agent must ask for an acknowledgement separately. Returns `true` if the caller must ask now,
+    /// and `false` if the deputy has already been asked.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);
@@ -302,8 +306,9 @@ impl DeputyEntry {
         is_new
     }
 
-    /// Handles the deputy's answer to the oldest pending request for an acknowledgement. Returns the
-    /// acknowledged command's sequence number. The deputy has executed that command and all earlier ones.
+    /// Records the deputy's acknowledgement of a command, and returns the command's sequence number. The
+    /// deputy has now executed that command and all earlier ones. Acknowledgements arrive in the order in
+    /// which the agent requested them.
     pub fn confirm(&self) -> Option<u64> {
         let order = lock(&self.pending_confirmations).pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);
@@ -381,8 +386,8 @@ impl DeputyEntry {
         has_pending || has(&self.watching) || has(&self.announced)
     }
 
-    /// Returns whether the deputy's main thread is sleeping in a poll; `false` if the kernel does not report
-    /// it.
+    /// Returns whether the deputy's main thread is sleeping in a poll. Returns `false` if `/proc/PID/wchan`
+    /// does not show where the thread sleeps.
     fn is_polling(&self) -> bool {
         let mut bytes = [0u8; 64];
         let read = |file: &File| file.read_at(&mut bytes, 0).ok();

@@ -26,12 +26,12 @@ const HELD_UP: &str = "its node's requests timed out waiting for it";
 /// but gives up on a stopped one.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Tracks deputies that lag behind their guests: the guest has exited or started, but the deputy has not yet.
-/// Home delays the node's next request until these deputies catch up.
+/// Tracks deputies that lag behind their guests. A guest can start or exit on its node before its deputy does
+/// so at home. Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Whether a deputy may still have to follow its guest's exit or start. This is a fast-path flag: while
-    /// it is `false`, home serves the node's requests without looking for such deputies.
+    /// Whether any deputy may be lagging behind a guest that has started or exited. While this is `false`,
+    /// home serves the node's requests without locking `pending`.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -43,8 +43,8 @@ struct PendingChanges {
     ending: HashMap<u32, OwnedFd>,
     /// The children that deputies have been asked to reap: maps each child's pid to its parent's.
     awaited: HashMap<u32, u32>,
-    /// Maps each pre-forked deputy that is being put into service to its parent's pid. The entry is removed
-    /// once the deputy has received the state that a child inherits on `fork`.
+    /// The pre-forked deputies that are being set up for new guests. Maps each deputy's pid to its parent's.
+    /// An entry is removed once the deputy has received the state that a child inherits on `fork`.
     settling: HashMap<u32, u32>,
 }
 
@@ -98,7 +98,8 @@ impl Exiting {
         }
     }
 
-    /// Cancels all waits for deputy `pid` to reap or set up its children. Called when that deputy is gone.
+    /// Stops waiting for the exited deputy `pid` to reap or set up its children. Home delays the node's
+    /// requests while such work is pending.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);

@@ -20,9 +20,9 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Maximum number of parent processes that home watches, and likewise of resource limits. A change to one
-/// invalidates the node's cached `getppid` or `prlimit` results. Each check takes a fraction of a
-/// microsecond.
+/// Maximum number of parent processes that home watches for exit. The same maximum applies to watched
+/// resource limits. Home watches both in order to invalidate the node's cached `getppid` and `prlimit`
+/// results. Each check takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
 /// The `/proc` files for the host name and domain name. They report `POLLPRI` after the name is set in any
@@ -38,8 +38,9 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// Whether a guest has queried a value that home cannot watch for changes. The value is a parent pid, a
-    /// resource limit or the host name. The node must not cache it.
+    /// Whether home has failed to watch a value that the node would cache. Such values are parent pids,
+    /// resource limits and the host name. Home could miss a change, so it invalidates the node's cache with
+    /// the next frame.
     unwatchable: bool,
     /// The open `/proc` files for the host name and domain name. Each is paired with its last contents, to
     /// detect changes. Used only for guests in the same UTS namespace as home's daemon.
@@ -68,8 +69,8 @@ impl Facts {
         self.any.store(true, Ordering::Release);
     }
 
-    /// Extends the watch on `parent`'s resource limits to its new child. Home watches limits in order to
-    /// invalidate the node's cached `prlimit` results. Called before the node is notified of the fork.
+    /// Starts watching a new child's resource limits, if those of `parent` are watched. The node caches
+    /// `prlimit` results, so home must detect changes. Called before the node is notified of the fork.
     pub fn forked(&self, parent: u32, child: u32) {
         if !self.any.load(Ordering::Acquire) {
             return;

@@ -10,8 +10,8 @@ use afield_link::message::{self, PassedDescriptor};
 use afield_link::migration::Refusal;
 use afield_link::wire::WireError;
 
-/// Tracks whether sockets at home may hold placeholders: empty memfds that stand in for node-local
-/// descriptors passed between guests.
+/// Tracks whether sockets at home may hold placeholder descriptors. Some descriptors exist only on the node.
+/// When a guest passes one through a socket at home, an empty memfd travels in its place.
 #[derive(Debug, Default)]
 pub(crate) struct Placeholders {
     were_sent: AtomicBool,

@@ -42,8 +42,8 @@ const WINDOW: u32 = 2;
 /// Maximum number of pre-forked deputies per guest.
 const WINDOW_MAX: u32 = 8;
 
-/// Maximum depth of the tree of pre-forked deputies below a guest's own deputy. Each pre-forked deputy has at
-/// most one child.
+/// Maximum depth at which a pre-forked deputy still pre-forks a child of its own. A running guest's deputy
+/// has depth 0. Each pre-forked deputy has at most one child.
 const DEPTH_MAX: usize = 2;
 
 /// Maximum number of pre-forked deputies per session.
@@ -82,20 +82,20 @@ pub struct Owner {
     /// Number of deputies to keep forked in advance for this guest's future children; 0 before the guest's
     /// first fork.
     window: u32,
-    /// The time at which the guest last forked with no deputy ready for the child, and so needed a round trip
-    /// to home.
+    /// The time of the guest's last `fork` for which no pre-forked deputy was available. Such a fork costs a
+    /// round trip to home.
     asked_last: Option<Instant>,
-    /// Whether each of this process's pre-forked deputies pre-forks one of its own, for a grandchild. If
-    /// `false`, only the first does. Set once a child or sibling of this process has forked with no deputy
-    /// ready.
+    /// Whether to fork deputies in advance for grandchildren under every future child. If `false`, this is
+    /// done only under the process's next child. Set when a child of this process forks with no deputy ready.
+    /// Later children inherit the flag.
     deep: bool,
     /// Whether home must not fork deputies in advance for this process's future children.
     never: bool,
 }
 
 impl Owner {
-    /// Inherits the parent process's settings for pre-forking deputies. They say whether pre-forking is
-    /// disabled, and whether it covers the children of every child.
+    /// Copies the parent process's policy for forking deputies in advance. The `never` and `deep` flags are
+    /// set here if the parent has them set.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;

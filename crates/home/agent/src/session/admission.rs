@@ -1,5 +1,5 @@
-//! Checks a node's requests against the job's and the node's access rules, and resolves their paths, before
-//! deputies execute them.
+//! Checks a node's requests before deputies execute them. The access rules of both the job and the node
+//! apply. This module also resolves the paths in each request.
 
 use std::borrow::Cow;
 use std::os::fd::OwnedFd;
@@ -111,8 +111,9 @@ pub(super) fn admit<'a>(
     Ok(None)
 }
 
-/// Answers `getcwd` with the path that the guest sees, if the directory is stored elsewhere at home, as with
-/// `--scratch`. Returns `false` if the request is left to the deputy.
+/// Answers a guest's `getcwd` if its deputy would return the wrong path. With `--scratch`, for example, a
+/// directory can be stored under a different path than the guest sees. Returns `false` if the request is left
+/// to the deputy.
 fn answer_getcwd(session: &Session, deputy: &DeputyEntry, frame: &Frame) -> Result<bool, SessionError> {
     let size = match CallHeader::ref_from_prefix(&frame.payload) {
         Ok((header, _)) if frame.kind == Kind::Call && header.number.get() == nr::GETCWD => {

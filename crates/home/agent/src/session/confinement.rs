@@ -77,8 +77,8 @@ impl Confinement {
         self.guard.view()
     }
 
-    /// Returns whether the session's `Arc` strong count shows that it is in use, for example by a starting
-    /// job, a migration or a `--spread` job.
+    /// Returns whether the node connection `session` is in use, judging by its `Arc` strong count. For
+    /// example, starting jobs, migrations and `--spread` jobs each hold an extra reference.
     pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
         self.owner
             .get()

@@ -58,8 +58,8 @@ impl DeputyTable {
         lock(&self.arriving).remove(&pid).is_some()
     }
 
-    /// Atomically filters the deputies whose guests are still migrating to this node. A deputy is removed if
-    /// `keep` returns `false` for its pid.
+    /// Unregisters each arriving guest's deputy unless `keep` returns `true` for its pid. A guest is arriving
+    /// while it migrates to this node. The whole update is atomic.
     pub fn retain_arriving(&self, keep: impl Fn(u32) -> bool) {
         lock(&self.arriving).retain(|&pid, _| keep(pid));
     }

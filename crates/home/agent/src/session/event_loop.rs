@@ -26,8 +26,8 @@ use crate::process::spares;
 /// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
-/// Retry interval for read-ahead and write-behind updates that home could not yet send. These updates tell
-/// the node about descriptors held at home.
+/// Interval between attempts to send a node its pending I/O updates. These updates carry read-ahead data,
+/// readiness and write credit for descriptors held at home.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
 /// Interval at which the file service closes unused descriptors.

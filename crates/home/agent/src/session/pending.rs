@@ -149,8 +149,8 @@ impl PendingRequests {
         }
     }
 
-    /// Discards all of the node's unanswered requests. They are dropped only after this table has been
-    /// unlocked.
+    /// Discards all of the node's unanswered requests. Their destructors run after this table's lock is
+    /// released.
     pub fn clear(&self) {
         let requests = std::mem::take(&mut *lock(&self.outstanding));
         drop(requests);

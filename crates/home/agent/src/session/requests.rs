@@ -106,8 +106,9 @@ impl Session {
         })
     }
 
-    /// Handles one frame from the node, in arrival order. No thread can read the next frame meanwhile. A FUSE
-    /// request whose order does not matter is returned instead, so that the caller can serve it concurrently.
+    /// Handles one frame from the node, while no thread can read the next. Frames are thus handled in arrival
+    /// order. If the frame is a FUSE request that may run out of order, it is returned for the caller to
+    /// serve concurrently.
     fn handle_frame(self: &Arc<Self>, frame: Frame) -> Result<Option<Frame>, SessionError> {
         self.guests.unlocks.settle(|| deputy_of(&frame));
         if let Kind::File | Kind::Call | Kind::Handle | Kind::Streams = frame.kind {
@@ -195,8 +196,8 @@ impl Session {
         }
     }
 
-    /// If `frame` is a FUSE lock request, records it as unanswered. Call before reading the node's next
-    /// frame: the request may block, and that frame may cancel it.
+    /// Records `frame` as unanswered if it is a FUSE lock request. A lock request may block, and the node's
+    /// next frame may cancel it. Call this before reading that next frame.
     fn note_file(&self, frame: &Frame) -> Result<(), SessionError> {
         if frame.id & FILE_ID == 0 {
             return Err(SessionError::Violation(format!(
@@ -285,8 +286,8 @@ impl Session {
         }
     }
 
-    /// Returns the errno with which a guest's `setpgid` must fail if the target is a child that has already
-    /// called `execve`. Home's kernel did not see the `execve`, so the node reports it in an extra, third
+    /// Returns an errno if a guest's `setpgid` targets a child that has called `execve`. Such a call must
+    /// fail, but home's kernel never saw the `execve`. The node therefore flags this case in an extra, third
     /// argument.
     fn refuse_group(&self, deputy: &DeputyEntry, header: &CallHeader) -> Option<i32> {
         let [target, group] = [0, 1].map(|index: usize| header.arguments[index].get() as i32);
@@ -477,8 +478,8 @@ impl Session {
     /// Forwards a delayed system call or descriptor operation to the guest's deputy. The call was held back
     /// until the guest's buffered writes were done.
     ///
-    /// When the call arrived, home already waited for earlier deputy exits and file lock releases. Waiting
-    /// here for later ones could deadlock, since this thread may have to complete them.
+    /// Does not wait for pending deputy exits or file lock releases. Home already waited for those that
+    /// preceded the call. Waiting for later ones could deadlock, since this thread may have to complete them.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -603,8 +604,8 @@ impl Session {
         self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 
-    /// Sends the resource usage of the exiting guest `pid` to the deputy of its parent, on whichever node the
-    /// parent runs. Returns `true` only if the parent runs on this session's node.
+    /// Sends the resource usage of the exiting guest `pid` to its parent's deputy. The parent may run on any
+    /// node. Returns `true` only if the parent runs on this session's node.
     fn send_usage(
         &self,
         parent: u32,
@@ -656,8 +657,8 @@ impl Session {
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// Shows the user of a verbose job that the node refused a system call. Unlike
-    /// [`unsupported`](Self::unsupported), it includes the node's reason. Duplicates are suppressed.
+    /// With `-v`, tells the user that the node refused a guest's system call. Unlike with
+    /// [`unsupported`](Self::unsupported), the message includes the node's reason. Duplicates are suppressed.
     pub(crate) fn refused(&self, pid: u32, call: u32, number: i32, why: &str) -> Result<(), SessionError> {
         if self.verbose_root(pid).is_none() {
             return Ok(());
@@ -694,8 +695,8 @@ impl Session {
     }
 }
 
-/// Returns the protocol error for a node that floods one descriptor with requests. Requests queue up behind
-/// the descriptor's buffered writes, and real guests could not have made the queue this long.
+/// Returns the protocol error for a node that floods one descriptor with requests. Requests wait in a queue
+/// until the descriptor's buffered writes finish. Real guests cannot exceed that queue's limit.
 fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }
@@ -719,8 +720,8 @@ pub(crate) fn changes_rights(number: u32) -> bool {
     )
 }
 
-/// Returns whether system call `number` is `prctl` with an `option` that leaves the guest's capabilities
-/// alone.
+/// Returns true for a `prctl` call whose `option` does not affect the guest's capabilities. Returns false for
+/// all other system calls.
 fn is_harmless(number: u32, option: u64) -> bool {
     let rights = [
         libc::PR_CAPBSET_DROP,
@@ -730,8 +731,8 @@ fn is_harmless(number: u32, option: u64) -> bool {
     number == nr::PRCTL && !rights.contains(&(option as i32))
 }
 
-/// Returns the pid of the deputy that will execute the node's request in `frame`, or `None` if home's daemon
-/// executes any part of it.
+/// Returns the pid of the deputy that will execute the node's request in `frame`. Returns `None` if the agent
+/// executes any part of the request itself.
 fn deputy_of(frame: &Frame) -> Option<u32> {
     match frame.kind {
         Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")

@@ -38,8 +38,8 @@ impl Deputy for DeputyEntry {
     }
 }
 
-/// The hook that sends pending updates ahead of each frame to a node. The updates include file cache
-/// invalidations, and read-ahead data and state changes of sockets and pipes.
+/// The hook that sends pending updates ahead of each frame to a node. Cache invalidations travel this way, as
+/// do read-ahead data and state changes for sockets and pipes.
 #[derive(Debug)]
 pub(crate) struct LinkPiggyback {
     pub facts: Arc<Facts>,
@@ -128,8 +128,8 @@ impl Session {
     }
 
     /// Handles activity on the sockets and pipes that home buffers for guests. Sends new data and state
-    /// changes to the node. A guest's call or exit may have been waiting for buffered writes; if those are
-    /// now done, it is processed.
+    /// changes to the node. A guest's calls and exit may be held back until its buffered writes finish; this
+    /// also resumes them.
     pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {
@@ -145,8 +145,8 @@ impl Session {
         Ok(())
     }
 
-    /// Acknowledges a guest's `shutdown` of a socket while home still buffers unsent data. `writers` are the
-    /// writes still waiting behind that data; they are first failed with `EPIPE`.
+    /// Reports success for a guest's `shutdown` of a socket that still has buffered output. First fails
+    /// `writers` with `EPIPE`; these are the guests' writes that were waiting for the buffer to drain.
     pub(crate) fn end_stream(&self, id: u64, writers: Vec<DeferredFrame>) -> Result<(), SessionError> {
         for writer in writers {
             self.break_pipe(writer.id, &writer.payload)?;

@@ -145,7 +145,7 @@ pub(crate) fn removed(session: &Session, deputy: &DeputyEntry) {
     }
 }
 
-/// Sends an event to the supervisor of the guest's job, if it has one.
+/// Sends an event about a guest to its job's `--spread` scheduler, if there is one.
 fn notify(deputy: &DeputyEntry, event: GuestEvent) {
     if let Some(supervisor) = &deputy.job_record.supervisor {
         // An error means that the supervisor has exited.

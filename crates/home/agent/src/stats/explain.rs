@@ -116,9 +116,9 @@ struct Ended {
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
-    /// Adds a removed deputy's round-trip statistics to the totals of its job. `others` lists the jobs of all
-    /// remaining deputies; if this job is not among them, it is recorded as ended. The caller must hold the
-    /// lock on the session's table of deputies.
+    /// Adds a removed deputy's round-trip statistics to the totals of its job. If this was the job's last
+    /// deputy, also records the job as ended. `others` yields the job of each remaining deputy. The caller
+    /// must hold the lock on the session's table of deputies.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {

@@ -41,9 +41,9 @@ pub(super) struct OpenFile {
 }
 
 impl OpenFile {
-    /// Reads the type, flags and offset of `file` for a checkpoint. `seen_flags` are the flags as the process
-    /// sees them. They supply `O_NONBLOCK` and `O_APPEND`, because a node changes those two without updating
-    /// home.
+    /// Reads the type, flags and offset of `file` for a checkpoint. `O_NONBLOCK` and `O_APPEND` are taken
+    /// from `seen_flags`, the flags that the checkpointed process sees. A node changes those two flags
+    /// without updating home.
     pub fn new(file: OwnedFd, holder: (u32, u32), seen_flags: u32) -> Result<Self, Error> {
         let what = format!("descriptor {}", holder.1);
         let status = rustix::fs::fstat(&file).context(&what)?;
@@ -239,7 +239,8 @@ fn unix_peer(inode: u64) -> Option<u64> {
 type SavedObjects = HashMap<(u64, u64), usize>;
 
 impl Recorder {
-    /// Returns the index of an open file description, adding it unless another descriptor shares it.
+    /// Adds an open file description to the checkpoint, and returns its index. If the description was already
+    /// added through another descriptor, returns the existing index.
     pub(super) fn add_description(&mut self, open: OpenFile) -> usize {
         let is_same = |other: &OpenFile| {
             other.identity == open.identity

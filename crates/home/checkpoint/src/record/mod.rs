@@ -158,8 +158,9 @@ impl Recorder {
         self.state.losses.push(format!("process {pid}: {what}"));
     }
 
-    /// Saves the state that the processes share: open files, the contents of pipes and unlinked files, and
-    /// exited children. `is_own` recognizes afield's helper processes.
+    /// Saves the state that the checkpointed processes share. This covers open files, exited children, and
+    /// the contents of pipes and unlinked files. `is_own` must return true for afield's helper processes,
+    /// which are ignored.
     pub fn capture(&mut self, writer: &mut Writer, is_own: impl Fn(u32) -> bool) -> Result<(), Error> {
         let pids: Vec<u32> = self.state.processes.iter().map(|process| process.pid).collect();
         for &parent in &pids {

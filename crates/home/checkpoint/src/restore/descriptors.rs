@@ -1,4 +1,5 @@
-//! Opens the descriptors that restored processes may share, before the processes are forked.
+//! Reopens the files that restored processes may share. This happens before the processes are forked, so that
+//! they inherit the same open file descriptions.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -163,10 +164,9 @@ impl Opener<'_> {
     }
 
     /// Recreates the checkpoint's open file description `index`. After a node failure, the deputy may still
-    /// have the file open as `survivor`, which is then reused.
+    /// have the file open; that descriptor is passed as `survivor` and reused.
     ///
-    /// Returns `None` if the restored process should instead inherit the standard input, output or error of
-    /// `afield restore`.
+    /// Returns `None` if the restored process should instead inherit a standard stream of `afield restore`.
     fn description(&mut self, index: usize, survivor: Option<OwnedFd>) -> Result<Option<OwnedFd>, Error> {
         let Description {
             flags,

@@ -16,14 +16,14 @@ use crate::record::{digest, tail_digest};
 use crate::state::{Kind, SavedFile, State, Target, as_path, shown, writes};
 use crate::{Checkpoint, Effects, tree};
 
-/// Other processes that may still write to a checkpoint's files during a restore. They can be the original
-/// processes, or the script that started those. Look for them before entering a new pid namespace, which
-/// hides them.
+/// Other processes that may still write to a checkpoint's files during a restore. The checkpointed processes
+/// may still be running, and so may the script that started them. Build this value before entering a new pid
+/// namespace, where those processes are invisible.
 pub(super) struct Writers {
     /// The pid of a checkpointed process that is still running, if any.
     original: Option<u32>,
-    /// The indices of the checkpoint's output files that the job's calling script also writes to. A restore
-    /// treats them like terminals and does not truncate them, since that would erase the script's own output.
+    /// Output files that the job shares with its calling script, by index in the checkpoint. Truncating them
+    /// would erase the script's own output, so a restore treats them like terminals.
     pub logs: Vec<usize>,
 }
 
@@ -60,8 +60,8 @@ impl Writers {
     }
 }
 
-/// The files that the processes being restored had open or mapped. Dropping this value removes the temporary
-/// names of files that were already unlinked at the checkpoint.
+/// The open and mapped files of the processes being restored. Files that were already unlinked at the
+/// checkpoint are recreated under temporary names. Dropping this value removes those names.
 pub(super) struct Files<'a> {
     saved: &'a [SavedFile],
     /// The path at which the restore opens each entry of the checkpoint's file table.
@@ -132,8 +132,8 @@ impl<'a> Files<'a> {
         Ok(file)
     }
 
-    /// Fails if a file that is open for writing is shorter than at the checkpoint, because further writes
-    /// would leave a hole. Only warns if the file is open for appending.
+    /// Fails if a file opened for writing has shrunk since the checkpoint. Further writes would leave a hole.
+    /// With `O_APPEND`, this only warns, since the file may be a rotated log.
     pub fn check_length(&self, index: usize, file: &OwnedFd, flags: u32) -> Result<(), Error> {
         let saved = item(self.saved, index)?;
         let (name, size) = (shown(&saved.path), saved.size);

@@ -1,8 +1,9 @@
-//! Decides whether restored processes need their former ids, and how they get them.
+//! Decides whether restored processes need their original pids and thread ids.
 //!
-//! A single process normally takes over the restoring command's pid, and the C library's copies of its thread
-//! ids are patched. Processes that know each other's pids, and runtimes such as Go's that store thread ids
-//! elsewhere, need the old ones. Choosing ids requires privilege, or else new namespaces.
+//! A single process normally does not: it takes over the pid of `afield restore`, and the thread ids stored
+//! by the C library are patched. Several processes need their original pids, since they know each other by
+//! pid. Runtimes such as Go's need their original thread ids, since they store them outside the C library.
+//! Choosing ids requires either privilege or new namespaces.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,10 +18,10 @@ use crate::{Checkpoint, Error, Process, State};
 /// threads get new ids.
 pub(super) struct ThreadIds {
     /// True if each thread stores its id at its `clear_child_tid` address, as with glibc. A restore can then
-    /// assign new ids and patch them in there.
+    /// give the threads new ids and write them to those addresses.
     are_patchable: bool,
-    /// Possible mutex owner fields in the process's memory, mapping each address to a thread id. Any word
-    /// that equals one of the process's thread ids is a candidate.
+    /// Memory words that may name a mutex's owner. Maps each address to the thread id stored there. Every
+    /// word that equals one of the process's thread ids is included.
     pub lock_owners: BTreeMap<u64, u32>,
 }
 
@@ -51,8 +52,8 @@ pub(super) enum Layout {
     InPlace,
     /// The restored process is a child of `afield restore`.
     Child,
-    /// The restored process runs in new namespaces. `afield restore` forks their init process, which in turn
-    /// forks the restored process. The string tells the user why the namespaces are needed.
+    /// The restored process runs in new namespaces. `afield restore` forks an init process, which forks the
+    /// restored process. The string tells the user why the namespaces are needed.
     Namespaces(&'static str),
 }
 

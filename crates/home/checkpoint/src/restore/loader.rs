@@ -25,8 +25,8 @@ pub(super) struct Loader<'a> {
     pub options: &'a Options,
     /// The credentials for processes that are restored at home.
     pub credentials: Credentials,
-    /// Where each checkpointed process stores its thread ids in memory, in the order of `channels`. Those
-    /// places need patching if the threads get new ids.
+    /// The memory locations that hold each checkpointed process's thread ids. A restore must patch them if
+    /// the threads get new ids. The processes are in the same order as in `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
     /// Whether the restore has yet to undo what was appended to files after the checkpoint. A restore on a

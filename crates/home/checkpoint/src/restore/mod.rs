@@ -1,9 +1,11 @@
-//! Restores the processes of a checkpoint, in place of the calling command.
+//! Restores a checkpoint's processes, which take the place of the `afield restore` command.
 //!
-//! The command reopens the files (`files`, `descriptors`) and creates one *skeleton* per saved process, with
-//! that process's descriptors, working directory and limits (`skeleton`). A *loader* process then either fills
-//! the skeletons with ptrace, or has the agent restore the processes on a node with the skeletons as their
-//! deputies (`loader`). Which process plays which role depends on the ids that are needed (`ids`).
+//! The command first reopens the files (`files`, `descriptors`). For each saved process, it then creates a
+//! *skeleton*: a process with the saved descriptors, working directory and limits (`skeleton`).
+//!
+//! At home, a *loader* process uses ptrace to restore memory and threads into the skeletons (`loader`). For a
+//! restore on a node, the loader asks the agent instead, and the skeletons become deputies. The command
+//! itself becomes either a skeleton or their ancestor, depending on which pids are needed (`ids`).
 
 mod descriptors;
 mod files;
@@ -61,9 +63,11 @@ pub struct Options {
     pub resumption: Option<Resumption>,
 }
 
-/// Turns the calling process into the checkpoint's first process, or into a parent that exits as that process
-/// does. The caller must be single-threaded. An error may be returned in a forked child, which must then print
-/// it and exit with status 125.
+/// Restores a checkpoint, and returns only on error. The caller becomes either the checkpoint's first
+/// process, or an ancestor that exits with that process's status.
+///
+/// The caller must be single-threaded. This function forks, so it may return in a child. That child must
+/// print the error and exit with status 125.
 pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallible, Error> {
     let state = &checkpoint.state;
     let root = state.process(state.root).ok_or(Error::Inconsistent)?;

@@ -18,8 +18,9 @@ fn unavailable(purpose: &str, error: io::Error) -> Error {
     ))
 }
 
-/// Creates a pid namespace and, if the clocks need one, a time namespace for the caller's children. Returns
-/// `true` if the caller was unprivileged and had to enter a new user namespace first.
+/// Creates a pid namespace for the caller's children. Also creates a time namespace if the restored
+/// processes' clocks would otherwise go backwards. Returns `true` if the caller was unprivileged and had to
+/// enter a new user namespace first.
 pub(super) fn create(state: &State, purpose: &str) -> Result<bool, Error> {
     let needs_user = !super::ids::is_privileged();
     let (user, group) = (
@@ -65,8 +66,8 @@ pub(super) fn mount_proc(purpose: &str) -> Result<(), Error> {
     mount().map_err(|error| unavailable(purpose, error))
 }
 
-/// Returns a separate runtime directory for an afield daemon in the restored processes' pid namespace. That
-/// daemon sees different pids, so it must not replace the user's main one.
+/// Returns a separate runtime directory for use inside a restore's pid namespace. An agent started there sees
+/// different pids, so it must not replace the user's main agent.
 pub(super) fn runtime(outer: &RuntimeDir) -> Result<RuntimeDir, Error> {
     outer.prepare().map_err(ClientError::from)?;
     Ok(outer.of_own_view())
@@ -84,7 +85,8 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     Ok(namespaces?.iter().try_for_each(join)?)
 }
 
-/// Drops the capabilities that a new user namespace has granted, except `kept`, which survives `execve`.
+/// Drops all capabilities except `kept`, and makes those ambient so that they survive `execve`. Entering a
+/// new user namespace has given this process every capability.
 pub(super) fn limit_capabilities(kept: CapabilitySet) -> rustix::io::Result<()> {
     rustix::thread::set_capabilities(
         None,

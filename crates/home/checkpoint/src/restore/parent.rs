@@ -40,8 +40,9 @@ fn fork() -> Result<Option<u32>, Error> {
     }
 }
 
-/// Forks the init of a new pid namespace. Only the child returns; the parent waits and exits with the wait
-/// status written to the returned pipe. The pipe is needed because an init cannot kill itself with a signal.
+/// Forks the init of a new pid namespace, and returns only in that child. The child must write a wait status
+/// to the returned pipe; the parent waits and exits with that status. The pipe is needed to report death by a
+/// signal, since an init cannot kill itself with one.
 pub(super) fn become_init() -> Result<OwnedFd, Error> {
     let (reader, writer) = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC).context("pipe")?;
     // An init discards the signals that it neither handles nor blocks.
@@ -54,8 +55,8 @@ pub(super) fn become_init() -> Result<OwnedFd, Error> {
     die(i32::from_ne_bytes(status))
 }
 
-/// Waits for `child`, and exits with its status. The init of a pid namespace instead writes the status to
-/// `report`, the pipe from [`become_init`], before it exits.
+/// Waits for `child`, and exits with the child's status. If the caller is the init of a pid namespace, it
+/// writes the status to `report` and exits with 0. `report` is the pipe from [`become_init`].
 pub(super) fn wait_for(child: u32, report: Option<OwnedFd>) -> ! {
     let status = relay(child, report.as_ref());
     let Some(report) = report.filter(|_| std::process::id() == 1) else {
@@ -77,7 +78,8 @@ pub(super) fn die(status: i32) -> ! {
     process::die(status & !0x80)
 }
 
-/// Closes all descriptors except `kept`, and forwards signals to `child` until it exits. Returns its status.
+/// Forwards signals to `child` until the child exits, and returns the child's wait status. First closes all
+/// descriptors except `kept`.
 fn relay(child: u32, kept: Option<&OwnedFd>) -> i32 {
     let _ = proc::write("self/comm", format!("{NAME_PREFIX}{child}").as_bytes());
     process::close_all_but(kept.map(AsRawFd::as_raw_fd).as_slice());
@@ -108,8 +110,8 @@ fn relay(child: u32, kept: Option<&OwnedFd>) -> i32 {
     }
 }
 
-/// If `pid` is a waiting `afield restore` command or the init of its pid namespace, returns the child to
-/// which it forwards signals.
+/// Returns the child for which process `pid` acts as a proxy, if any. `afield restore` may stay running to
+/// forward signals to its child. So does the init process of a restore's pid namespace.
 fn represented(pid: u32) -> Option<u32> {
     let name = proc::read(&format!("{pid}/comm")).ok()?;
     let inner: u32 = name.trim_end().strip_prefix(NAME_PREFIX)?.parse().ok()?;
@@ -137,12 +139,15 @@ fn is_being_restored(pid: u32) -> bool {
             .any(is_command)
 }
 
-/// Translates a pid given by the user, and enters a restored process's namespaces if necessary. If `pid` is a
-/// waiting `afield restore` command, the result is the pid of the process that it restored.
+/// Finds the process that the user means by `pid`, entering its namespaces if necessary. `afield restore` may
+/// stay running as an ancestor of the restored process. Given the pid of that command, this function returns
+/// the pid of the restored process.
 ///
-/// If that process was restored into new namespaces, this function forks and returns only in the child. The
-/// child is inside the namespaces, with `/` as its working directory, and also gets the runtime directory of
-/// the daemon there. The caller must be single-threaded.
+/// If the restore created new namespaces, this function forks and returns only in the child. The child runs
+/// inside the namespaces, with `/` as its working directory. The result then includes the runtime directory
+/// for an agent in those namespaces.
+///
+/// The caller must be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {
     let deadline = Instant::now() + RESTORE_TIME_MAX;
     loop {

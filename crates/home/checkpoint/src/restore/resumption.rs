@@ -28,8 +28,8 @@ pub struct Resumption {
 }
 
 impl Resumption {
-    /// Prepares a former deputy to restore its job's checkpoint. Takes ownership of all its descriptors,
-    /// makes descriptor `stderr` its standard error, and kills the job's other processes.
+    /// Prepares this process, a former deputy, to restore its job's checkpoint. Takes ownership of all open
+    /// descriptors, redirects standard error to `stderr`, and kills the job's other processes.
     pub fn begin(stderr: RawFd) -> Result<Self, Error> {
         let mut numbers = afield_link::open_files::numbers_in("/proc/self/fd").context("/proc")?;
         numbers.retain(|number| process::is_open(*number as RawFd));

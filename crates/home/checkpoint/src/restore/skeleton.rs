@@ -1,9 +1,11 @@
 //! Forks the processes into which a checkpoint is restored.
 //!
-//! Each new process has a socket to the loader, the process that will fill its memory. It reads the loader's
-//! pid, sets itself up, sends a [`Report`] and waits. On the loader's next message, it executes the saved
-//! program or, for a restore on a node, becomes a deputy by executing afield. It exits if the socket closes
-//! first. All signals stay blocked.
+//! A separate process, the loader, fills their memory and has a socket to each of them. Each new process
+//! reads the loader's pid, sets itself up, sends a [`Report`] and waits. On the loader's next message, the
+//! process executes the saved program. For a restore on a node, it executes afield instead and becomes a
+//! deputy.
+//!
+//! A process exits if its socket closes before that message arrives. All signals stay blocked.
 
 use std::ffi::CString;
 use std::os::fd::{AsFd, AsRawFd, IntoRawFd, OwnedFd};
@@ -28,8 +30,8 @@ use crate::reading::mapping_flags;
 use crate::state::{Process, State, Target, as_path, shown};
 use crate::sys;
 
-/// The message by which a process forked for a restore reports that it is ready. It holds the pid and the
-/// descriptors that the process would keep as a deputy. If setup failed, it holds the error instead.
+/// The result that a newly forked process reports after setting itself up for a restore. On success, holds
+/// the process's pid and the descriptors to keep if it becomes a deputy.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
 /// The open files and settings that restored processes inherit from the restoring command.
@@ -44,8 +46,8 @@ pub(super) struct Skeletons<'a> {
 }
 
 impl<'a> Skeletons<'a> {
-    /// Prepares to fork the processes into which a checkpoint is restored. Also returns one socket per
-    /// process. Another process, which loads their memory, controls them through these sockets.
+    /// Prepares to fork the processes into which a checkpoint is restored. Also returns a control socket for
+    /// each one, to be used by the process that loads their memory.
     pub fn new(
         state: &'a State,
         files: &'a Files<'a>,
@@ -71,9 +73,9 @@ impl<'a> Skeletons<'a> {
         ))
     }
 
-    /// Forks the top-level processes of a restore: those whose parents are not in the checkpoint. The
-    /// checkpoint's first process is skipped unless `includes_root` is set. Afterwards, closes the caller's
-    /// copies of the files reopened for the restore.
+    /// Forks a process for each saved process whose parent is not in the checkpoint. The checkpoint's root
+    /// process is skipped unless `includes_root` is set. The children inherit the reopened files, and the
+    /// caller's copies are then closed.
     pub fn fork_eldest(self, includes_root: bool) -> Result<(), Error> {
         self.fork_each(|process| {
             self.state.process(process.parent).is_none() && (includes_root || process.pid != self.state.root)
@@ -101,8 +103,8 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
-    /// Turns the calling process into an empty process for restoring the checkpointed process `pid`. First
-    /// forks a process for each checkpointed child of `pid`.
+    /// Makes the calling process the one into which the checkpointed process `pid` is restored. First forks a
+    /// process for each checkpointed child of `pid`.
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {

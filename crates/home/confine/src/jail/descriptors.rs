@@ -47,9 +47,9 @@ impl Jail {
         Ok(root)
     }
 
-    /// Returns a descriptor of `file` that is safe to give the sandboxed deputy `pid`. A descriptor from
-    /// outside could let the deputy escape its mount namespace, so the file is reopened inside if necessary.
-    /// On failure, returns a dummy descriptor that supports no file operations.
+    /// Returns a descriptor of `file` that is safe to give the sandboxed deputy `pid`. A descriptor opened
+    /// outside the sandbox could let the deputy escape its mount namespace. The file is therefore reopened
+    /// inside the sandbox if necessary. If that fails, the result is a dummy descriptor (an eventfd).
     pub fn import(&self, pid: u32, file: OwnedFd) -> Result<OwnedFd> {
         self.equivalent(pid, file)
             .or_else(|_| rustix::event::eventfd(0, rustix::event::EventfdFlags::CLOEXEC))

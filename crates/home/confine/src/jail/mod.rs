@@ -26,8 +26,8 @@ use rustix::process::{getegid, geteuid};
 
 use crate::paths::resolve;
 
-/// A sandbox for the processes that a `--spread` job runs at home. It is needed if the job uses an untrusted
-/// node, which could alter their code.
+/// A sandbox for the processes that a `--spread` job runs at home. An untrusted node could alter the code of
+/// those processes, so a job that uses one needs this sandbox.
 #[derive(Debug, Clone)]
 pub struct Jail {
     /// The access limits that the sandbox enforces: those of all the job's nodes that have `restrict = true`.
@@ -38,8 +38,8 @@ pub struct Jail {
 }
 
 impl Jail {
-    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the socket directory
-    /// of home's daemon, which the access rules in `view` must hide.
+    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the agent's socket
+    /// directory. The access rules in `view` must hide that directory from the job.
     pub fn create(view: View, runtime: &Path) -> io::Result<Jail> {
         let directory = resolve(&std::path::absolute(runtime)?)
             .path
@@ -51,8 +51,8 @@ impl Jail {
         Ok(Jail { view, directory })
     }
 
-    /// Removes the directory of the socket through which the sandboxed job reaches home's daemon. Processes
-    /// that outlive the job stay sandboxed.
+    /// Removes the directory that holds the sandboxed job's socket to the agent. Processes that outlive the
+    /// job stay sandboxed.
     pub fn remove(&self) {
         // Both the supervisor and the agent do this, because either may be killed.
         let _ = fs::remove_dir_all(&self.directory);
@@ -113,10 +113,11 @@ impl Jail {
         self.view.restrictions.first().map_or("", |grant| &grant.node)
     }
 
-    /// Returns a function to call with the job's wait status when the job ends. That function removes the
-    /// job's sandbox and returns warnings for the user, for example about discarded files in `/tmp`.
+    /// Returns a cleanup function for the job's sandbox. When the job ends, call the function with the job's
+    /// wait status. It removes the sandbox and returns warnings for the user, for example about discarded
+    /// files in `/tmp`.
     ///
-    /// Call `watch` after process `first` has entered the sandbox, and before that process executes the job's
+    /// When `watch` is called, process `first` must have entered the sandbox but not yet executed the job's
     /// command.
     pub fn watch(self, first: u32) -> impl FnOnce(i32) -> Vec<String> {
         let temporary = fs::File::open(format!("/proc/{first}/root/tmp"));

@@ -1,7 +1,8 @@
-//! Builds the root file system of the sandbox for a job's processes at home, from the job's access rules.
+//! Builds the root file system of a job's sandbox at home.
 //!
-//! Accessible directory trees are bind mounts. Their ancestors are recreated in a read-only tmpfs, the
-//! skeleton. A path inside such a tree is hidden by mounting an entry of that tmpfs over it.
+//! The directory trees that the job's access rules allow are bind-mounted. Their ancestors are recreated in a
+//! read-only tmpfs, the skeleton. To hide a path inside an allowed tree, a dummy entry from the tmpfs is
+//! mounted over it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::os::fd::OwnedFd;
@@ -35,9 +36,9 @@ struct Builder<'a> {
     guard: Guard,
     /// The directory that `pivot_root` will make the sandbox's root.
     root: PathBuf,
-    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. The rules
-    /// make some path below each of them read-only, but that path does not exist and so cannot have its own
-    /// mount. A writable directory would let the job create the path.
+    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. A
+    /// read-only path is normally protected by its own mount, but a missing path cannot be mounted. Its
+    /// nearest existing ancestor is listed here instead, so that the job cannot create the path.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }
@@ -113,7 +114,7 @@ pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 impl<'a> Builder<'a> {
-    /// Translates a path inside the sandbox to its location before `pivot_root`.
+    /// Returns the path at which the sandbox's `path` can be reached before `pivot_root`.
     fn target(&self, path: &Path) -> PathBuf {
         self.root.join(path.strip_prefix("/").unwrap_or(path))
     }

@@ -83,7 +83,8 @@ pub(super) fn enforce(ruleset: RulesetCreated, writable: &[PathBuf]) -> Result<(
         .map(drop)
 }
 
-/// Permanently drops all capabilities except those with which root bypasses the permissions of visible files.
+/// Permanently drops all capabilities except those that override file ownership and permissions. Root thus
+/// keeps its usual access to the files that are visible in the sandbox.
 pub(super) fn drop_capabilities() -> io::Result<()> {
     let kept = CapabilitySet::CHOWN
         | CapabilitySet::DAC_OVERRIDE

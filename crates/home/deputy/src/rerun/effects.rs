@@ -21,9 +21,9 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
         .is_some_and(|server| Some(server.id) == file_id(file))
 }
 
-/// Returns whether all I/O on an inherited file must go through the deputy. If so, home's daemon must not
-/// buffer the file. This applies to the `make` jobserver's pipe, and to input that is being replayed to a
-/// restarted program.
+/// Returns whether an inherited file's I/O must go through the deputy, bypassing the agent's buffering. This
+/// holds for the `make` jobserver's pipe. It also holds while the deputy replays the file's earlier input to
+/// a restarted program.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
     is_job_server(file) || outstanding() > Some(0)
@@ -63,11 +63,11 @@ impl Operation {
     }
 }
 
-/// Replays a guest's I/O `operation` if the program already performed it before being restarted. A program
-/// restarted after a node failure repeats its earlier reads and writes. Returns the result to give the guest,
-/// or `None` if the I/O must really be done.
+/// Replays a restarted program's I/O `operation` if the earlier run already performed it. After a node
+/// failure, the program starts over and repeats its reads and writes.
 ///
-/// If only the start of a write is a repeat, stores the number of repeated bytes in `operation.delivered`.
+/// Returns the result to give the guest, or `None` if the I/O must really be done. A write may be only partly
+/// repeated; `operation.delivered` is then set to the number of bytes to skip.
 pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     let journal = journal()?;
     let replayed = |is_input| {
@@ -152,9 +152,9 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
-    /// Answers a restarted program's read or write with the `outcome` recorded in its earlier run. When a
-    /// pipe's recorded input is used up, home's daemon is told that it may read ahead again. That is skipped
-    /// if child processes may share the pipe.
+    /// Answers a restarted program's read or write with the `outcome` from its earlier run. The agent must
+    /// not read ahead on a pipe while recorded input remains. Once that input is used up, this re-enables
+    /// read-ahead, unless child processes may share the pipe.
     pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
         if operation.op == HandleOp::Read
             && self.root.is_some()

@@ -24,20 +24,20 @@ pub(crate) struct InitialState {
     /// The request that started the program on the node, with its initial descriptors, working directory,
     /// limits and signal settings.
     pub(crate) spawn: Spawn,
-    /// The id of the program's first inherited open file, as assigned by home's daemon. `spawn` numbers those
-    /// files from 0, so add this value to get their ids.
+    /// The first id that the agent assigned to the program's inherited open files. File N in `spawn` has the
+    /// id `handle_first + N`.
     pub(crate) handle_first: u64,
 }
 
-/// Inherited files that the deputy keeps open after the guest has closed them. The guest may have closed them
-/// only because it exited or died with its node, and a restart of the program would need them.
+/// Inherited files that the deputy keeps open after the guest has closed them.
 ///
-/// Once the node confirms that the guest still runs, the deputy closes the files, since a peer may be waiting
-/// for end of file.
+/// A guest's files also close when it exits or dies with its node, and a restart of the program would need
+/// them. The deputy therefore waits for the node to confirm that the guest still runs. It then closes the
+/// files, since another process may be waiting for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
-    /// The ids of the open files that the program inherited. Empty unless this deputy serves the first
-    /// process of a job that can be restarted after a node failure.
+    /// The range of ids reserved for the open files that the program inherited. Empty except in the deputy of
+    /// a job's first process. Used only if the job can be restarted after a node failure.
     inherited: Mutex<Range<u64>>,
     files: Mutex<HashMap<u64, Arc<OwnedFd>>>,
 }

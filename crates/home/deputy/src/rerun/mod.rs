@@ -90,8 +90,9 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Prints the error output of a second copy of the guest's command. That copy finished first and has replaced
-/// the guest. Any leading part of `messages` that the guest has already written to standard error is skipped.
+/// Prints `messages` to standard error, skipping the prefix that the guest has already printed. afield may
+/// race a slow compiler against a second copy on an idle machine. If that copy finishes first, it replaces
+/// the guest, and `messages` is the copy's error output.
 pub fn finish_messages(messages: &[u8]) {
     let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
     for line in messages.split_inclusive(|&byte| byte == b'\n') {

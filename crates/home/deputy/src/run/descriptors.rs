@@ -26,16 +26,16 @@ pub struct Inventory {
     numbers: Vec<RawFd>,
 }
 
-/// An index for detecting duplicates among the descriptors that a guest inherits. For each device and inode
-/// number, it lists the open files seen so far as `(id, descriptor in this process)`.
+/// An index for detecting duplicates among the descriptors that a guest inherits.
 ///
-/// If the deputy keeps the file open, `id` is the file's index in the deputy's table. If the node reopens the
-/// file by path, `id` is the guest's descriptor number.
+/// Maps `(device, inode number)` to the open files seen so far, each as `(id, descriptor in this process)`.
+/// For a file that the deputy keeps open, `id` is the index in the deputy's table. For a file that the node
+/// reopens by path, `id` is the guest's descriptor number.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
-    /// Lists this process's descriptors for a guest to inherit, except close-on-exec ones, which belong to
-    /// afield. The open files that stay with the deputy get ids starting at zero.
+    /// Lists this process's descriptors for a guest to inherit. Close-on-exec descriptors belong to afield
+    /// and are skipped. The files that the deputy will keep open get ids starting at zero.
     pub fn take() -> io::Result<Self> {
         let mut numbers: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
@@ -152,11 +152,11 @@ impl Inventory {
         })
     }
 
-    /// Builds the deputy's table of open files from the descriptors that the guest inherits. The files get
-    /// consecutive ids starting at `handle_first`. Other descriptors are closed, except afield's internal
-    /// ones in `own` and those needed to preserve record locks.
+    /// Moves the guest's inherited descriptors into the deputy's table of open files. The files get
+    /// consecutive ids starting at `handle_first`. Returns the table and the id of standard error.
     ///
-    /// Returns the table and the id of standard error.
+    /// Closes all other descriptors, with two exceptions: afield's internal ones in `own`, and duplicates
+    /// that must stay open to preserve record locks.
     pub fn hand_over<'a>(
         &mut self,
         handle_first: u64,

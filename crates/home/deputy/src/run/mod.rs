@@ -73,9 +73,9 @@ pub struct Job {
     pub rerun: Option<Policy>,
     /// The agent's runtime directory.
     pub runtime: RuntimeDir,
-    /// Arguments for starting afield as the agent if none is running, for example `["agent"]`.
-    /// `--runtime-dir` and its value are appended. If `None`, the agent must already be running and the user
-    /// is never prompted.
+    /// The command-line arguments for starting the agent, for example `["agent"]`. They are used if no agent
+    /// is running, with `--runtime-dir` and its value appended. With `None`, the agent must already be
+    /// running, and ssh never prompts the user.
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
@@ -88,8 +88,7 @@ pub enum AlternativeStart {
     /// Restart the job on any machine, because its node or home's daemon has failed. [`Job::rerun`] must
     /// allow this. Holds a description of the failure.
     Again(String),
-    /// Put the job back in the job queue, because another job has taken a device, such as a GPU, that was
-    /// assigned to this job.
+    /// Put the job back in the queue. Its assigned device, such as a GPU, has been taken by another job.
     Requeue,
     /// Start the job on the given node, with an afield process as its parent. Migrating home requires
     /// `ptrace`, which some systems allow only to an ancestor.
@@ -181,7 +180,7 @@ pub fn run(job: &Job) -> AlternativeStart {
     process::exit(error.status())
 }
 
-/// The reason why [`attempt`] returned without completing the program. In both cases, the caller's
+/// The reason why [`attempt`] returned without completing the program. Whatever the reason, the caller's
 /// descriptors and other process state are as before the call.
 #[derive(Debug)]
 pub enum Stopped {
@@ -360,9 +359,12 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Starts the job's program on the node, retrying where that is safe. Returns only on error.
     ///
-    /// If the connection to the node closes or home's daemon exits just as the job arrives, retries with a
-    /// new connection or daemon. That is safe because the node reports the `execve` before the program can do
-    /// anything. If another guest's thread has the job's pid on the node, retries in another sandbox there.
+    /// The connection to the node may close, or the agent may exit, just as the job is submitted. Retrying is
+    /// then safe, because the node reports the `execve` before the program can do anything. A job with a
+    /// restart policy is left to the caller to retry, since it may run on another machine.
+    ///
+    /// Another guest's thread may already have the job's pid on the node. The job is then retried in another
+    /// sandbox on that node.
     fn make(
         &self,
         snapshot: &mut Snapshot,
@@ -490,8 +492,8 @@ impl Attempt<'_> {
         self.become_deputy(snapshot, (channel, runtime), incoming, handle_first, title)
     }
 
-    /// Executes the program directly, for a caller that is already a guest on the target node. Returns only
-    /// on failure.
+    /// Executes the job's program with a plain `execve`, and returns only on failure. Used when `afield run`
+    /// is itself already a guest on the target node.
     fn execute_here(&self, snapshot: &Snapshot, request: Request) -> RunError {
         let Request::Run(request) = request else {
             return RunError::Answer;
@@ -606,8 +608,9 @@ impl RootDeputySetup {
     }
 }
 
-/// Makes `error` retryable if it says that the socket to home's daemon has closed. Use only before the daemon
-/// has accepted the job; after that, a node may already have started it.
+/// Turns a closed connection to the agent into an error that allows resubmitting the job. Other errors are
+/// unchanged. Use only before the agent has accepted the job; after that, the job may already be running on a
+/// node.
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
@@ -626,7 +629,8 @@ fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError
     Ok(wire::decode(&frame.payload)?)
 }
 
-/// Waits for the agent's next control message, with the signal mask set to `mask` only while sleeping.
+/// Waits for the agent's next control message. As with `ppoll`, the signal mask is `mask` during the wait, so
+/// a signal can still kill this process.
 fn next_unless_killed(
     channel: &OwnedFd,
     incoming: &mut Incoming,
@@ -674,14 +678,14 @@ impl Title {
     }
 }
 
-/// A job's connection to its supervisor: the parent process that may trace the job in order to migrate it
-/// home.
+/// A job's connection to its parent afield process. The parent may `ptrace` the job, which migrating home
+/// requires.
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,
-    /// A socket to the afield process that is the job's parent. When a guest migrates home, its pid and
-    /// seccomp listener are sent over this socket. The parent can then intercept that process's `execve`
-    /// calls.
+    /// A socket to the afield process that is the job's parent. When a guest migrates home, the parent
+    /// receives the guest's pid and seccomp listener on this socket. The parent needs them to intercept later
+    /// `execve` calls.
     pub channel: Arc<OwnedFd>,
 }
 

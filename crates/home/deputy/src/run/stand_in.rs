@@ -29,8 +29,8 @@ pub const SUBCOMMAND: &str = "stand-in";
 pub struct DeputyHandoff {
     /// The process's open descriptors.
     pub inventory: Inventory,
-    /// The id of this process's first open file; the node refers to files by id. `inventory` numbers the
-    /// files from 0, so add this value to get their ids.
+    /// The first id for this process's open files. The node refers to files by id: file N of `inventory` gets
+    /// the id `handle_first + N`.
     pub handle_first: u64,
     /// The command name that `ps` is to show for the deputy.
     pub name: Vec<u8>,

@@ -67,9 +67,11 @@ const OUTPUT_BYTES_MAX: usize = 64 << 10;
 /// Number of bytes uploaded between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
 
-/// The bootstrap script. It avoids single quotes, which will enclose it, and characters that a login shell
-/// other than `sh` might interpret. `@HASH@` and `@SIZE@` stand for the executable's hash and size, `@KEY@`
-/// for this home's key, and `@APART@` for the option that separates the daemon from those of other nodes.
+/// The shell script that starts afield on a node. It will be enclosed in single quotes, so it contains none.
+/// It also avoids characters that a login shell other than `sh` might interpret.
+///
+/// `@HASH@` and `@SIZE@` are replaced by the executable's hash and size, and `@KEY@` by the fingerprint of
+/// home's key. `@APART@` becomes the option that keeps this node's daemon separate from other nodes' daemons.
 const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
 say() { echo "afield-bootstrap $*"; }; say shell;
 m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
@@ -257,7 +259,8 @@ pub fn abbreviated(shell: &Shell) -> String {
     }
 }
 
-/// Builds the error for a command that exited without providing a shell, from its last output.
+/// Builds the error for a login command that exited without starting a shell. The error quotes the last lines
+/// of `words`, the command's output.
 fn shell_failed(command: &str, words: &str) -> Refusal {
     let why = match last_lines(words) {
         shown if shown.is_empty() => format!("`{command}` exited silently and gave no shell"),

@@ -126,7 +126,7 @@ impl Login {
     }
 }
 
-/// Builds an error with a suggested remedy from ssh's final output.
+/// Turns the output of a failed ssh command into an error. For common failures, the error suggests a remedy.
 fn ssh_failed(destination: &str, words: &str) -> Refusal {
     let shown = last_lines(words);
     let asks = words.contains("Host key verification failed") || words.contains("Permission denied");

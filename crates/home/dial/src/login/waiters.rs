@@ -20,7 +20,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::messages::Messages;
 use super::{LOGIN_TIME_MAX, POLL_PERIOD, TERMINATE_TIME_MAX};
 
-/// Time after which a login command's output is shown to the user, so that a quick login stays silent.
+/// Delay before the user sees the output of a login command such as ssh. A quick login thus prints nothing.
 const QUIET_TIME: Duration = Duration::from_secs(1);
 
 /// How long a login command may stay silent before afield prints a "waiting" message.
@@ -106,8 +106,9 @@ pub struct Logins {
 impl Logins {
     /// Takes the lock for logging in to a node, waiting for any login in progress.
     ///
-    /// `requester` is the client, such as `afield run`, that needs the login and can cancel the wait. Without
-    /// a client, the login timeout applies even while a command such as `srun` is in a batch queue.
+    /// `requester` is the client that needs the login, such as `afield run`; it can cancel the wait. A client
+    /// may wait indefinitely while a command such as `srun` is in a batch queue. Without a client, the login
+    /// timeout applies.
     ///
     /// # Errors
     ///
@@ -172,7 +173,7 @@ pub struct Waiters {
 struct State {
     /// A thread is currently logging in.
     is_taken: bool,
-    /// The running login command has not provided a shell yet.
+    /// Whether the login command, such as `srun`, is still waiting for a remote shell.
     is_pending: bool,
     waiters: HashMap<u64, Waiter>,
     last_id: u64,
@@ -204,8 +205,8 @@ impl State {
 }
 
 impl Waiters {
-    /// Adds a client to those that wait for a login to this node, and blocks until no other thread is logging
-    /// in. Returns the client's id; the caller then has the exclusive right to log in.
+    /// Waits for the exclusive right to log in to this node. Registers `requester` as a waiting client first,
+    /// and returns the id assigned to that client.
     fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
         let mut state = lock(&self.state);
         state.last_id += 1;
@@ -283,8 +284,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Fails if the client that triggered this login to a node has stopped waiting. The login itself may have
-    /// continued for other clients.
+    /// Fails if the client that started this login to a node has stopped waiting. The login may still have
+    /// continued, because other clients can wait for the same node.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

@@ -93,8 +93,8 @@ operations! {
         next.stat(&*self.lower(next, file, Intent::Inspect)?)
     }
 
-    /// Returns the attributes of the file that a directory entry names, like `lookup` followed by `stat`. A
-    /// file-system layer that changes the result of either must override this method too.
+    /// Returns a directory entry's attributes, like `lookup` followed by `stat`. If a file-system layer
+    /// changes what those two methods return, it must override this one too.
     fn stat_entry(&self, next, entry: &Entry<'_>) -> Result<Statx> {
         next.stat_entry(&self.lower_entry(next, entry, EntryIntent::Find)?)
     }
@@ -132,9 +132,9 @@ operations! {
         next.list(&*self.lower(next, directory, Intent::Read)?)
     }
 
-    /// Returns a function that converts the file names in a directory's fanotify events into those that
-    /// guests see, or `None` if they need no conversion. Each file-system layer converts the results of the
-    /// layer below it.
+    /// Returns a function that translates a directory's stored file names into those guests see. Home needs
+    /// it because fanotify events report the stored names. Each file-system layer translates the output of
+    /// the layer below. `None` means that no translation is needed.
     fn name_map(&self, next, directory: &File) -> Result<Option<NameMap>> {
         next.name_map(&*self.lower(next, directory, Intent::Inspect)?)
     }
@@ -200,8 +200,8 @@ operations! {
     /// Returns an `O_PATH` descriptor of the real file at home. It is needed for direct access, such as
     /// opening a FIFO or setting inode flags.
     ///
-    /// Direct access bypasses all file-system layers. `intent` says whether the caller will inspect, read or
-    /// change the file; a layer must fail this call if it cannot safely be bypassed for that.
+    /// `intent` says whether the caller will inspect, read or change the file. That access will bypass all
+    /// file-system layers, so a layer must fail this call if bypassing it would be unsafe.
     fn expose(&self, next, file: &File, intent: Intent) -> Result<OwnedFd> {
         next.expose(&*self.lower(next, file, intent)?, intent)
     }

@@ -32,8 +32,8 @@ pub use objects::{
 /// The result of a file operation. An error is returned to the guest.
 pub type Result<T> = std::result::Result<T, Errno>;
 
-/// A bit that a file-system layer can set in `stx_mnt_id` to make one hard link of a file look as if it were
-/// on a bind mount. Home's file server then treats that link as a separate inode.
+/// A bit in `stx_mnt_id` that makes home treat a hard link as a separate inode. A file-system layer sets the
+/// bit, so that the link appears to be on a bind mount.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
 /// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
@@ -86,8 +86,8 @@ impl Chain {
         }
     }
 
-    /// Returns the entry point for file operations that pass through all file-system layers but are not made
-    /// for any guest.
+    /// Returns the top of the stack of file-system layers, for home's own file operations. These operations
+    /// are not attributed to any guest.
     pub fn top(&self) -> Next<'_> {
         Next {
             layers: &self.layers,

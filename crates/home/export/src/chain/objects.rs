@@ -14,15 +14,15 @@ use super::Result;
 /// A reference to a file of any type, comparable to an `O_PATH` descriptor. It stays valid after a rename or
 /// unlink.
 ///
-/// One file can have several independent references, because home's file server may drop its own and look the
-/// file up again. A file-system layer that keeps per-file state must share that state among the references.
+/// Home's file server may drop a reference and look the file up again, so one file can have several
+/// independent references. A file-system layer must share any per-file state among them.
 pub type File = Arc<dyn Object>;
 
 /// A file as represented by one file-system layer, such as encryption or copy-on-write. `as_fd` returns an
 /// `O_PATH` descriptor of its current backing file at home, which is watched for changes.
 pub trait Object: AsFd + Any + Debug + Send + Sync {
-    /// Returns home's original of a file or directory that a copy-on-write layer has copied. Guests see an
-    /// original directory merged with its copy, so home watches both for changes.
+    /// Returns the original file or directory, if this one is a copy-on-write copy. Guests see the entries of
+    /// both an original directory and its copy, so home watches both for changes.
     fn origin(&self) -> Option<BorrowedFd<'_>> {
         None
     }
@@ -35,7 +35,7 @@ pub trait Object: AsFd + Any + Debug + Send + Sync {
 }
 
 impl dyn Object {
-    /// Returns the file as a `T`, which is how a layer recognizes the files that it has wrapped.
+    /// Downcasts the file to `T`. A file-system layer uses this to recognize its own wrapper type.
     pub fn downcast<T: Object>(&self) -> Option<&T> {
         (self as &dyn Any).downcast_ref()
     }

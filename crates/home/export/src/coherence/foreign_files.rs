@@ -1,13 +1,16 @@
-//! Heuristic detection of mmap writers on files owned by other users.
+//! Estimates whether a process is writing to another user's file through `mmap`.
 //!
-//! Only a file's owner can probe it with a lease, so the age of its mtime is used instead: the kernel
-//! periodically writes back dirty pages, and the next store then updates the mtime.
+//! Home normally tests for writers with a lease, but only a file's owner may take one. For other files, home
+//! checks the age of the mtime. The kernel periodically writes back dirty pages and the next store then
+//! updates the mtime, so an old mtime suggests that there is no writer.
 //!
-//! Installed files are assumed to have no writers regardless of age. These are programs and libraries
+//! Installed files are assumed to have no writers, whatever their age. These are programs and libraries
 //! anywhere, and everything under `/usr` and `/etc`, which the Filesystem Hierarchy Standard defines as
 //! static. An installer may write such a file through a mapping, but the file is not used until it is
-//! complete. Over a high-latency link, a program that refetched its libraries and modules after every message
-//! from home would make no progress.
+//! complete.
+//!
+//! Without that assumption, a node would refetch newly installed libraries and modules after every message
+//! from home. Over a high-latency link, the program would make no progress.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::LazyLock;

@@ -111,17 +111,18 @@ const READS_MAX: usize = 1000;
 /// removes all of them and starts over.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Grace period before a node's read of one volatile file invalidates its cache of others. A file is volatile
-/// if other processes may be writing to it, and home invalidates such data soon after sending it. Without the
-/// grace period, a program that needs pages of several such files would livelock.
+/// How long a node may cache a volatile file's data while it reads other files. A file is volatile if other
+/// processes may be writing to it. Home normally invalidates such data with its next message to the node.
+/// Without this delay, a program that needs pages of several volatile files would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum pause between rounds of sending file cache invalidations in the background. The pause lets a busy
 /// node's invalidations accumulate into batches.
 const PAUSE: Duration = Duration::from_millis(4);
 
-/// Maximum sleep of the thread that sends invalidations to idle nodes. It backs off while fanotify events
-/// affect no node, since a busy home opens its libraries thousands of times per second.
+/// Maximum sleep of the thread that sends invalidations to idle nodes. The thread sleeps longer and longer
+/// while fanotify events affect no node. Such events are common: processes on a busy home open libraries
+/// thousands of times per second.
 const PAUSE_MAX: Duration = Duration::from_millis(32);
 
 /// `FS_CASEFOLD_FL`, the inode flag of a directory with case-insensitive lookups.
@@ -186,8 +187,8 @@ fn is_watchable(magic: u32) -> bool {
     )
 }
 
-/// Identifies a node to notify when an inode changes. `session` is the number of home's connection to the
-/// node, and the field `node` is the FUSE inode ID used there.
+/// A node to notify when a watched inode changes. `session` identifies home's connection to that machine. The
+/// field `node` is not a machine but the file's FUSE inode ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Watcher {
     session: u32,
@@ -207,12 +208,13 @@ struct Listener {
     author: Arc<WriteActivity>,
     inodes: Weak<dyn InodeAccess>,
     /// Files that the node may cache only briefly. Other processes could change them through `mmap` without a
-    /// fanotify event, so home invalidates their data soon after sending it. Maps each inode ID to the time
-    /// of sending.
+    /// fanotify event, so home soon invalidates the node's copy. Maps each inode ID to the time at which home
+    /// sent the data.
     hot: HashMap<u64, Instant>,
-    /// The position in `log` where the latest invalidations for the files in `hot` begin. Those files can
-    /// change without a fanotify event, so home invalidates them as a precaution. After a FUSE reply, home
-    /// resends recent invalidations, but stops here to leave out the precautionary ones.
+    /// The position in `log` at which resending invalidations must stop. Home resends recent invalidations
+    /// after each FUSE reply, in case the reply is stale. The entries from here on invalidate the files in
+    /// `hot`, which can change without a fanotify event. Those entries are only a precaution and are not
+    /// resent.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// Callback that sends pending invalidations.
@@ -602,9 +604,9 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns the session numbers of the nodes that may have caused the pending fanotify events. A node counts
-/// if home is modifying or has modified files on its behalf. If `forget` is set, later calls ignore the
-/// modifications completed so far.
+/// Returns which nodes may have caused the pending fanotify events, by session number. A node is included if
+/// home is modifying or has modified files for it. With `forget`, later calls ignore the modifications
+/// completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         // `ChangeGuard` sets `done` before it decrements `active`. Read them in the opposite order, so that
@@ -626,9 +628,9 @@ fn authors_now(state: &State) -> HashSet<u32> {
     authors(state, false)
 }
 
-/// Queues a cache invalidation for every node that caches the inode `key`. `author` identifies the node that
-/// made the change and so already knows of it. That node is skipped, unless it has several FUSE inode IDs for
-/// the file.
+/// Queues a cache invalidation for every node that caches the inode `key`. Skips `author`, the node that made
+/// the change, since its cache is already current. The author is still notified if it knows the file under
+/// several FUSE inode IDs.
 fn notify_watchers<'a>(
     state: &mut State,
     key: &Key,
@@ -657,9 +659,9 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Looks for a descriptor of the inode `key` that home already has open. Home keeps one inode table per node.
-/// For each node that caches the inode, calls `ask` with the table and the FUSE inode ID. Returns true as
-/// soon as `ask` does.
+/// Searches home's per-node inode tables for an open descriptor of the inode `key`. Calls `ask` once for each
+/// entry of that inode, passing the table and the FUSE inode ID. Stops and returns true when `ask` returns
+/// true.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

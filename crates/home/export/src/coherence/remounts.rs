@@ -84,7 +84,8 @@ struct Difference {
     removed: usize,
     /// The mount points at which something was mounted or unmounted.
     points: Vec<Vec<u8>>,
-    /// Whether a file system lost its last mount, so that its changes no longer raise events.
+    /// Whether any file system is no longer mounted anywhere. Changes to such a file system raise no more
+    /// fanotify events.
     lost_last_mount: bool,
 }
 

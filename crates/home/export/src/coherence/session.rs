@@ -91,11 +91,11 @@ impl Session {
         ChangeGuard(&self.author)
     }
 
-    /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. The reply may be
-    /// stale for any file that changed after the request started at `begun`.
+    /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. `begun` marks the
+    /// start of the request; files that changed since then may have made the reply stale.
     ///
-    /// If the reply carries cacheable file data and other processes may be writing to that file, pass its
-    /// inode ID as `hot`. Home then invalidates the data later.
+    /// A reply may carry cacheable data of a file that other processes may be writing. In that case, pass the
+    /// file's inode ID as `hot`, so that home invalidates the data later.
     pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -122,8 +122,8 @@ impl Session {
         });
     }
 
-    /// Sends the file cache invalidation `change` to another node. Home keeps one inode table per node, so
-    /// the table `inodes` identifies the recipient.
+    /// Sends the file cache invalidation `change` to another node. The recipient is the node whose inode
+    /// table is `inodes`.
     pub fn notify_other(&self, inodes: &dyn InodeAccess, change: Change<'_>) {
         let mut state = self.coherence.lock();
         let mut listeners = state.listeners.values_mut();
@@ -145,9 +145,9 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns the sequence number that the next fanotify mark will get. It serves as a timestamp: take it
-    /// before reading an inode, and pass it to [`is_active_since`](Mark::is_active_since) to check that the
-    /// inode was already watched.
+    /// Returns the current logical time, which advances with each new fanotify mark. Call before reading an
+    /// inode. Passing the result to [`is_active_since`](Mark::is_active_since) later shows whether the inode
+    /// was already watched during the read.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -262,8 +262,9 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether a watched file may have writers other than this node's guests. The guests write through
-    /// `file`. If the file is open nowhere else, there are no other writers.
+    /// Tests whether a watched file may have writers other than this node's guests. `file` is the descriptor
+    /// through which home writes for those guests. The test rules out other writers only if the file is open
+    /// nowhere else.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -405,8 +406,8 @@ impl Piggyback for InvalidationSource {
     }
 }
 
-/// Appends the current attributes of the files invalidated in `payload[start..]`. If the payload gets too
-/// large, the rest are omitted and the node fetches them itself.
+/// Appends the current attributes of the files invalidated in `payload[start..]`. Stops if the payload gets
+/// too large; the node then fetches the remaining attributes itself.
 fn append_current_attributes(ways: &Weak<dyn InodeAccess>, payload: &mut Vec<u8>, start: usize) {
     let (Some(ways), Ok(news)) = (ways.upgrade(), invalidation::decode(&payload[start..])) else {
         return;

@@ -120,8 +120,8 @@ impl Home {
         mark
     }
 
-    /// Waits for the given invalidation, which can be late: a reader of an exiting process's `/proc` files
-    /// briefly keeps its mappings alive.
+    /// Waits for the cache invalidation `wanted`, which may arrive late. An exiting process's mappings stay
+    /// alive briefly if another process is reading its `/proc` files.
     fn await_invalidation(&self, wanted: OwnedChange) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !self.invalidations().contains(&wanted) {

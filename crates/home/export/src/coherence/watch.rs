@@ -29,8 +29,8 @@ pub struct Mark {
     /// Rate-limit state for testing whether this file is open for writing. A fanotify open event can trigger
     /// such a test. Holds the number of tests in the current period, and the period's start time.
     probes: Mutex<(u32, Option<Instant>)>,
-    /// The sequence number assigned to this fanotify mark when it was added. Home uses it to check that the
-    /// mark predates a read of the inode. Otherwise, a change just after that read may have raised no event.
+    /// The logical time at which this fanotify mark was added. Home checks that the mark already existed when
+    /// it read the inode. A later mark could have missed a change that followed the read.
     number: AtomicU64,
     /// Whether fanotify still watches the inode.
     alive: AtomicBool,

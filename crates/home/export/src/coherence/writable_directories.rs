@@ -19,8 +19,9 @@ const DIRECTORIES_MAX: usize = 4;
 pub struct WritableDirectories(Vec<(u64, Arc<PathDescriptor>)>);
 
 impl WritableDirectories {
-    /// Records that the node caches write permission for a directory. An immutable directory is not recorded.
-    /// If that makes more than `DIRECTORIES_MAX` directories, removes the oldest and returns its inode ID.
+    /// Records that the node caches write permission for a directory, unless the directory is immutable. At
+    /// most `DIRECTORIES_MAX` directories are recorded. Beyond that, this evicts the oldest one and returns
+    /// its inode ID.
     pub fn add(&mut self, node: u64, directory: Arc<PathDescriptor>) -> Option<u64> {
         self.forget(node);
         if is_immutable(&*directory) {

@@ -64,8 +64,8 @@ const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 /// find the data in its cache, but the guest must wait for them even if it reads only a small part.
 const NEW_FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// Signatures of large files that programs use on every run: ELF, `ar`, Rust metadata, GCC's and Clang's
-/// precompiled headers, and Java's runtime image.
+/// The magic numbers of large files that programs use on every run. The formats are ELF, `ar`, Rust metadata,
+/// GCC's and Clang's precompiled headers, and Java's runtime image.
 const TOOLCHAIN_SIGNATURES: [&[u8; 4]; 6] = [
     b"\x7fELF",
     b"!<ar",
@@ -89,8 +89,8 @@ const RECENT_MAX: usize = 256;
 /// tick rate.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
-/// The directory in which a node may have the same files installed as home. For files below it, home sends
-/// the path along with the hashes, so that the node can check its own copy.
+/// The path prefix of system files, which a node may have installed too. Home sends such a file's path along
+/// with its hashes, so that the node can check its own copy.
 const SYSTEM: &[u8] = b"/usr/";
 
 /// Metadata that identifies one version of a file's contents.
@@ -156,9 +156,8 @@ struct Table {
 }
 
 impl Table {
-    /// Applies the per-file rate limit on hashing during a guest's `open`. Returns true, and counts the
-    /// attempt, if the file may be hashed now. Each change needs a new hash, so a file that changes often
-    /// exceeds the limit.
+    /// Returns whether the per-file rate limit allows hashing this file during a guest's `open`. If so,
+    /// counts the attempt. Every change requires a new hash, so only files that change often reach the limit.
     fn admit(&mut self, stamp: &Stamp, now: Instant) -> bool {
         self.recent
             .retain(|(at, other)| now - *at < VERSIONS_PERIOD && other != stamp);
@@ -294,8 +293,9 @@ fn reopen_noatime(file: BorrowedFd<'_>) -> Option<OwnedFd> {
     rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()).ok()
 }
 
-/// Returns true for file systems that are read-only or where a store through a new mapping updates the ctime.
-/// Excludes tmpfs, which does not, and overlayfs, whose underlying file system is unknown.
+/// Returns whether the file's ctime reliably reveals writes through a new mapping. This depends on the file
+/// system, and is trivially true for read-only types such as squashfs. It is false for tmpfs, which does not
+/// update the ctime, and for overlayfs, whose underlying file system is unknown.
 fn mmap_updates_ctime(file: BorrowedFd<'_>) -> bool {
     // ext, XFS, btrfs, F2FS, bcachefs, squashfs, EROFS, ISO
     const KINDS: [u32; 8] = [

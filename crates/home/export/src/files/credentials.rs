@@ -45,7 +45,8 @@ thread_local! {
 }
 
 impl Credentials {
-    /// Captures the credentials of the calling thread, which must not be impersonating a caller.
+    /// Captures the calling thread's credentials as the file server's own. The thread must not be
+    /// impersonating a guest.
     pub fn of_this_thread() -> Result<Self> {
         Ok(Self {
             uid: rustix::process::geteuid().as_raw(),
@@ -144,8 +145,8 @@ impl Credentials {
     }
 }
 
-/// Sets the calling thread's supplementary groups, unless it has them already: a user namespace that was
-/// created without privilege denies `setgroups` even to its root.
+/// Sets the calling thread's supplementary groups, unless they are already correct. Even a redundant
+/// `setgroups` would fail for root in an unprivileged user namespace.
 fn set_groups(groups: &[u32]) -> Result<()> {
     let current = rustix::process::getgroups()?;
     match current

@@ -34,7 +34,7 @@ const FREE_INODES_MIN: u64 = 1 << 15;
 /// node reports some operations as successful before home executes them. Holds a message for the user.
 #[derive(Debug)]
 pub enum Misprediction {
-    /// The node guessed a file operation's result wrongly, but the job can continue. The files are in the
+    /// The node gave the guest a wrongly predicted result, but the job can continue. The files are in the
     /// same state as if the guest had waited for home's reply.
     Harmless(String),
     /// The request failed at home after the guest was told that it had succeeded, so the job must end.
@@ -100,8 +100,9 @@ impl FileService {
         }
     }
 
-    /// Compares home's `reply` to a FUSE request with the result that the node gave the guest in advance. If
-    /// they differ, invalidates the node's cache of the affected inodes.
+    /// Checks that the node correctly predicted home's `reply` to a FUSE request. To save a round trip, the
+    /// node may give the guest a result before home replies. On a mismatch, this invalidates the node's cache
+    /// of the affected inodes.
     ///
     /// The request must have been executed [in arrival order](Self::is_in_order). Call before sending the
     /// reply or reading the node's next frame.
@@ -197,8 +198,9 @@ impl FileService {
         }
     }
 
-    /// Recovers from `EEXIST` in a `mkdir` that the node has already acknowledged: uses the existing
-    /// directory, as archive extractors do.
+    /// Uses the existing directory when a guest's `mkdir` fails at home with `EEXIST`. The node has already
+    /// told the guest that the call succeeded. Archive extractors treat an existing directory in the same
+    /// way.
     fn adopt(&self, header: &RequestHeader, name: &CStr) -> Result<()> {
         let layers = self.layers_for(header.pid);
         let file = layers.lookup(&self.descriptor(header.node)?.entry(name))?;
@@ -234,7 +236,8 @@ impl FileService {
         }
     }
 
-    /// Returns the path of an inode or of its entry `name`, as far as it is known.
+    /// Returns an inode's path for a message, with `name` appended if given. If the inode's path is unknown,
+    /// the result is just `name`.
     fn shown_path(&self, node: u64, name: Option<&CStr>) -> PathBuf {
         let path = self
             .descriptor(node)

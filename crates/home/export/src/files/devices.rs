@@ -6,8 +6,8 @@ use std::sync::{PoisonError, RwLock};
 
 use crate::coherence::FileSystem;
 
-/// Number of bits by which a file system's index is shifted left before being XORed into its inode numbers.
-/// Inode numbers thus stay unique when guests see several of home's file systems as one.
+/// The bit position at which a file system's index is XORed into its inode numbers. Guests may see several of
+/// home's file systems as one, and this keeps the inode numbers unique.
 const INDEX_SHIFT: u32 = 48;
 
 /// Whether a file system reports reliable file sizes.
@@ -34,8 +34,8 @@ struct Device {
 pub struct Devices {
     /// Device number of the root file system.
     root_device: u64,
-    /// Devices that guests see as separate file systems. Like the root's, their inode numbers are not
-    /// remapped.
+    /// The device numbers of the file systems that guests see as separate ones. Guests see their inode
+    /// numbers unchanged, as on the root file system.
     separate: RwLock<Vec<u64>>,
     table: RwLock<HashMap<u64, Device>>,
 }
@@ -56,14 +56,15 @@ impl Devices {
         }
     }
 
-    /// Sets the devices that guests see as separate file systems.
+    /// Sets which of home's file systems guests see as separate ones, by device number. Their inode numbers
+    /// need no remapping.
     pub fn set_separate(&self, devices: Vec<u64>) {
         *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    /// Turns off the remapping of inode numbers for the file system `device`. Used for namespace files,
-    /// because programs identify a namespace by its inode number. These numbers come from the same range as
-    /// those of `/proc` files.
+    /// Lets guests see the inode numbers of the file system `device` unchanged. Used for namespace files,
+    /// because programs identify a namespace by its inode number. The kernel allocates those numbers from the
+    /// same range as for `/proc` files.
     pub fn preserve_inode_numbers(&self, device: u64) {
         let mut separate = self.separate.write().unwrap_or_else(PoisonError::into_inner);
         if !separate.contains(&device) {

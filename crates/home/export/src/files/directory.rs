@@ -242,9 +242,11 @@ impl FileService {
         }
     }
 
-    /// Looks up the directory entry `name` for a `READDIRPLUS` reply, and increments its inode's FUSE lookup
-    /// count. Returns inode ID zero for "." and "..", mount points and entries that cannot be examined; the
-    /// node's kernel looks those up on demand.
+    /// Looks up the directory entry `name` for a `READDIRPLUS` reply. Increments the inode's FUSE lookup
+    /// count.
+    ///
+    /// Skips "." and "..", mount points, and entries that cannot be examined. For these, the result has inode
+    /// ID zero, and the node's kernel looks them up on demand.
     fn entry_of(
         &self,
         directory: &OpenDirectory,

@@ -94,7 +94,7 @@ pub struct PathDescriptor {
 }
 
 impl PathDescriptor {
-    /// Returns the entry `name` of this directory.
+    /// Pairs this directory with `name`, as an argument for a file operation. Performs no lookup.
     pub(crate) fn entry<'a>(&'a self, name: &'a CStr) -> chain::Entry<'a> {
         chain::Entry::new(&self.file, name)
     }
@@ -213,8 +213,8 @@ impl Inode {
         lock(&self.location).as_ref().map(|place| place.name.clone())
     }
 
-    /// Returns the inode's fanotify mark, if any; the mark may no longer be active. Once copy-on-write has
-    /// copied the file, a mark on the original does not count.
+    /// Returns the inode's fanotify mark, which may no longer be active. Returns `None` if there is no mark,
+    /// or if the marked file has since been replaced by a copy-on-write copy.
     pub fn mark(&self) -> Option<Arc<Mark>> {
         let is_copy = self.resident().is_some_and(|file| file.copied_from().is_some());
         let watch = self.watch();
@@ -317,7 +317,7 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 pub struct InodeTable {
     /// The file-system layers through which all operations on these inodes pass.
     pub chain: Chain,
-    /// Home's session with the node that uses this inode table, for queries about that node's guests.
+    /// The session that owns this inode table. The file server asks it about the guests on the node.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
@@ -330,8 +330,8 @@ pub struct InodeTable {
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
     clock: AtomicU64,
-    /// The values of `clock` at the last two calls of `trim`, older first. The next call closes the cached
-    /// descriptors that have been unused since the older one.
+    /// The values of `clock` at the last two calls of `trim`, older first. The next call closes every cached
+    /// descriptor that has not been used since the older of these times.
     trimmed: Mutex<[u64; 2]>,
 }
 
@@ -487,8 +487,8 @@ impl InodeTable {
     }
 
     /// Keeps a new character device from being mistaken for a deleted one. devpts reuses inode numbers and
-    /// has no birth times, so both devices can have the same `identity`. The deleted one keeps its FUSE inode
-    /// ID, but is no longer found by `identity`.
+    /// has no birth times, so both devices can have the same `identity`. After this call, the deleted device
+    /// can be found only by its FUSE inode ID.
     pub fn supersede(&self, identity: &Identity) {
         if (identity.birth_seconds, identity.birth_nanoseconds) != (0, 0) || identity.kind != libc::S_IFCHR {
             return;
@@ -638,9 +638,9 @@ impl InodeTable {
         Some(node)
     }
 
-    /// Keeps an unlinked inode's descriptor open, since reopening it by name may be impossible. The
-    /// `nameless` flag was already set before the unlink; this sets it again, because a concurrent lookup may
-    /// have cleared it.
+    /// Keeps an unlinked inode's descriptor open, since reopening it by name may be impossible. Call after
+    /// the unlink, even if the `nameless` flag was set beforehand: a concurrent lookup may have cleared the
+    /// flag.
     pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }

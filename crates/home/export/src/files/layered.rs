@@ -45,8 +45,7 @@ pub trait Occupancy: Send + Sync {
 }
 
 impl FileService {
-    /// Links this file server to home's session with the node that it serves, so that the server can ask
-    /// about that node's guests.
+    /// Lets this file server ask `session` about the guests on the node being served.
     pub fn set_owner(&self, session: Weak<dyn Occupancy>) {
         let _ = self.inodes.owner.set(session);
     }
@@ -82,8 +81,8 @@ impl FileService {
         self.inodes.chain.enter(pid, &self.credentials)
     }
 
-    /// Returns the entry point for the file server's own operations, which pass through all file-system
-    /// layers but are not made for any guest.
+    /// Returns the top of the stack of file-system layers, for the file server's own operations. These
+    /// operations are not attributed to any guest.
     pub(super) fn layers(&self) -> Next<'_> {
         self.layers_for(0)
     }
@@ -131,9 +130,9 @@ impl FileService {
             })
     }
 
-    /// Maps a file stored at home back to the file that guests see. `backing` may be a ciphertext or a
-    /// copy-on-write copy. A file is found only if it is in use by a node that shares this server's
-    /// file-system layers.
+    /// Returns the guest-visible file whose data home stores in `backing`. `backing` may be a ciphertext or a
+    /// copy-on-write copy. Only files in use are searched, on all nodes that share this server's file-system
+    /// layers.
     pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -186,11 +185,11 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Invalidates a changed file on the job's other nodes. With `name`, invalidates that entry of the
-    /// directory instead. This reaches all nodes that share this server's file-system layers.
+    /// Invalidates a changed file on the other nodes that share this server's file-system layers. With
+    /// `name`, the inode is a directory, and only that entry is invalidated.
     ///
-    /// fanotify alone is not enough with copy-on-write: the change goes to the copy, while home may still be
-    /// watching the original for those nodes.
+    /// With copy-on-write, fanotify can miss the change. The write goes to the copy, while home may still be
+    /// watching the original for the other nodes.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {

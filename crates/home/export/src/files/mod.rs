@@ -294,10 +294,11 @@ impl FileService {
     }
 
     /// Configures prefetching, in which home sends FUSE replies before the node asks for them. `budget`
-    /// limits the amount.
+    /// limits how much is prefetched.
     ///
-    /// `siblings` enables prefetching across a directory. For example, after a guest reads the same xattr of
-    /// several files, home sends that xattr for the directory's other files.
+    /// With `siblings`, requests for some files trigger prefetching for others in the same directory. For
+    /// example, after a guest reads the same xattr of several files, home sends that xattr for the remaining
+    /// files.
     pub fn with_prefetch(self, budget: PrefetchBudget, siblings: bool) -> Self {
         if self.inodes.chain.has(Level::Observe) {
             return self;
@@ -328,7 +329,8 @@ impl FileService {
         mounts.contains_key(name)
     }
 
-    /// Returns true if `name` may be the mount point of a network or FUSE file system.
+    /// Returns true if a network or FUSE file system's mount point has the name `name`. Only the last path
+    /// component is compared. Accessing such a mount point may hang.
     pub(super) fn may_hang(&self, name: &[u8]) -> bool {
         let mounts = self.mount_names.read().unwrap_or_else(PoisonError::into_inner);
         mounts.get(name).is_some_and(|may_hang| *may_hang)
@@ -378,8 +380,9 @@ impl FileService {
         }
     }
 
-    /// Records that a guest is about to watch for these `inotify` events. If they include read events, home
-    /// stops prefetching files and closes files in the order in which guests closed them.
+    /// Records that a guest is about to watch for these `inotify` events. A guest that watches for read
+    /// events also sees home's own file accesses. Home then stops prefetching, and closes files in the same
+    /// order as the guests did.
     pub fn watch(&self, events: u32) {
         self.watched.fetch_or(events, Ordering::Relaxed);
     }

@@ -85,8 +85,9 @@ impl FileService {
         }
     }
 
-    /// Builds the reply to a FUSE request that looks up or creates a name. If `named` is true and the file
-    /// type allows it, the node may cache the dentry until home invalidates it.
+    /// Builds the reply to a FUSE request that looks up or creates a name. `named` says whether the parent
+    /// directory's entries are cacheable. If so, and if the file type allows it, the node may cache the
+    /// dentry until home invalidates it.
     pub(super) fn entry(&self, node: u64, stat: &Statx, standing: Cacheability, named: bool) -> EntryReply {
         EntryReply {
             node,

@@ -65,8 +65,8 @@ pub struct OpenFile {
     pub cached: bool,
     /// Whether a `flock` or OFD lock has been requested on this open file.
     pub locks: AtomicBool,
-    /// Whether `transfer_locked_file` has given out a duplicate of the descriptor. If so, closing this handle
-    /// must not release the file's locks.
+    /// True if `transfer_locked_file` has duplicated this file's descriptor for a deputy. The deputy then
+    /// holds the file's locks, so closing this FUSE handle must not release them.
     pub transferred: AtomicBool,
     /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
     pub node: Pin,
@@ -79,11 +79,11 @@ impl AsFd for OpenFile {
 }
 
 impl OpenFile {
-    /// Returns the interface for I/O through a data-transforming layer, such as encryption. Returns `None` if
-    /// this file's data is not transformed.
+    /// Returns the read and write interface of a layer that transforms this file's data. Encryption is such a
+    /// layer. Returns `None` if there is none.
     ///
     /// Fails with `EBADF` if the guest's open mode forbids the access. The kernel cannot check this, because
-    /// the layer's own descriptor may allow more.
+    /// the layer may have opened the underlying file with wider access.
     pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
         let is_allowed = if for_writing { self.writes } else { self.reads };
         match self.handle.contents() {
@@ -205,8 +205,8 @@ impl Handles {
         handle
     }
 
-    /// Changes an open file's FUSE handle from `from` to `to`. A node may answer a guest's file creation
-    /// before home does, and home must then adopt the node's handle.
+    /// Changes an open file's FUSE handle from `from` to `to`. A node may report a `CREATE` as successful
+    /// without waiting for home. The node then chooses the handle, and home must use the same one.
     pub fn renumber(&self, from: u64, to: u64) {
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
         if let Some(slot) = table.remove(&from) {
@@ -386,7 +386,8 @@ impl FileService {
         })
     }
 
-    /// Opens an inode at home, regardless of its current name.
+    /// Opens the regular file `node` at home, and returns the FUSE reply. The file is opened through its
+    /// `O_PATH` descriptor, so its current name does not matter.
     fn open_inode(&self, layers: Next<'_>, node: &Arc<Inode>, flags: u32) -> Result<OpenReply> {
         match node.identity.kind {
             libc::S_IFREG => {}

@@ -140,9 +140,9 @@ impl FileService {
         self.post_op_attributes(node, flags)
     }
 
-    /// Returns a directory's attributes, flagged as writable, after a successful access check. The flag lets
-    /// the node cache the write permission. Returns `None` if home would be unable to tell the node when the
-    /// permission changes.
+    /// Returns a directory's attributes after a successful check for write permission. They carry the
+    /// `WRITABLE` flag, which lets the node cache that result. Returns `None` if home cannot watch the
+    /// permission for changes.
     fn after_write_access(&self, node: u64) -> Option<PostOpAttributes> {
         let directory = self.inodes.get(node).ok().filter(|node| node.is_directory())?;
         let after = self.post_op_attributes(node, WRITABLE)?;
@@ -152,12 +152,13 @@ impl FileService {
             .then_some(after)
     }
 
-    /// Returns a new directory's attributes for the node to cache after `mkdir`. They include whether the
-    /// directory is empty. Other processes may already be adding entries, so home watches the directory
-    /// before reading it.
+    /// Returns a new directory's attributes for the node to cache after `mkdir`.
     ///
-    /// Emptiness is not checked for a node on home's machine. There the check costs more than the lookups it
-    /// saves, and watchers of the parent directory would see the read.
+    /// A flag says whether the directory is still empty, which lets the node answer lookups in it. Other
+    /// processes may already be adding entries, so home first watches the directory and then reads it.
+    ///
+    /// That read is skipped if prefetching is off, as it is for a node on home's machine. For such a node,
+    /// the read would cost more than it saves, and watchers of the parent directory would see it.
     fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
         if after.flags & ENTRIES_WATCHED != 0

@@ -25,8 +25,8 @@ fn modified_at(tv_sec: i64, tv_nsec: i64) -> Timestamps {
 }
 
 impl FileService {
-    /// Returns whether a new file is the temporary `ccXXXXXX.s` in which gcc passes assembly text to the
-    /// assembler. Only gcc's children learn its random name, and they run on the same node.
+    /// Returns whether a new file is gcc's temporary assembly file, `ccXXXXXX.s`. Such a file's data can stay
+    /// on the node: only gcc's children learn the random name, and they run on the same node.
     pub(super) fn is_intermediate(&self, pid: u32, name: &CStr, flags: OFlags) -> bool {
         let session = || self.inodes.owner.get()?.upgrade();
         matches!(name.to_bytes(), [b'c', b'c', _, _, _, _, _, _, b'.', b's'])
@@ -97,7 +97,8 @@ impl FileService {
     }
 }
 
-/// Writes into a file in a job's private `/tmp` without changing its size, mode or modification time.
+/// Writes `data` to a temporary file, preserving the file's size, mode and mtime. A guest wrote this data
+/// earlier, but until now it was stored only on the node.
 fn fill(file: &File, data: &[u8], offset: u64) -> Result<()> {
     let before = stat_descriptor(file)?;
     if u32::from(before.stx_mode) & libc::S_IFMT != libc::S_IFREG {

@@ -96,7 +96,8 @@ pub struct CapabilityOverrides {
 }
 
 impl CapabilityOverrides {
-    /// Records a guest's current capabilities. `all` is the default set for a root guest.
+    /// Records a guest's effective capabilities if they differ from the default. The default is `all` for
+    /// root, and the empty set for other users.
     pub fn note(&self, pid: u32, rights: &Rights, all: u64) {
         let usual = if rights.users[2] == 0 { all } else { 0 };
         match rights.effective == usual {

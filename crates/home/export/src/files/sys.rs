@@ -47,7 +47,7 @@ pub fn read_to(file: BorrowedFd<'_>, buffer: &RawSliceMut<'_>, offset: u64) -> R
     check(count as libc::c_long)
 }
 
-/// Copies a buffer that may be in shared memory.
+/// Copies `source`, which may be in shared memory, into a new vector.
 pub fn copy_from(source: RawSlice<'_>) -> Vec<u8> {
     let mut copy = vec![0; source.length()];
     // SAFETY: `source` is readable for its length, and `copy` is a separate allocation of that length.
@@ -63,7 +63,8 @@ pub fn copy_to(target: &RawSliceMut<'_>, data: &[u8]) -> usize {
     count
 }
 
-/// `pwrite`, or `pwritev2` with flags.
+/// Writes `data` at `offset`, and returns the number of bytes written. Uses `pwritev2` if `how` contains
+/// flags, and `pwrite` otherwise.
 pub fn write(file: BorrowedFd<'_>, data: RawSlice<'_>, offset: u64, how: ReadWriteFlags) -> Result<usize> {
     let piece = libc::iovec {
         iov_base: data.start().cast_mut().cast(),
@@ -92,7 +93,7 @@ pub fn directory_records(directory: BorrowedFd<'_>, buffer: &mut [u8]) -> Result
     })
 }
 
-/// `truncate` by path.
+/// Sets the size of the file at `path` with `truncate`.
 pub fn truncate(path: &CStr, size: u64) -> Result<()> {
     let size = i64::try_from(size).map_err(|_| Errno::INVAL)?;
     // SAFETY: `path` is a NUL-terminated string.

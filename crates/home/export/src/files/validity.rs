@@ -19,8 +19,8 @@ use super::{FileService, Result};
 use crate::chain::File;
 use crate::coherence::{self, LogPosition, Mark, Writers};
 
-/// Returns the cache timeout for a FUSE reply, in seconds: either unlimited or zero. Set `holds` if home will
-/// invalidate the reply when it becomes stale; the timeout is then unlimited.
+/// Returns a FUSE cache timeout in seconds: unlimited if `holds` is set, otherwise zero. Set `holds` only if
+/// home will invalidate the node's cached reply when it becomes stale.
 pub(super) fn cache_timeout(holds: bool) -> u64 {
     if holds { FOREVER_SECONDS } else { 0 }
 }
@@ -43,7 +43,7 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// Returns the inode read by this FUSE request, if it could change unnoticed. For example, another
+    /// Returns the inode ID if this FUSE request read data that could change unnoticed. For example, another
     /// process may have the file open for writing, and not every write causes a change notification.
     pub fn hot_inode(&self) -> Option<u64> {
         self.hot
@@ -66,8 +66,8 @@ impl FileService {
     /// Records in `validity` whether the result of a FUSE read may be stale. Call after reading a file or
     /// directory, so that the node does not keep stale data cached.
     ///
-    /// There are two causes: a file may change without notifying home, and directory entries may come from an
-    /// earlier request's buffer.
+    /// File data may be stale because some writes raise no change notification. Directory entries may be
+    /// stale because home buffered them during an earlier request.
     pub fn update_validity(&self, request: &[u8], validity: Option<Validity>) -> Option<Validity> {
         let mut validity = validity?;
         let Ok(mut request) = Request::new(request) else {
@@ -161,7 +161,8 @@ impl FileService {
         self.session.as_ref().map_or(0, coherence::Session::stamp)
     }
 
-    /// Watches an inode for changes if possible, and returns its fanotify mark.
+    /// Returns an inode's fanotify mark, creating one if necessary. Returns `None` if the inode cannot be
+    /// watched for changes.
     fn watched(&self, node: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
         let session = self.session.as_ref()?;
         if let Some(mark) = node.mark()
@@ -307,10 +308,10 @@ impl FileService {
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Watches an inode, and returns its attributes and what the node may cache.
+    /// Watches an inode for changes, and returns its current attributes and cacheability.
     ///
-    /// `stat` holds attributes that the caller has read, after first calling the `stamp` method. If the watch
-    /// is newer than that stamp, a change could have been missed, so the attributes are read again.
+    /// The caller must first get `stamp` from the `stamp` method, and then read `stat`. If the inode was not
+    /// yet watched at that time, `stat` may be stale, so the attributes are read again.
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
@@ -344,9 +345,9 @@ impl FileService {
         }
     }
 
-    /// Checks whether a FUSE request's uid and gid are the file server's own. If not, marks the session as
-    /// having guests with different credentials. This matters because the node normally reuses one guest's
-    /// opens and lookups for other guests.
+    /// Detects a guest whose uid or gid differs from the file server's. The session is then marked as having
+    /// mixed credentials. The node normally reuses one guest's opens and lookups for other guests, which
+    /// assumes that all have the same permissions.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()
@@ -357,8 +358,8 @@ impl FileService {
         }
     }
 
-    /// Records the capabilities of a new job's deputy. Returns true if they differ from the default for its
-    /// uid.
+    /// Records the capabilities of a new job's deputy. Returns true if they differ from the default. By
+    /// default, root has all of the file server's capabilities and other users have none.
     pub fn job_begins(&self, pid: u32) -> bool {
         if self.credentials.own().0 == 0
             && let Some(rights) = Rights::of(pid)

@@ -22,8 +22,8 @@ use super::inodes::{Identity, Inode, Pin, open_path, stat_descriptor};
 use super::{FileService, Outcome, Result};
 use crate::chain::host_file;
 
-/// Keeps a descriptor of a process's working directory open until dropped, so that the directory stays
-/// accessible after a rename or removal.
+/// A guard that keeps a descriptor of a guest's working directory open. The directory thus stays accessible
+/// after a rename or removal.
 #[derive(Debug, Clone)]
 pub struct WorkingDirectoryPin(#[expect(dead_code, reason = "held only to pin the directory")] Pin);
 
@@ -36,8 +36,9 @@ struct Step {
     pin: Pin,
 }
 
-/// The last components of the path to a new job's working directory. The real path may no longer resolve, so
-/// home answers the job's initial FUSE lookups from this record.
+/// The saved directory entries that lead to a new job's working directory. They may cover only the end of the
+/// path. The real path may no longer resolve, so home answers the job's initial FUSE lookups from these
+/// entries.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,
@@ -59,8 +60,10 @@ impl StartPaths {
         self.paths.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a lookup that job `pid` makes to reach its initial working directory. Returns `None` unless
-    /// `name` in `parent` is a recorded component of that directory's path.
+    /// Looks up `name` in `parent` using the saved path to a job's working directory. A starting job must be
+    /// able to enter that directory even if the real path no longer resolves.
+    ///
+    /// Returns `None` if the entry is not on the path saved for job `pid`.
     pub(super) fn find(&self, pid: u32, parent: u64, name: &CStr) -> Option<Arc<Inode>> {
         if !self.any.load(Ordering::Relaxed) {
             return None;
@@ -74,8 +77,8 @@ impl StartPaths {
         Some(Arc::clone(&step.node))
     }
 
-    /// Returns true if a starting job may see substitute entries in `directory`. When the path to a job's
-    /// working directory no longer resolves, home simulates that path for this job alone.
+    /// Returns true if a lookup in `directory` may give a starting job a simulated result. When the path to a
+    /// job's working directory no longer resolves, home simulates that path for this job alone.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed)
@@ -96,7 +99,8 @@ impl FileService {
     /// working directory through FUSE lookups. `path` is the directory's current or former path, as reported
     /// by the kernel.
     ///
-    /// With file-system layers such as encryption, `path` must resolve normally instead.
+    /// A simulated path would bypass file-system layers such as encryption. If the job uses such layers, this
+    /// function only checks that `path` resolves normally.
     ///
     /// # Errors
     ///
@@ -120,8 +124,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Stops simulating the path to the initial working directory of job `pid`. The node needs that path only
-    /// to enter the directory. Call once the job has started or failed to start.
+    /// Discards the saved path that let job `pid` enter its initial working directory. Call once the job has
+    /// started or failed to start. Returns guards that keep the directories on that path open.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

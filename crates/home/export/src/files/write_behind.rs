@@ -49,8 +49,8 @@ impl WriteTimer {
 /// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
-/// Minimum file system block size for write-behind, in bytes. Smaller blocks mean a lower maximum file size,
-/// so a write could fail after the guest was told that it succeeded.
+/// Minimum file system block size for write-behind, in bytes. File systems with smaller blocks have a lower
+/// maximum file size. A write could exceed that size after the guest was told that the write succeeded.
 const BLOCK_BYTES_MIN: i64 = 4096;
 
 /// Returns true if writes to this file are so unlikely to fail that write-behind is allowed.
@@ -66,8 +66,8 @@ pub(super) fn has_ample_blocks(figures: &rustix::fs::StatFs) -> bool {
         && figures.f_bavail.saturating_mul(figures.f_bsize as u64) >= FREE_BYTES_MIN
 }
 
-/// Returns true for the `statfs` magic numbers of known local file systems: ext, XFS, btrfs, tmpfs, overlay,
-/// F2FS, ZFS, bcachefs.
+/// Returns true if the `statfs` magic number `kind` denotes a file system suitable for write-behind. These
+/// are the local file systems ext, XFS, btrfs, tmpfs, overlay, F2FS, ZFS and bcachefs.
 fn is_known(kind: u32) -> bool {
     matches!(
         kind,

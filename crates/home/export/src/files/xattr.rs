@@ -8,7 +8,8 @@ use super::decode::{Reply, Request};
 use super::{EXTENDED_BYTES_MAX, FileService, Result};
 
 impl FileService {
-    /// Handles `SETXATTR`. Requests use the extended record layout, which the session negotiates in `INIT`.
+    /// Handles a FUSE `SETXATTR` request. The request has the longer `FUSE_SETXATTR_EXT` layout, which is
+    /// negotiated in `INIT`.
     pub(super) fn set_extended(&self, request: &mut Request<'_>) -> Result<()> {
         let record: SetExtendedRequest = request.record()?;
         let name = request.text()?;

@@ -15,8 +15,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::JobQueue;
 use super::job::{Job, ready};
 
-/// The devices on nodes that the job queue has assigned to running jobs. The queue must track them itself,
-/// because a node reports a device as free until its job has connected.
+/// The devices, such as GPUs, that the job queue has assigned to jobs. The queue cannot rely on nodes'
+/// reports, because a device still looks free until the job has connected to the node.
 #[derive(Default)]
 pub(super) struct Assignments(Vec<Assignment>);
 

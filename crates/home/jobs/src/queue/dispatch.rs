@@ -24,14 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// waiting job, so the delay limits the CPU cost of a long queue.
 const REST_PER_JOB: Duration = Duration::from_micros(20);
 
-/// Home's load is computed from two samples of CPU time, which must be this far apart.
+/// The permitted interval between the two CPU-time samples used to compute home's load.
 const HOME_SAMPLE_SPAN: std::ops::Range<Duration> = Duration::from_millis(125)..Duration::from_secs(3);
 
-/// Once a job has been queued this long, home runs queued jobs one at a time even if it has no idle CPU.
+/// Waiting time after which home starts a queued job even without an idle CPU. Home runs only one job at a
+/// time in this way.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long preempted jobs stay frozen after their node stops accepting jobs. By then, draining the node will
-/// have migrated them elsewhere, so they continue without waiting for a free CPU.
+/// How long preempted jobs stay frozen after their node stops accepting jobs. By then, a draining node's jobs
+/// should have migrated elsewhere. They are therefore thawed without waiting for a free CPU.
 const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches jobs to nodes, for the life of the process.

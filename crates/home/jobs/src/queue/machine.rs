@@ -35,8 +35,8 @@ const CONTINUED_TIME_MAX: Duration = Duration::from_secs(1);
 /// signal.
 const TERMINATING_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Limit on the ratio of preempted jobs to running jobs. At the limit, an expired time slice no longer lets a
-/// new job start, because preempted jobs still occupy memory.
+/// Maximum number of preempted jobs per running job, since preempted jobs still occupy memory. At this limit,
+/// time slices rotate only among the jobs that have already started.
 const PREEMPTED_PER_CPU_MAX: usize = 8;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -143,7 +143,8 @@ impl<'a> Machine<'a> {
         self.runs.iter().map(|run| &run.process).collect()
     }
 
-    /// Notices jobs that have exited, or that something other than the queue has stopped or continued.
+    /// Updates the state of this machine's jobs, and forgets those that have exited. A signal or the user may
+    /// have stopped or continued a job without the queue's knowledge.
     pub(super) fn observe(&mut self) {
         let JobQueue { queues, freezer, .. } = self.queue;
         self.runs.retain_mut(|run| {
@@ -164,8 +165,10 @@ impl<'a> Machine<'a> {
         });
     }
 
-    /// Assigns `free` idle CPUs to jobs, and returns true if none is left. Jobs resumed by a signal come
-    /// first, then waiting jobs. A waiting job is considered only if its sequence number is below `ticket`.
+    /// Assigns this machine's `free` idle CPUs to jobs. Returns true if no idle CPU remains.
+    ///
+    /// Jobs resumed by a signal come first, then waiting jobs. Only jobs queued before sequence number
+    /// `ticket` are taken from the queue.
     pub(super) fn fill(&mut self, mut free: f64, ticket: u64) -> bool {
         for run in &mut self.runs {
             let State::Continued(deadline) = run.state else {

@@ -31,20 +31,21 @@ use crate::{Cluster, Freezer};
 /// Maximum number of waiting jobs.
 const WAITING_MAX: u64 = 16_384;
 
-/// Total size of the command lines in a listing of the queue, which has to fit into one frame.
+/// Maximum total bytes of command lines in a listing of the job queue. The whole listing must fit into one
+/// protocol frame.
 const LISTED_BYTES_MAX: usize = 7 << 20;
 
 /// The shared state of a thread that starts queued jobs, either at home or on nodes.
 struct Dispatcher {
     /// An eventfd that wakes this scheduling thread of the job queue.
     event: OwnedFd,
-    /// This scheduling thread's progress through the job queue, as a sequence number. The thread has tried to
-    /// find a CPU for every waiting job with a lower number.
+    /// The job sequence number that this scheduling thread has reached. The thread has tried to find a CPU
+    /// for every waiting job with a lower number.
     ///
-    /// One thread schedules for home and one for the nodes. Each reads the other's value, so that a job is
-    /// offered to the nodes first.
+    /// Home's scheduling thread takes only jobs that the nodes' thread has already tried. In turn, a job may
+    /// preempt another on a node only after home's thread has tried it.
     passed: AtomicU64,
-    /// True while any job that this thread has started from the queue has not yet exited.
+    /// True if a job started by this scheduling thread is still alive.
     has_jobs: AtomicBool,
 }
 
@@ -73,7 +74,8 @@ pub struct JobQueue {
     home: Dispatcher,
     /// Nodes that accept no jobs, with the reason.
     closed: Mutex<HashMap<Place, String>>,
-    /// The nodes of the job that was submitted last. Jobs with the same nodes share one list.
+    /// The candidate nodes of the most recently submitted job. If the next job names the same nodes, it
+    /// shares this allocation.
     latest_nodes: Mutex<Arc<[(Place, String)]>>,
 }
 
@@ -133,7 +135,7 @@ impl JobQueue {
             .store(self.next_ticket.fetch_add(1, Ordering::SeqCst), Ordering::SeqCst);
     }
 
-    /// Returns whether any queued job is waiting or running.
+    /// Returns true if any job submitted to the queue is still waiting or running.
     pub fn is_busy(&self) -> bool {
         !self.queues.is_empty()
             || [&self.nodes, &self.home]

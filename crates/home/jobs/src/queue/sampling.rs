@@ -1,7 +1,7 @@
-//! Chooses the nodes that the queue asks for their load in one round.
+//! Chooses which nodes the job queue asks for their load in each scheduling pass.
 //!
-//! A job starts only on a node that has just answered. While jobs wait, nearly all nodes are full, and asking
-//! each of them in every round would cost more with every node. Only a sample of the full ones is asked.
+//! A job starts on a node only after a fresh load report. While jobs are waiting, nearly all nodes are busy,
+//! and polling all of them would not scale. Each pass therefore polls only a sample of the busy nodes.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -26,10 +26,10 @@ impl FullNodes {
     }
 
     /// Chooses which of the `wanted` nodes to ask for their load. Every node that may have a free CPU is
-    /// chosen. Busy nodes take turns, oldest report first.
+    /// chosen. Of the busy nodes, only the `SAMPLE_MAX` with the oldest load reports are chosen.
     ///
-    /// `running` returns how many of the queue's jobs run on a node. A changed count or `None` forces a
-    /// query.
+    /// `running` returns how many of the queue's jobs run on a node. A node stops counting as busy if that
+    /// number has changed or is `None`.
     pub(super) fn select(
         &mut self,
         wanted: &HashMap<Place, String>,

@@ -35,7 +35,7 @@ use rustix::io::Errno;
 use crate::tree::{Located, Location, Table, component, lock};
 use handle::{OpenFile, stored_flags};
 
-/// Linux's maximum size of the value or list of extended attributes.
+/// Linux's size limit for one xattr value, and for a file's list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 pub(crate) fn register(chain: &mut Chain, view: &View) {
@@ -102,7 +102,8 @@ impl Encrypt {
         Inode::of(file).filter(|inode| Arc::ptr_eq(&inode.cipher, &self.cipher))
     }
 
-    /// Returns the inode for the encrypted file that guests know as `entry`.
+    /// Finds or creates the encryption layer's inode for the ciphertext file `stored`. `entry` gives the
+    /// file's parent directory and plaintext name.
     fn wrap(&self, next: Next<'_>, entry: &Entry<'_>, stored: File) -> Result<Arc<Inode>> {
         let stat = next.stat(&stored)?;
         let new = Inode {
@@ -131,8 +132,8 @@ impl Encrypt {
         Ok((inode.clone(), Box::new(OpenFile { inode, stored })))
     }
 
-    /// Protects the encrypted tree's root and its ancestors from removal and renaming. Fails with `EBUSY`, as
-    /// for a mount point, if `entry` is one of them. Without this check, files later written at the tree's
+    /// Fails with `EBUSY` if `entry` is the encrypted tree's root or one of its ancestors. Like a mount
+    /// point, these directories must not be removed or renamed. Otherwise, files later written at the tree's
     /// path would be unencrypted.
     fn check_movable(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<()> {
         let is_above = self.directory.iter().any(|name| name == component(&entry.name))

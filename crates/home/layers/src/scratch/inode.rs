@@ -18,9 +18,10 @@ use super::Scratch;
 use super::copy_up::Redirection;
 use crate::tree::{Key, Located, Location, component, lock};
 
-/// The bit flipped in the inode numbers of files created by `--scratch` jobs. It avoids collisions with
-/// home's inode numbers, and is used only if the copy-on-write store is on another file system. The higher
-/// bits are reserved for the file server.
+/// The bit flipped in the inode numbers of files created by `--scratch` jobs.
+///
+/// Such files appear to be on their parent directory's file system. If they are stored on another one,
+/// flipping this bit avoids inode number collisions. The higher bits are reserved for the file server.
 const STORE_INODE_BIT: u64 = 1 << 47;
 
 /// A file as jobs see it through the copy-on-write layer: a file at home, a file in the layer's store, or a
@@ -36,8 +37,8 @@ pub(super) struct Inode {
     /// The file found when this inode was first looked up: either home's file or one in the copy-on-write
     /// store.
     first: File,
-    /// True if the `first` field is home's original, not a file in the copy-on-write store. Renaming or
-    /// removing a directory clears the flag, which hides the original's entries from jobs.
+    /// True if this inode is backed by home's original file, which `first` then holds. Renaming or removing a
+    /// directory clears the flag, so that jobs no longer see the original's entries.
     pub has_lower: AtomicBool,
     /// This file's version in the copy-on-write store. Unset while only home's original exists.
     pub upper: OnceLock<File>,

@@ -74,9 +74,11 @@ struct Scratch {
     /// that no path lookup sees only one of the two updates.
     names: RwLock<()>,
     inodes: Table<Inode>,
-    /// Maps a copied file's inode number to the mount and inode of home's original. Jobs must see the same
-    /// identity before and after copy-on-write. A lookup can normally derive it, so only renamed directories
-    /// and files that are mount points are listed.
+    /// Maps a copy's inode number to the mount and inode of home's original. Copy-on-write must not change
+    /// the identity that jobs see.
+    ///
+    /// Only renamed directories and bind-mounted files need an entry. For other copies, a lookup can derive
+    /// the original identity.
     inherited: Mutex<HashMap<u64, Key>>,
 }
 
@@ -95,8 +97,8 @@ impl Scratch {
             && (path.starts_with(SHARED_MEMORY) || !KERNEL_TREES.iter().any(|tree| path.starts_with(tree)))
     }
 
-    /// Returns whether the entry `name` of `directory` is inside a copy-on-write tree, or is an ancestor of
-    /// one.
+    /// Returns whether the copy-on-write layer handles the entry `name` in `directory`. The layer handles its
+    /// configured directory trees and their ancestors.
     fn serves(&self, directory: &Inode, name: &CStr) -> bool {
         if directory.merged().is_none() || directory.is_covered && directory.location().get().is_some() {
             return true;
@@ -114,8 +116,9 @@ impl Scratch {
                 .any(|tree| tree.starts_with(&path))
     }
 
-    /// Returns the copy-on-write inode of the directory that contains `entry`. Returns `None` unless the
-    /// entry is inside a copy-on-write tree or is an ancestor of one.
+    /// Returns the copy-on-write layer's inode for the parent directory of `entry`. Returns `None` if the
+    /// layer does not handle the entry. The layer handles only its configured directory trees and their
+    /// ancestors.
     fn parent(&self, entry: &Entry<'_>) -> Option<Arc<Inode>> {
         Inode::of(&entry.directory).filter(|directory| self.serves(directory, &entry.name))
     }
@@ -149,8 +152,9 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Returns where in the copy-on-write store a new file at `entry` must be created. First copies the
-    /// parent directory into the store. Where copy-on-write does not apply, returns home's real entry.
+    /// Redirects the creation of `entry` into the copy-on-write store. Copies the parent directory into the
+    /// store, and returns the same name in that copy. Where copy-on-write does not apply, returns home's real
+    /// entry.
     ///
     /// The `EntryIntent` is ignored, because lookups, removals and renames do not use this method.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {

@@ -95,11 +95,11 @@ impl Scratch {
         target.map_or(Ok(()), |target| self.after_removal(next, &target))
     }
 
-    /// Checks that home's file `victim` can be removed or replaced. Copy-on-write only hides the file, so the
-    /// kernel cannot report `EISDIR`, `ENOTDIR` or `ENOTEMPTY` itself.
+    /// Prepares to remove or replace `victim` under copy-on-write. Home's original will only be hidden, so
+    /// this function must check for `EISDIR`, `ENOTDIR` and `ENOTEMPTY` in the kernel's place.
     ///
-    /// A directory is also copied into the copy-on-write store. Once that copy is removed, the kernel refuses
-    /// new entries in it.
+    /// If `victim` is a directory, it is copied into the copy-on-write store. Removing that copy then makes
+    /// the kernel refuse new entries, as in any deleted directory.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),

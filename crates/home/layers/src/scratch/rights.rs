@@ -41,9 +41,11 @@ impl Scratch {
         self.options.writable.iter().any(|tree| path.starts_with(tree))
     }
 
-    /// Checks the write protections that a file would lose when copied on write. Fails if home's original is
-    /// on a read-only mount, is immutable, or is another user's and not writable. The last check is skipped
-    /// in trees that the job's options declare writable.
+    /// Checks that home's original file is not protected against changes. The kernel cannot enforce this,
+    /// because the job will change only a copy.
+    ///
+    /// Fails if the original is immutable or on a read-only mount. Also fails for another user's file without
+    /// write permission, unless the job's options declare its directory tree writable.
     pub(super) fn check_change(&self, next: Next<'_>, inode: &Inode) -> Result<()> {
         match inode
             .merged()

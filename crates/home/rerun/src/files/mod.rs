@@ -1,11 +1,12 @@
 //! An undo log of a program's changes to home's files.
 //!
-//! The agent appends to the log before it makes a change ([`RecordingLayer`]), and the deputy of a lost
-//! program applies it backwards ([`undo`]). If the agent died, the last change may not have happened, so each
-//! step first checks the file system.
+//! The agent logs each change before making it ([`RecordingLayer`]). If the program's node is lost, the
+//! deputy reverts the changes, newest first ([`undo`]). The agent may have died between logging a change and
+//! making it, so each undo step first checks the file system.
 //!
-//! Home does not see reads that a node's cache serves. Any file that the program truncates or removes may
-//! therefore have been its input, and the log holds a copy.
+//! The log holds a copy of each file that the program truncates or removes, since a restarted program may
+//! need that file as input. Home cannot tell which files were read, because a node may serve reads from its
+//! cache.
 
 mod record;
 mod rollback;

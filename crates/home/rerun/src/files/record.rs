@@ -38,8 +38,8 @@ struct Owned {
     /// The files that the program has created or truncated, each with its number of handles that are open for
     /// writing.
     contents: HashMap<Identity, u32>,
-    /// The existing files to which the program has made hard links. A change to such a file cannot be undone
-    /// by path.
+    /// The existing files that the program has hard-linked. Modifying one rules out an automatic restart,
+    /// because the undo log restores files by path and these files have several paths.
     linked: HashSet<Identity>,
 }
 
@@ -69,8 +69,8 @@ impl Recorder {
         );
     }
 
-    /// Converts `result`, which comes from writing the undo log, into an `Option`. An error rules out
-    /// restarting the program automatically, but does not fail the guest's file operation.
+    /// Rules out an automatic restart if a step in writing the undo log has failed. Returns the step's value,
+    /// or `None` on error. The guest's file operation proceeds either way.
     fn check<T, E: Into<io::Error>>(&self, result: std::result::Result<T, E>) -> Option<T> {
         let reason = |error: E| format!("its changes to files cannot be undone: {}", error.into());
         result
@@ -226,8 +226,8 @@ impl Drop for Written {
     }
 }
 
-/// The lowest file-system layer, which logs how to undo each change that a restartable guest makes to home's
-/// files. `F` maps a guest's pid to its undo-log writer, if it has one.
+/// The file-system layer that logs how to undo guests' changes to home's files. It sits below all other
+/// layers. `F` maps a guest's pid to its undo-log writer, or to `None` if the guest's changes are not logged.
 pub struct RecordingLayer<F>(pub F);
 
 impl<F> fmt::Debug for RecordingLayer<F> {

@@ -118,8 +118,8 @@ impl<'a> Location<'a> {
     }
 }
 
-/// The state for undoing a lost program's file changes. It distinguishes that program's files from those of
-/// other processes.
+/// The state for undoing a program's file changes after a node failure. It tracks which files the program
+/// changed, so that other processes' files are left alone.
 #[derive(Default)]
 struct Rollback {
     /// The files that the program created or changed. Each value holds the file's attributes when the program
@@ -137,8 +137,9 @@ impl Rollback {
         *self.originals.get(&status.identity).unwrap_or(&status.identity)
     }
 
-    /// Fails if another process has replaced `file`, or has changed its size or mtime since the program being
-    /// rolled back closed it. `found` holds the current attributes.
+    /// Checks that no other process has changed `file` before it is rolled back. `found` holds the current
+    /// attributes. Fails if the file was replaced, or if its size or mtime changed after the program closed
+    /// it.
     fn expect(&mut self, found: &Status, file: Identity) -> io::Result<()> {
         let closed = self.owned.get_mut(&file).and_then(Option::take);
         let is_unchanged =
@@ -149,10 +150,11 @@ impl Rollback {
         }
     }
 
-    /// Undoes the creation of a file by removing it. Does nothing if another file has taken its place.
+    /// Undoes the creation of a file by removing it. Does nothing if the path now holds another process's
+    /// file.
     ///
-    /// Set `is_last` if the creation is the undo log's last entry. Home's daemon then died before logging the
-    /// new inode, so the file is removed without that check.
+    /// Set `is_last` if the creation is the undo log's last entry. That means that the agent died before
+    /// logging the new inode, so whichever file is at `path` is removed.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

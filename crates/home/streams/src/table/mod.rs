@@ -93,9 +93,11 @@ const TRANSFERS_MIN: u32 = 3;
 const FLOWS_MAX: usize = 4096;
 const DESCRIPTORS_PART: u64 = 4;
 
-/// Maximum bytes of socket and pipe read-ahead in one update to a remote node. An update may precede any
-/// other message, so this bounds that message's delay. Further data is only reported as available. For a node
-/// on home's machine, the limit is `AHEAD_BYTES_NEAR`.
+/// Maximum bytes of socket and pipe read-ahead sent to a remote node at once. This data goes ahead of other
+/// messages, so the limit bounds their delay. If there is more data, the node is told only that it is
+/// available.
+///
+/// For a node on home's machine, the limit is `AHEAD_BYTES_NEAR`.
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
@@ -124,8 +126,9 @@ pub enum Holder {
 struct Entry {
     holders: HashSet<Holder>,
     local: Option<SocketAddr>,
-    /// True if home may read ahead and buffer writes on this socket, pipe, terminal or file. That requires
-    /// that only guests have it open and that no TCP urgent data has arrived.
+    /// True if this open file is eligible for read-ahead and write-behind. Inherited pipes, terminals and
+    /// files start out eligible. A socket is eligible while only guests have it open and no TCP urgent data
+    /// has arrived.
     own: bool,
     /// True if this entry describes a pipe, terminal or file that the job inherited from home.
     inherited: bool,
@@ -137,8 +140,8 @@ struct Entry {
     /// The ID of the node's latest I/O request on this open file. Home includes it in each state update, so
     /// that the node knows which requests the update reflects.
     after: u64,
-    /// True once a deputy has been asked to pass its descriptor for this socket, pipe, terminal or file to
-    /// home's afield daemon.
+    /// True once the agent has asked a deputy for this open file's descriptor. The agent needs the descriptor
+    /// to start read-ahead or write-behind.
     wanted: bool,
     flow: Option<Box<Flow>>,
 }
@@ -168,11 +171,11 @@ struct StreamTable {
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Closed sockets, pipes, terminals and files whose write credit must still be revoked. Write credit lets
-    /// the node accept writes without waiting for home. A guest that migrates to the node must not use
-    /// leftover credit.
+    /// Closed files for which the node still has write credit. Credit lets the node accept writes without
+    /// waiting for home. Home must revoke it, because a guest could later migrate to the node with the same
+    /// file open.
     ///
-    /// Each item is the file's handle and the id of the node's last request on that file. These files count
+    /// Each item holds a file's handle and the ID of the node's last request on that file. These files count
     /// toward `flows` until the credit is revoked.
     withdrawn: Vec<(u64, u64)>,
     /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
@@ -180,8 +183,8 @@ struct StreamTable {
     free: VecDeque<u64>,
     /// Guest exits deferred until their output has been written.
     exits: Vec<Exit>,
-    /// The id of the delayed I/O request now being forwarded to a deputy. The request had been waiting for
-    /// buffered writes to drain. The flag is true if the guest has since cancelled it.
+    /// The ID of the deferred I/O request now being forwarded to a deputy. Requests are deferred until
+    /// buffered writes have drained. The flag is set if the guest cancels the request during forwarding.
     passing: Option<(u64, bool)>,
     scratch: Vec<u8>,
 }
@@ -198,8 +201,8 @@ pub struct Streams {
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Number of threads currently in `send_updates`. They send the node any pending read-ahead data,
-    /// readiness and write credit, so the event loop need not be woken meanwhile.
+    /// Number of threads currently in `send_updates`. While it is nonzero, the event loop need not be woken:
+    /// those threads will send the node any pending read-ahead data, readiness and write credit.
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
@@ -235,8 +238,10 @@ impl Streams {
     }
 
     /// Returns an epoll instance and an eventfd for the event loop to poll. The epoll instance watches
-    /// guests' sockets, pipes and terminals. Wakeups need the separate eventfd, because any thread sending to
-    /// the node consumes the epoll events.
+    /// guests' sockets, pipes and terminals, and the eventfd wakes the loop.
+    ///
+    /// The eventfd cannot be part of the epoll set. Any thread that sends to the node drains the epoll
+    /// events, and could thus swallow a wakeup.
     pub fn event_fds(&self) -> [BorrowedFd<'_>; 2] {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
@@ -348,15 +353,18 @@ impl Streams {
         self.replace(Holder::Guest(pid), None);
     }
 
-    /// Stops holding back guest output for deputy `pid`. Output normally waits until the deputy confirms the
-    /// guest's earlier requests. Call when the deputy has exited or been stopped, and so cannot confirm them.
+    /// Releases the guest output that is waiting for deputy `pid`. Home normally delays a guest's output
+    /// until the deputy confirms that it has executed the guest's earlier requests. Call when the deputy has
+    /// exited or been stopped, and so cannot confirm them.
     pub fn stop_awaiting(&self, pid: u32) {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Stops holding back guest output for the requests that `is_left` rejects. A guest's output normally
-    /// waits until its deputy has executed the guest's earlier requests. `is_left` receives the deputy's pid
-    /// and the request's sequence number.
+    /// Stops delaying guest output on account of selected requests. Home delays a guest's output until the
+    /// deputy has executed the guest's earlier requests.
+    ///
+    /// `is_left` receives a deputy's pid and a request's sequence number, and returns true to keep waiting
+    /// for that request.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -389,8 +397,8 @@ impl Streams {
         }
     }
 
-    /// Records that the newly forked `child` has the same sockets, pipes, terminals and files open at home as
-    /// its parent `pid`.
+    /// Records that the newly forked `child` has inherited guest `pid`'s open files at home. These include
+    /// sockets, pipes and terminals.
     pub fn forked_at_once(&self, pid: u32, child: u32) {
         if self.is_empty() {
             return;
@@ -402,8 +410,9 @@ impl Streams {
         }
     }
 
-    /// Gives the newly forked `child` its inherited sockets, pipes, terminals and files. They were kept open
-    /// during the node's fork request `id`. If the fork failed, `child` is `None` and they are released.
+    /// Records that the newly forked `child` has inherited its parent's open files at home. Home kept these
+    /// files open while the node's fork request `id` was pending. If the fork failed, `child` is `None` and
+    /// those references are dropped.
     pub fn forked(&self, id: u64, child: Option<u32>) {
         if !self.is_empty() {
             self.replace(Holder::Fork(id), child.map(Holder::Guest));
@@ -477,9 +486,11 @@ impl Streams {
         }
     }
 
-    /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file. A deputy has handed
-    /// over the descriptor `file`. `course` is the state that the deputy last saw; a difference reveals an
-    /// event during the handover.
+    /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file. The deputy has passed
+    /// the descriptor `file` to the agent for this purpose.
+    ///
+    /// `course` is the deputy's last snapshot of the file's state. If the state now differs, an event
+    /// occurred during the handover, and the node is notified.
     pub fn begin(&self, handle: u64, file: OwnedFd, course: ConnectionSnapshot) {
         let peer = rustix::net::getpeername(&file)
             .ok()
@@ -569,8 +580,8 @@ impl Streams {
         }
     }
 
-    /// Records which non-guest processes at home could read the pipe `handle`. Until they are known, home
-    /// does not send the pipe's data to the node in advance.
+    /// Records which other processes at home could read a guest's pipe `handle`. They would compete with the
+    /// guest for the data, so read-ahead stays off until they are known.
     pub fn set_other_readers(&self, handle: u64, others: OtherReaders) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -584,10 +595,9 @@ impl Streams {
         }
     }
 
-    /// Records that guest `pid` is migrating off the node. Read-ahead is disabled on open files shared with
-    /// the remaining guests.
-    ///
-    /// Returns the handles of the guest's pipes, terminals and files that were inherited from home.
+    /// Records that guest `pid` is migrating off the node. Disables read-ahead on the open files that it
+    /// shares with other guests. Returns the handles of the pipes, terminals and files that it inherited from
+    /// home.
     pub fn leaves(&self, pid: u32) -> Vec<u64> {
         if self.is_empty() {
             return Vec::new();
@@ -613,9 +623,9 @@ impl Streams {
         inherited
     }
 
-    /// Discards `count` bytes of input from the open file `handle` at home. These bytes were copied to the
-    /// node in advance, and a guest has now read them there. Returns true if the node may need an update on
-    /// the file's state.
+    /// Consumes `count` bytes of input from the open file `handle` at home. Home sends input to the node in
+    /// advance, but leaves it queued until a guest has read it. Returns true if the node may need an update
+    /// on the file's state.
     pub fn consume(&self, handle: u64, count: u64) -> bool {
         self.with_flow(handle, |flow| {
             if count == streams::NOT_DIRECT {
@@ -633,11 +643,11 @@ impl Streams {
         })
     }
 
-    /// Holds back a guest's pipe or terminal output until its earlier requests have been executed. A reader
-    /// of the output may check their effects. `writer` is the pid of the deputy that executes them.
+    /// Delays a guest's pipe or terminal output until its deputy has caught up. Whoever reads the output may
+    /// expect the guest's earlier requests to have taken effect. `writer` is the deputy's pid.
     ///
-    /// Returns the sequence number of the last unconfirmed request, or `None` if the output need not wait.
-    /// Writes to regular files are not held back, since other guests may read those files by name.
+    /// Returns the sequence number of the request to wait for, or `None` if the output need not wait. Writes
+    /// to regular files are never delayed, since other guests may read those files by name.
     pub fn awaits(
         &self,
         handle: u64,
@@ -659,8 +669,8 @@ impl Streams {
         Some(order)
     }
 
-    /// Records that `deputy` has executed its guest's requests up to sequence number `last`. Guest output
-    /// that was held back until those requests took effect may now be written.
+    /// Records that `deputy` has executed its guest's requests up to sequence number `last`. Home delays a
+    /// guest's output until the earlier requests have taken effect, so this may release some output.
     pub fn confirm(&self, deputy: u32, last: Option<u64>) {
         self.retain_awaited(|&(pid, order)| pid != deputy || Some(order) > last);
     }
@@ -736,9 +746,9 @@ impl Streams {
         tells
     }
 
-    /// Appends the state of each changed socket, pipe, terminal or file to `payload`. This gives the node
-    /// read-ahead data, readiness and write credit (how much guests may write without waiting for home). A
-    /// closed file's write credit is revoked.
+    /// Appends an update to `payload` for each changed socket, pipe, terminal or file. An update gives the
+    /// node read-ahead data, poll readiness and write credit. Write credit is how much guests may write
+    /// without waiting for home; it is revoked for a closed file.
     fn write_updates(&self, payload: &mut Vec<u8>) {
         if self.flows.load(Ordering::Acquire) == 0 {
             return;
@@ -804,15 +814,18 @@ impl Streams {
         known.dirty = left;
     }
 
-    /// Wakes home's event loop for this node. The loop then sends pending read-ahead data and write credit,
-    /// and forwards requests that waited for buffered writes.
+    /// Wakes the agent's event loop for this node. The loop sends the node pending updates, such as
+    /// read-ahead data and how much guests may write. It also forwards the requests that were queued behind
+    /// buffered writes.
     pub fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }
 
-    /// Sends pending read-ahead data, readiness and write credit to the node. `tell` sends one batch, or
-    /// returns `false` if it cannot send now; it is called at most `ROUNDS_MAX` times. Returns true if
-    /// updates remain for the event loop to send.
+    /// Sends the node pending updates about guests' sockets, pipes and other open files. An update carries
+    /// read-ahead data, poll readiness, and how much guests may write without waiting for home.
+    ///
+    /// `tell` sends one batch, or returns `false` if it cannot send now; it is called at most `ROUNDS_MAX`
+    /// times. Returns true if updates remain for the event loop to send.
     pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
         self.active_senders.fetch_add(1, Ordering::AcqRel);
         let mut result = Ok(true);
@@ -854,11 +867,11 @@ impl Streams {
         }
     }
 
-    /// Collects the updates to send to the node ahead of the next frame. These are the data and readiness of
-    /// sockets and pipes, plus file cache invalidations from `add_changes`.
+    /// Collects the updates to send to the node ahead of the next frame. First collects the data and
+    /// readiness of sockets and pipes; `add_changes` then adds file cache invalidations.
     ///
-    /// The invalidations are collected last but sent first, because data on a socket or pipe may tell a guest
-    /// to read a file that has just changed.
+    /// The invalidations are collected last but sent first. Data on a socket or pipe may prompt a guest to
+    /// read a changed file, so the node must already know of the change.
     pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
         self.write_updates(&mut news.streams);
         add_changes(news);

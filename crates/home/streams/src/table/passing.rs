@@ -1,8 +1,8 @@
-//! Keeps guests' I/O requests in order with the earlier writes that home still buffers.
+//! Keeps a guest's I/O requests from overtaking its earlier writes.
 //!
-//! Guests may have written more to a connection than home's kernel accepts. Later writes and closes on that
-//! connection wait until the backlog has drained. All other requests proceed, since the guest may need to
-//! read before its peer does.
+//! If a guest writes more to a connection than home's kernel accepts, the agent buffers the rest. Later
+//! writes and closes on that connection wait until the buffer has drained. All other requests proceed, since
+//! the peer may not read until the guest has read.
 
 use std::sync::Weak;
 
@@ -17,15 +17,15 @@ use rustix::net::Shutdown;
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, Request};
 
-/// How far a delayed I/O request had got when the guest cancelled it. Home delays such a request until
-/// earlier writes to the same socket or file have drained.
+/// The state of a delayed I/O request when the guest cancelled it. Home delays a request until the earlier
+/// writes to the same socket or file have drained.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancelled {
     /// The guest's I/O request was cancelled while it still waited for buffered writes to drain. It has been
     /// discarded without reaching the deputy.
     Deferred(Kind),
-    /// The guest's I/O request was cancelled on its way to the deputy. It had finished waiting for buffered
-    /// writes, and the deputy may already have received it.
+    /// The guest cancelled its I/O request while home was forwarding the request to the deputy. The request
+    /// had been queued behind buffered writes, and the deputy may already have received it.
     Passing,
 }
 
@@ -38,8 +38,7 @@ pub struct Exit {
 }
 
 impl StreamTable {
-    /// Returns true if home's afield daemon still buffers output written by guest `pid` or its exited
-    /// children.
+    /// Returns true if the agent has unwritten output from guest `pid` or its exited children.
     fn owes_output(&self, pid: u32) -> bool {
         let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
         flows.any(|flow| flow.output.is_some() && !flow.is_drained() && flow.writers.contains(&pid))
@@ -166,8 +165,9 @@ impl Streams {
         Disposition::Forward
     }
 
-    /// Handles a guest's request to close the open file `handle`. This closes the deputy's last descriptor
-    /// for the file. Returns true if the close must wait until the file's buffered writes have drained.
+    /// Decides whether a guest's request to close the open file `handle` must wait. The request would close
+    /// the deputy's last descriptor for the file. Returns true if the request has been queued until the
+    /// file's buffered writes have drained.
     pub fn pass_close(&self, handle: u64, pid: u32, payload: &[u8]) -> bool {
         if self.is_empty() {
             return false;
@@ -191,8 +191,8 @@ impl Streams {
         false
     }
 
-    /// Defers a guest's `sendmsg` if it passes a descriptor (`SCM_RIGHTS`) that still has buffered writes,
-    /// until those have drained. Returns `None` if the call may proceed now.
+    /// Delays a guest's `sendmsg` if it passes a descriptor (`SCM_RIGHTS`) that has buffered writes. The call
+    /// waits until home has flushed those writes. Returns `None` if the call may proceed now.
     pub fn pass_descriptors(
         &self,
         id: u64,
@@ -218,8 +218,9 @@ impl Streams {
         Ok(None)
     }
 
-    /// Cancels a guest's I/O request `id` if buffered writes have delayed it. The request may still be
-    /// waiting, or be on its way to the deputy. Returns `None` for any other request.
+    /// Cancels a guest's delayed I/O request `id`. Home delays a request until the earlier writes to the same
+    /// file have drained. Returns `None` unless the request is still queued or is just being forwarded to the
+    /// deputy.
     pub fn cancel(&self, id: u64) -> Option<Cancelled> {
         if self.is_empty() {
             return None;
@@ -237,9 +238,11 @@ impl Streams {
         Some(Cancelled::Deferred(kept.kind))
     }
 
-    /// Records that home is about to answer the node's I/O request `id`. If no other request on the same open
-    /// file is outstanding, an update precedes the reply. It carries the file's readiness, read-ahead data
-    /// and write credit.
+    /// Records that home is about to answer the node's I/O request `id`.
+    ///
+    /// If no other request on that open file is outstanding, home sends the file's state ahead of the reply.
+    /// The state consists of poll readiness, read-ahead data, and how much guests may write without waiting
+    /// for home.
     pub fn answered(&self, id: u64) {
         if self.is_empty() {
             return;
@@ -309,7 +312,8 @@ impl Streams {
         true
     }
 
-    /// Removes and returns the guest exits that were delayed for buffered output and can now proceed.
+    /// Dequeues the delayed guest exits that may now proceed. Home delays an exit until it has written the
+    /// guest's buffered output.
     pub fn free_exits(&self) -> Vec<Exit> {
         let mut known = lock(&self.table);
         let exits = std::mem::take(&mut known.exits);
@@ -318,8 +322,9 @@ impl Streams {
         free
     }
 
-    /// Returns the next guest I/O request that was waiting for buffered writes to drain and can now proceed.
-    /// The caller must forward the request to the deputy before calling again.
+    /// Dequeues the next delayed I/O request that may now proceed. Home delays a guest's request until the
+    /// earlier writes to the same file have drained. The caller must forward the request to the deputy before
+    /// calling again.
     pub fn next_free(&self) -> Option<DeferredFrame> {
         let mut known = lock(&self.table);
         let next = self.free(&mut known);
@@ -345,8 +350,9 @@ impl Streams {
         }
     }
 
-    /// Returns true if I/O request `id` was cancelled on its way to the deputy. This covers only a request
-    /// that has just finished waiting for buffered writes to drain.
+    /// Returns true if the guest cancelled I/O request `id` while home was forwarding it. Home queues
+    /// requests behind buffered writes, and then forwards them to the deputy one at a time. Only the request
+    /// dequeued last is checked.
     pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
     }

@@ -12,8 +12,8 @@ use super::{Holder, StreamTable, Streams};
 use crate::flow::Flow;
 
 impl StreamTable {
-    /// Starts recording the I/O on an inherited pipe, terminal or file. The record is needed to restart a
-    /// guest after its node is lost. Does nothing unless a restartable guest has the file open.
+    /// Starts recording the I/O on a pipe, terminal or file that a job inherited. afield needs the recording
+    /// to restart a guest whose node is lost. Does nothing unless a restartable guest has the file open.
     pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
         let mut holders = self
             .entries

@@ -227,8 +227,8 @@ impl Supervisor {
         }
     }
 
-    /// Makes a process stopped at its exec event execute afield instead, which then starts the program on a
-    /// node.
+    /// Sends the program that process `pid` has just executed to a node. The process is stopped at its ptrace
+    /// exec event. It is patched to execute afield, which then starts the program on the node.
     fn redirect(&mut self, pid: u32, given: &[u8], is_compiler: bool) -> io::Result<()> {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return Ok(());

@@ -21,8 +21,9 @@ impl Supervisor {
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)
     }
 
-    /// Chooses where to restart a program whose node was lost. The program's deputy asks for this through the
-    /// intercepted `call`. If a node is chosen, the start parameters are written into the deputy's memory.
+    /// Chooses where to restart a program whose node was lost. `call` is the dummy `execve` with which the
+    /// program's deputy asks for a machine. If a node is chosen, the parameters for starting there are
+    /// written into the deputy's memory.
     pub(super) fn place_again(
         &mut self,
         call: &Notification,

@@ -39,7 +39,8 @@ use crate::{HomeStart, Spread, local_starts};
 /// Maximum number of epoll events handled at once.
 const EVENTS: usize = 64;
 
-/// Maximum time to keep tracing a process whose `execve` has not completed.
+/// Timeout for a traced process to complete its `execve`. afield traces the process in order to send the new
+/// program to a node, and detaches after this time.
 const EXECUTE_TIME_MAX: Duration = Duration::from_secs(1);
 
 // Epoll tokens. Process exits use the pid as their token.
@@ -49,25 +50,25 @@ const AGENT: u64 = 2 << 32;
 pub(crate) const MOVE: u64 = 3 << 32;
 /// Epoll token for the socket on which home's afield daemon reports each process that has migrated home.
 const RETURNED: u64 = 4 << 32;
-/// Epoll token for the sockets that deliver finished jobs' seccomp listeners. With such a listener, this
-/// process can intercept `execve` in processes that outlived their job.
+/// Epoll token for the sockets on which earlier jobs' seccomp listeners arrive. Such a listener lets this
+/// process intercept `execve` in a build server that has outlived its job.
 const LOAN: u64 = 5 << 32;
 /// Epoll token for the exits of short-lived programs. These exits wake the event loop only if the user has
 /// asked for a timeline of the job.
 const SHORT_EXITS: u64 = 15 << 32;
 
-/// The set of processes under a supervisor's control. The supervisor chooses a machine for each program that
-/// they execute.
+/// How a job started, which determines the processes that are supervised. When a supervised process calls
+/// `execve`, afield chooses a machine for the new program.
 #[derive(Debug)]
 pub enum Supervised {
-    /// A job that starts at home as the supervisor's child, with all its descendants. Holds the child's pid
-    /// and the listener descriptor of the job's seccomp filter.
+    /// The job starts at home as this process's child, and is supervised from the start. This includes all
+    /// the child's descendants. The fields are the child's pid and the listener of the job's seccomp filter.
     Child(u32, OwnedFd),
-    /// A job that started on a node, whose processes are supervised only once they migrate home. Home's
-    /// afield daemon reports each such process on this channel.
+    /// The job started on a node, and is not a child of this process. Each of its processes is supervised
+    /// only after migrating home, which the agent reports on this channel.
     Returned(ReturnChannel),
-    /// A job whose first process is the supervisor's child but starts on a node. Its processes are supervised
-    /// once they migrate home.
+    /// The job starts on a node, with this process's child as its first deputy. Each of the job's processes
+    /// is supervised only after it has migrated home.
     Guest(u32, ReturnChannel),
 }
 
@@ -75,14 +76,15 @@ pub enum Supervised {
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
-    /// The process that serves this seccomp listener after the supervisor exits. `None` if it could not be
-    /// started, or if the listener is borrowed from an earlier job.
+    /// The process that takes over this seccomp listener when this process exits. Without it, `execve` would
+    /// fail in the job's surviving processes. `None` if it could not be started, or if the listener is
+    /// borrowed from an earlier job.
     standby: Option<Standby>,
 }
 
 impl Listener {
-    /// Closes this process's copy of the seccomp listener. A standby process is waiting to take the listener
-    /// over; it is killed if no process uses the filter any more.
+    /// Closes this process's copy of the seccomp listener. If no process uses the filter any more, also kills
+    /// the helper process that would take the listener over.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -90,12 +92,12 @@ impl Listener {
     }
 }
 
-/// The state of a process under the supervisor's ptrace control. A job's supervisor traces a process briefly
-/// in order to send it to a node.
+/// The state of a process that the job's supervisor is tracing. The supervisor attaches with ptrace only
+/// briefly, in order to send the process to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The process is still in its original `execve` of `path`. Once that succeeds, it will be made to
-    /// execute afield instead.
+    /// The process is still in its own `execve` of `path`. Once that call succeeds, the process will be
+    /// patched to execute afield, which starts the program on a node.
     Executing { path: Vec<u8>, is_compiler: bool },
     /// The supervisor will stop tracing the process at its next ptrace stop.
     Detaching,
@@ -128,20 +130,20 @@ struct Node {
 #[derive(Debug)]
 pub struct Supervisor {
     pub(crate) spread: Spread,
-    /// The job's first process, if it is the supervisor's child.
+    /// The pid of the job's first process, if that is a child of this process.
     pub(crate) child: Option<u32>,
     /// True if the job's top-level command, such as `make`, must start at home. If that command ran on a
     /// node, the programs that it starts could not be distributed over machines.
     child_stays: bool,
-    /// The channel on which home's afield daemon reports each of the job's processes that migrates home.
-    /// `None` if no more such reports can arrive.
+    /// The channel on which the agent reports that a process has migrated home. `None` if no more such
+    /// reports can arrive for this job.
     pub(crate) returning: Option<ReturnChannel>,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
     loans: Vec<Loan>,
     accounting: Accounting,
-    /// Names of the build tools, such as Gradle, whose background server has been checked. The user is warned
-    /// if such a server's compilers cannot be sent to nodes. This list prevents repeated warnings.
+    /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
+    /// warns if the compilers started by its background server cannot be sent to nodes.
     checked_tools: Vec<&'static str>,
     bypass_token: u64,
     epoll: OwnedFd,
@@ -281,8 +283,9 @@ impl Supervisor {
         });
     }
 
-    /// Returns true if this job also distributes the work of existing build servers. Such a server, like
-    /// Gradle's daemon, is left running by an earlier job. Only `run --spread` does this.
+    /// Returns true if this job also sends the compilers of existing build servers to nodes. An earlier job
+    /// may have left such a server running, for example Gradle's daemon. Only a `run --spread` job takes them
+    /// over.
     fn shares_servers(&self) -> bool {
         self.child_stays && self.spread.home_start.is_none() && self.spread.jail.is_none()
     }
@@ -303,8 +306,8 @@ impl Supervisor {
         Ok(epoll::add(&self.epoll, file, data, epoll::EventFlags::IN)?)
     }
 
-    /// Closes the supervisor's copies of the job's descriptors, so that peers see end of file when the job
-    /// closes them. Standard error stays open for messages.
+    /// Closes the inherited descriptors that this process shares with the job. Otherwise a peer would not see
+    /// end of file when the job closes its copy. Standard error stays open for messages.
     fn close_inherited(&self) {
         let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty());
         if let Ok(null) = null {
@@ -335,8 +338,10 @@ impl Supervisor {
         process::close_all_but(&keep);
     }
 
-    /// Supervises the job until its first process exits, and returns that process's wait status. If the
-    /// supervisor is not that process's parent, runs until no process needs supervision and returns 0.
+    /// Runs the event loop that assigns a job's programs to machines. Returns the wait status of the job's
+    /// first process, once that has exited.
+    ///
+    /// If the job is not a child of the caller, runs until no process needs supervision and returns 0.
     pub fn serve(mut self) -> io::Result<i32> {
         let jail = self
             .spread
@@ -480,8 +485,8 @@ impl Supervisor {
         }
     }
 
-    /// Records the end of a program, by exit or `execve`. Returns the process's total CPU time if it ran at
-    /// home, otherwise zero.
+    /// Records that the program in `process` has exited or been replaced by `execve`. Returns the process's
+    /// total CPU time, including its earlier programs, or zero if the program ran on a node.
     fn finish(&mut self, process: u32) -> Duration {
         self.discard_copy(process);
         let Some(running) = self.running.take(process) else {
@@ -561,11 +566,11 @@ impl Supervisor {
         }
     }
 
-    /// Makes a job's next run start on its node if the job proves CPU-bound. This applies to a job that was
-    /// started at home because it once ran poorly on the node.
+    /// Lets a job start on its node next time if this run proves CPU-bound.
     ///
-    /// That earlier run spent a known time waiting for home. The job counts as CPU-bound once `cpu`, the CPU
-    /// time of its first process, reaches that time.
+    /// afield starts a job at home if an earlier run on the node spent too long waiting for home. That
+    /// decision is reversed once the job's first process has used as much CPU time (`cpu`) as the earlier run
+    /// spent waiting.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child
@@ -634,8 +639,8 @@ impl Supervisor {
         (Some(pid) == self.child).then_some(status)
     }
 
-    /// Stops this process because the job's first process has stopped. The job's parent, such as a shell,
-    /// waits on this process and would otherwise not see the stop.
+    /// Stops this process because the job's first process has stopped. The shell or other program that
+    /// started the job waits for this process, and would otherwise not see the stop.
     fn stop(&mut self, child: u32, signal: i32) {
         self.report.hide_line(Duration::ZERO);
         process::stop(signal, false);

@@ -17,7 +17,7 @@ const USED_MAX: usize = 16 << 10;
 const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Connects to home's afield daemon, unless a connection has already been attempted.
+    /// Connects to the agent, unless a connection has already been attempted.
     pub(crate) fn connect_first(&mut self) {
         if self.agent.is_none() && self.agent_next.is_none() {
             self.connected(Connection::open(&self.spread));

@@ -7,7 +7,7 @@ use afield_home_sys::proc;
 use afield_link::machine::{CpuTimes, Cpus};
 use afield_sched::memory::reserve_bytes;
 
-/// Interval between reads of the control groups' limits, which take about a hundred system calls.
+/// Interval between reads of home's cgroup limits. Reading them takes about a hundred system calls.
 const LIMITS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The latest measurements of the home machine.
@@ -19,8 +19,8 @@ pub struct HomeLoad {
     /// The bytes that home can give to new programs without coming under pressure.
     pub spare_memory: u64,
     limits_read: Instant,
-    /// The previous reading of the busy time of the job's CPUs at home. These are the CPUs in the job's
-    /// affinity mask. `None` if the mask includes all CPUs.
+    /// The previous sample of busy time for the CPUs in the job's affinity mask. `None` if the mask includes
+    /// all of home's CPUs.
     own_cpus: Option<CpuTimes>,
 }
 

@@ -1,4 +1,5 @@
-//! The record of which programs of a job ran where. It does no I/O; times count from the job's start.
+//! Records which of a job's programs ran on which machine. This module does no I/O. All times are relative to
+//! the job's start.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
@@ -51,7 +52,7 @@ pub struct Run {
     pub reason: Reason,
     pub origin: Origin,
     pub start: Duration,
-    /// The time at which the program was ready to execute on its machine, relative to the job's start.
+    /// The time at which the program's startup or migration finished, relative to the job's start.
     pub ready: Duration,
     pub end: Duration,
     pub cpu: Duration,
@@ -63,8 +64,8 @@ pub struct Run {
 }
 
 impl Run {
-    /// Creates the record, for the job's summary and timeline, of a program that has just been assigned to
-    /// `machine`.
+    /// Creates the record of a program that has just been assigned to `machine`. The job's summary and
+    /// timeline are built from such records.
     pub fn new(pid: u32, command: String, machine: usize, reason: Reason, now: Duration) -> Self {
         Self {
             pid,
@@ -136,8 +137,8 @@ impl Ledger {
         Some(run)
     }
 
-    /// Removes a program whose node was lost from that node's count of started programs. Returns its command
-    /// line.
+    /// Decrements a lost node's count of started programs, because program `pid` will restart elsewhere.
+    /// Returns the program's command line.
     pub fn lost(&mut self, pid: u32) -> Option<String> {
         let run = self.running.get(&pid)?;
         if matches!(run.origin, Origin::Placed | Origin::Executed) {
@@ -146,7 +147,8 @@ impl Ledger {
         Some(run.command.clone())
     }
 
-    /// Closes the record of the program that process `pid` is running, if there is one.
+    /// Records that process `pid` has stopped running its current program on its current machine. The
+    /// program's CPU time is added to that machine's total. Does nothing for an unknown process.
     pub fn end(&mut self, pid: u32, status: Option<i32>, now: Duration) {
         let Some(mut run) = self.running.remove(&pid) else {
             return;

@@ -43,7 +43,7 @@ const SCREEN_PROGRAMS: [&str; 16] = [
     "tset", "vi", "vim", "whiptail",
 ];
 
-/// How long the status line stays away after one of the [`SCREEN_PROGRAMS`] was executed.
+/// How long to hide the status line after one of the [`SCREEN_PROGRAMS`] starts.
 const SCREEN_PAUSE: Duration = Duration::from_secs(3);
 
 /// Maximum time for which event log entries are buffered before they are sent to home's afield daemon.
@@ -76,7 +76,7 @@ pub struct Reporting {
     pub queued: Duration,
 }
 
-/// Collects what happens to a job's programs, and produces the reports.
+/// Produces a job's status line, summary, timeline and log entries from events about its programs.
 #[derive(Debug)]
 pub struct Reporter {
     options: Reporting,
@@ -258,12 +258,11 @@ impl Reporter {
         self.line_due.into_iter().chain(self.log_due).min()
     }
 
-    /// Flushes the event log and updates the terminal's status line when they are due. Log entries go to
-    /// home's afield daemon.
+    /// Sends buffered log entries to the agent and updates the status line, when due.
     ///
-    /// Also checks whether processes that migrated home have exited. The caller misses some exits, such as
-    /// that of a guest's child. `is_watched` returns true for processes whose exit the caller will notice;
-    /// these are skipped.
+    /// Also polls for the exits of processes that have migrated home. The caller is not notified of some of
+    /// these, such as the exit of a guest's child. `is_watched` returns true for the pids that need no
+    /// polling.
     pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {

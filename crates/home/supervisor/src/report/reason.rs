@@ -24,7 +24,8 @@ pub enum Reason {
         home: Duration,
         node: Duration,
     },
-    /// The process is traced, has other namespaces or credentials, or holds objects that cannot leave home.
+    /// The process cannot leave home. It is being traced, its namespaces or credentials differ from afield's,
+    /// or it holds objects that cannot migrate.
     TiedToHome,
     Refused,
     Rerun,

@@ -111,7 +111,8 @@ fn serve(socket: &UnixStream, job: Pid) {
     }
 }
 
-/// The reserved last row of the terminal. Dropping it returns the row to the job.
+/// The terminal's last row, reserved for afield's status line. Dropping this value gives the job the whole
+/// terminal again.
 struct Row {
     full: Winsize,
     reduced: Winsize,

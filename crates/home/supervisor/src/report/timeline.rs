@@ -1,8 +1,9 @@
 //! Writes a job's history in the Chrome trace event format, which Perfetto reads.
 //!
-//! Each machine is a trace process, and each lane a thread. Kernels move programs between CPUs all the time,
-//! so a CPU lane is a slot rather than a physical CPU: a program gets the first lane that is free when it
-//! starts. Bars in one lane never overlap, as viewers require.
+//! Each machine appears as a process, and each row (lane) of its timeline as a thread. A row does not stand
+//! for a physical CPU, since kernels move programs between CPUs all the time. Instead, a program is drawn in
+//! the first row that is free when the program starts. Programs in one row thus never overlap, as viewers
+//! require.
 
 use std::collections::HashMap;
 use std::io::{self, Write};
@@ -13,19 +14,20 @@ use serde_json::{Value, json};
 
 use super::ledger::{Ledger, Origin, Run};
 
-/// Number of timeline rows reserved for each machine; each row is a thread id in the Chrome trace. The upper
-/// half is for programs that mostly wait rather than compute.
+/// Number of row numbers reserved for each machine in a job's timeline. The timeline is a Chrome trace, with
+/// one thread id per row. Rows from `LANES_MAX / 2` up show programs that mostly wait rather than compute.
 const LANES_MAX: usize = 200_000;
 
 /// Upper bound on a machine's CPU count in the timeline, which shows a row for each CPU even if it stayed
 /// idle.
 const CPUS_MAX: u32 = 4096;
 
-/// Minimum run time for the job's timeline to show a childless program as mostly waiting. The sampled CPU
-/// time of a shorter run is unreliable.
+/// Minimum run time before a program's sampled CPU time is considered reliable. A job's timeline shows a
+/// shorter program as computing rather than waiting, unless the program has children.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
-/// The times at which one machine's lanes (rows in the timeline) become free.
+/// One machine's rows in a job's timeline. Each element is the end time of the last program drawn in that
+/// row.
 #[derive(Debug, Default)]
 struct Lanes {
     computing: Vec<Duration>,

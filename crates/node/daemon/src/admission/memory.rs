@@ -20,7 +20,7 @@ use tracing::{debug, warn};
 
 use crate::session::start;
 
-/// Bounds of the interval between checks of guests' memory usage. Guests can exceed their memory limit
+/// Maximum and minimum interval between checks of guests' memory usage. Guests can exceed their memory limit
 /// between checks.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
@@ -35,24 +35,26 @@ const ALLOCATION_BYTES_PER_SECOND: u64 = 4 << 30;
 /// the node during this wait.
 const ENDING_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// After each check of guests' memory usage, the thread sleeps at least this many times as long as the check
-/// took. This bounds its CPU use.
+/// Minimum ratio of sleep time to CPU time for the thread that polls guests' memory. This bounds the cost of
+/// polling.
 const SLEEP_TO_POLL_RATIO: u32 = 20;
 
-/// Timeout for home to migrate a guest off this node after the node has asked for that in order to free
-/// memory.
+/// Timeout for evicting a guest. To free memory, the node asks home to migrate the guest elsewhere, and waits
+/// this long for the result.
 const EVICTION_TIME_MAX: Duration = Duration::from_secs(600);
 
 /// Time after a failed eviction before the node tries again to evict the same guest.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Minimum size of a guest that is evicted under memory pressure. Evicting a smaller one would free too
-/// little.
+/// Minimum memory use for a guest to be evicted when the node's memory runs short. Evicting a smaller guest
+/// would free too little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// How far the guests' memory usage may exceed twice their limit. Beyond that, the largest guest is killed
-/// without waiting for home to migrate it. Even paused guests can get that far, because a system call in
-/// progress or an incoming migration can still allocate.
+/// Margin in the threshold for killing a guest immediately to free memory. If guests use more than twice
+/// their limit plus this margin, the largest is killed without waiting for home to migrate it.
+///
+/// Even paused guests can reach the threshold, because a system call in progress or an incoming migration can
+/// still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.
@@ -75,8 +77,8 @@ struct Watcher<'a> {
     limit_bytes: u64,
     cpus: u64,
     eviction: Option<Eviction>,
-    /// The pid of the guest that was last migrated away or killed to free memory, and the time of that event.
-    /// No other guest is evicted until this one is gone or `ENDING_TIME_MAX` has passed.
+    /// The guest last evicted or killed to free memory, and when that happened. No other guest is evicted
+    /// until this pid is gone or `ENDING_TIME_MAX` has passed.
     ending: Option<(u32, Instant)>,
     /// Pids of the guests that could not be migrated off the node to free memory, each with the time of the
     /// failure. They are not tried again for `RETRY_INTERVAL`.
@@ -107,8 +109,8 @@ pub fn watch(supervisor: &SupervisorState, limit_bytes: Option<u64>) {
 }
 
 impl Watcher<'_> {
-    /// Checks the guests' memory usage, and pauses, evicts or kills guests if they exceed their limit or the
-    /// node is short of memory. Returns the time until the next check.
+    /// Checks the guests' memory usage and returns the time until the next check. Pauses, evicts or kills
+    /// guests if they exceed their limit or the node is short of memory.
     fn check(&mut self) -> Duration {
         // Before measuring, so that the measurement includes the eviction's effect.
         let failure = self.poll_eviction();
@@ -193,8 +195,8 @@ impl Watcher<'_> {
         });
     }
 
-    /// Polls for the outcome of asking home to migrate a guest off this node to free memory. If the migration
-    /// failed or timed out, returns that guest and the reason.
+    /// Checks whether the pending eviction has finished, without blocking. To free memory, the node has asked
+    /// home to migrate a guest elsewhere. If that failed or timed out, returns the guest and the reason.
     fn poll_eviction(&mut self) -> Option<(Usage, String)> {
         let eviction = self.eviction.as_ref()?;
         let outcome = match eviction.outcome.try_recv() {
@@ -257,8 +259,8 @@ fn sum(usage: &[Usage]) -> u64 {
 /// bound on its proportional share (PSS) of that memory.
 const BOUND_FIELDS: [&str; 3] = ["RssAnon:", "RssShmem:", "VmSwap:"];
 
-/// Returns a process's anonymous and shared memory, resident or swapped. Unlike the proportional share, this
-/// needs no walk of its page tables.
+/// Returns the size of a process's anonymous and shared memory, resident or swapped. Shared pages count in
+/// full. This is cheaper than the proportional set size (PSS), which needs a page table walk.
 pub fn bytes_at_most(pid: i32) -> u64 {
     sum_fields(
         &machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default(),

@@ -40,8 +40,8 @@ const KEY_PREFIX: &str = "SHA256:";
 /// The names of the limits in `authorized_homes`.
 const OPTION_NAMES: [&str; 6] = ["cpus", "memory", "guests", "priority", "hours", "devices"];
 
-/// The smallest `memory=` limit accepted in `authorized_homes` without a unit such as `M`. No program runs in
-/// fewer bytes, so a smaller number is taken to be a mistake.
+/// Minimum for a `memory=` limit in `authorized_homes` that has no unit. No program runs in fewer bytes, so a
+/// smaller number is rejected: a unit such as `M` was probably forgotten.
 const BARE_MEMORY_MIN: u64 = 1 << 20;
 
 /// Resource limits for one home on a node. The default is unlimited, but grants no devices.
@@ -157,7 +157,7 @@ impl AuthorizedHomes {
         self.lines.iter().filter_map(|line| line.entry.as_ref().ok())
     }
 
-    /// Returns an error message for each invalid line.
+    /// Returns an error message for each invalid line of `authorized_homes`.
     pub fn parse_errors(&self) -> impl Iterator<Item = String> {
         self.lines.iter().filter_map(|Line { number, entry, .. }| {
             let why = entry.as_ref().err()?;

@@ -1,4 +1,5 @@
-//! Follows edits of `authorized_homes` while the node runs, so that a mistake in the file ends no jobs.
+//! Reloads `authorized_homes` when it is edited while the node runs. A broken line keeps its last valid
+//! version, so that a typo does not end running jobs.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -11,12 +12,12 @@ use tracing::warn;
 
 use super::{AuthorizedHomes, Limits, Line};
 
-/// Time for which `authorized_homes` must stay unchanged before keys missing from it count as revoked.
-/// Editors truncate or rename a file while they save it.
+/// How long `authorized_homes` must stay unchanged before a missing key counts as revoked. An editor may
+/// truncate or rename the file while saving, which briefly removes all keys.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Number of consecutive characters (72 bits) that must match to recognize a mistyped key fingerprint. A line
-/// of `authorized_homes` with such a match counts as that key's line.
+/// Number of consecutive characters (72 bits) that identify a mistyped key fingerprint. If a line of
+/// `authorized_homes` contains this much of a fingerprint, the line is taken to be meant for that key.
 const RESEMBLANCE_CHARS: usize = 12;
 
 /// A file's change time, size and inode number, or `None` if it is missing.
@@ -84,7 +85,8 @@ impl Admissions {
         }
     }
 
-    /// Returns the reason for ending this home's sessions, if its key has been removed.
+    /// Returns a message if a home's `key` has been removed from `authorized_homes`. That home's sessions
+    /// must then end. Returns `None` just after the file has changed, since an editor may still be saving it.
     pub(crate) fn revocation(&self, key: Fingerprint) -> Option<String> {
         self.current
             .admit(key)
@@ -94,8 +96,8 @@ impl Admissions {
 }
 
 impl AuthorizedHomes {
-    /// Restores the `authorized_homes` entries that an edit has broken, using their versions in `previous`.
-    /// This keeps a typo from revoking a home's key. Deleted lines are not restored.
+    /// Replaces newly broken `authorized_homes` entries with their valid versions from `previous`. This keeps
+    /// a typo from revoking a home's key. Deleted lines are not restored, and the file itself is unchanged.
     pub(super) fn repair(&mut self, previous: &Self) {
         for old in &previous.lines {
             let Ok(entry) = &old.entry else { continue };

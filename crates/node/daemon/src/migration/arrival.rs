@@ -117,9 +117,9 @@ pub(super) fn decode(image: &[u8], mapped: usize) -> Result<Image, Refusal> {
     }
 }
 
-/// Creates the process into which a migrating guest will be restored. Another thread carries out `task`,
-/// while the calling thread waits. The caller then takes on the new process's fsuid and fsgid, which are
-/// needed to write to its memory.
+/// Creates the process into which a migrating guest will be restored. Sends `task` to the thread that starts
+/// guests, and waits for the result. On return, the calling thread has the new process's fsuid and fsgid,
+/// which are needed to write to that process's memory.
 pub(super) fn start(moves: &Moves, pid: u32, task: Task) -> Result<(), Refusal> {
     let supervisor = &moves.supervisor;
     // The copy of an earlier move has been killed, but may still have the pid.
@@ -193,8 +193,8 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         .map_err(Refusal::new)
 }
 
-/// Records that guest `pid`, which is migrating to this node, may hold file locks through the descriptors in
-/// `locked`.
+/// Marks an arriving guest's files as possibly locked. `locked` lists the descriptors through which guest
+/// `pid` may hold file locks.
 pub(super) fn note_locks(supervisor: &SupervisorState, pid: u32, locked: &[u32]) {
     let Some(leader) = supervisor.mount.guests.leader_of(pid) else {
         return;
@@ -207,9 +207,8 @@ pub(super) fn note_locks(supervisor: &SupervisorState, pid: u32, locked: &[u32])
     }
 }
 
-/// Copies an arriving guest's signal settings into the guest registry. These are its `SIGCHLD` disposition
-/// and whether it has a parent-death signal. To be safe, the guest is also marked as having timers and
-/// duplicate descriptors.
+/// Records an arriving guest's `SIGCHLD` disposition and whether it has a parent-death signal. The guest is
+/// also conservatively assumed to have timers and duplicate descriptors.
 pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_signal): ((bool, u32), bool)) {
     if let Some(process) = supervisor.mount.guests.lock().process_mut(pid) {
         process.sigchld = SigchldDisposition {
@@ -222,8 +221,9 @@ pub(super) fn note(supervisor: &SupervisorState, pid: u32, (of_children, death_s
     }
 }
 
-/// Makes the node's kernel poll a newly arrived guest's descriptors again. This applies to descriptors held
-/// at home. During a migration from home, there is no deputy yet to report their readiness.
+/// Makes the kernel poll the descriptors of a newly arrived guest again. Applies only to descriptors held at
+/// home. Readiness events may have been missed: while a process migrates from home, it has no deputy yet to
+/// report them.
 fn poll_again(supervisor: &SupervisorState, pid: u32) {
     for (_, link) in supervisor
         .mount

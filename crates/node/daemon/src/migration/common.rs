@@ -1,6 +1,6 @@
-//! Transfers some of a guest's open files to home before the guest migrates. These are the files shared with
-//! other guests, and unlinked or locked files. Once home holds them, all their users can reach them from any
-//! machine.
+//! Hands over a guest's shared, unlinked and locked files to home before the guest migrates. A pipe between
+//! two guests, for example, exists only in this node's kernel. Once home holds it, both guests can use it
+//! from any machine.
 
 use std::collections::HashMap;
 use std::ffi::CString;
@@ -105,8 +105,9 @@ fn block_in_notification(supervisor: &Arc<SupervisorState>, pid: u32) -> Result<
     waiting
 }
 
-/// Injects into a paused guest a system call that seccomp will intercept. Returns the thread blocked in that
-/// call, or `None` if no thread can make the call now.
+/// Makes a paused guest block in an injected system call that seccomp intercepts. The pending notification
+/// lets the node install descriptors in the guest. Returns the blocked thread, or `None` if no thread can
+/// make the call now.
 fn force(supervisor: &SupervisorState, pid: u32) -> Result<Option<BlockedThread>, Refusal> {
     let (sender, forced) = channel();
     let then = move |waiting: Vec<BlockedThread>| {

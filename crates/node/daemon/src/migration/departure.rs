@@ -24,15 +24,16 @@ use super::{Moves, Step, common, reply, sharing};
 /// Timeout for a guest's threads to stop.
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Initial and maximum polling interval while waiting for threads to stop.
+/// Initial and maximum polling interval while waiting for a migrating guest's threads to stop.
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// Stops a guest and migrates it off this node, following home's commands in `steps`. If the guest's memory
 /// was copied in advance, `precopy` tracks the pages dirtied since.
 ///
-/// Returns a dirty-page tracker and a flag if the guest resumes here with tracking still on. The flag is
-/// `true` if the guest was stopped only for a periodic checkpoint, and `false` if it cannot leave yet.
+/// Returns the dirty-page tracker if the guest resumes here and copying is to continue. The accompanying flag
+/// says why the guest resumed: `true` if home only wanted a periodic checkpoint, `false` if a temporary
+/// obstacle prevented the migration.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,

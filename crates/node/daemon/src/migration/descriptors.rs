@@ -283,8 +283,8 @@ impl Table {
 }
 
 impl LocalDescriptor {
-    /// Returns the signal-driven I/O settings (owner, signal, `O_ASYNC`) of a pipe or socket pair, for the
-    /// target to restore. `None` if it has none.
+    /// Returns the signal-driven I/O settings (owner, signal, `O_ASYNC`) of a pipe or socket pair. The
+    /// migration's target machine restores them. Returns `None` if the descriptor has no such settings.
     fn signals(&self, guest: UnsharedObjects<'_>, pid: u32, flags: u32) -> Result<Option<Binding>, Refusal> {
         if !matches!(self.kind, Kind::Pipe | Kind::Pair) {
             return Ok(None);
@@ -367,9 +367,9 @@ fn device(place: &str, flags: u32) -> Option<Inherited> {
     })
 }
 
-/// Refuses to migrate guest `pid` if it shares a file offset with another guest. This node maintains the
-/// offset, so the guests could not share it after a migration. `files` lists the descriptors to check, by
-/// inode ID.
+/// Refuses to migrate guest `pid` if it shares a file offset with another guest. The offset lives in this
+/// node's kernel, so guests on different machines could not share it. `files` maps inode IDs to the
+/// descriptor numbers to check.
 fn check_unshared(
     guests: &Guests,
     pid: u32,

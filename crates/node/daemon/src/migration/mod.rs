@@ -1,11 +1,11 @@
 //! Migrates guests to and from this node.
 //!
-//! Home coordinates (`afield_agent::migration`): it has the source stop the guest ([`departure`]), relays the
-//! guest's state and memory, and has the target restore them into a new process ([`arrival`]). Each migrating
-//! guest has a worker thread here, which executes the steps in order as home requests them.
+//! Home coordinates a migration (`afield_agent::migration`). The source stops the guest ([`departure`]), and
+//! home relays the guest's state and memory. The target restores them into a new process ([`arrival`]). On
+//! this node, one worker thread per migrating guest executes home's commands in order.
 //!
-//! Beforehand, most of the guest's memory is copied while it runs ([`precopy`]), into the target process that
-//! finally receives the rest of its state ([`renewal`]).
+//! To shorten the pause, most memory is copied while the guest still runs ([`precopy`]). The target then
+//! creates the new process early, and applies the remaining state once the guest has stopped ([`renewal`]).
 
 mod arrival;
 mod common;
@@ -37,7 +37,7 @@ pub use sharing::sharers;
 #[derive(Debug)]
 pub enum Step {
     /// Tells a migration's source node to start another round of copying the guest's memory. If the guest is
-    /// stopped for a checkpoint, the node resumes the guest and tracks the pages that it writes from then on.
+    /// stopped for a checkpoint, this instead resumes it with dirty-page tracking enabled.
     Round(Answer<Result<(), String>>),
     /// Tells a migration's source node to start another round of copying the running guest's memory. The
     /// round is skipped unless the number of dirty bytes is within the given range.
@@ -47,8 +47,8 @@ pub enum Step {
     /// Tells a migration's source node to finish pre-copying the guest's memory, and to stop and checkpoint
     /// the guest.
     Depart(Answer<Result<MovedGuest, Refusal>>),
-    /// Asks a migration's source node to describe the guest's shared memory descriptors. The list holds the
-    /// pids of the guests that share the memory, all of which are now stopped.
+    /// Asks a migration's source node to describe the guest's shared memory descriptors. The first field
+    /// lists the pids of the guests that share the memory. All of them are stopped by now.
     Shared(Vec<u32>, Answer<Result<SharedDescriptors, Refusal>>),
     /// Tells a migration's source node to send the next chunk of the guest's memory.
     Pages(Answer<Result<u32, String>>),
@@ -59,7 +59,7 @@ pub enum Step {
     /// Gives a migration's target node a chunk of the guest's memory to write into the process being
     /// restored.
     Fill(Vec<u8>),
-    /// On the migration target: reply once all earlier chunks of guest memory are written.
+    /// Asks the node to reply once it has written all guest memory received so far.
     Filled(Answer<Result<(), String>>),
     /// Gives a migration's target node the guest's final state, once the guest has stopped. The node applies
     /// this state to the process that received the guest's memory in advance.
@@ -95,7 +95,7 @@ impl Step {
 /// unacknowledged memory chunks, and few other steps.
 const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 
-/// The guests of a session that are being moved.
+/// Tracks a session's guest migrations to and from this node.
 #[derive(Debug)]
 pub struct Moves {
     supervisor: Arc<SupervisorState>,
@@ -287,8 +287,9 @@ impl Moves {
         }
     }
 
-    /// Switches a guest's threads between normal and idle priority. During checkpoint and restore they
-    /// execute injected system calls, which at idle priority would delay the tracer thread and the migration.
+    /// Gives a guest's threads normal priority if `hurries` is set, and idle priority otherwise. During
+    /// checkpoint and restore, the threads execute injected system calls. At idle priority, those calls would
+    /// delay the migration and the thread that traces all guests.
     fn set_priority_boost(&self, pid: u32, hurries: bool) {
         let leader = self.supervisor.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {

@@ -14,8 +14,8 @@ use super::departure::{self, DepartingGuest, PAUSE_TIMEOUT, capture, pause_guest
 use super::descriptors::{self, Table};
 use super::{Moves, Step, common, reply};
 
-/// Sends a running guest's memory in pre-copy rounds as home requests them, until the guest is [stopped for
-/// the final transfer](departure).
+/// Sends a running guest's memory to home in pre-copy rounds. Home requests each round, and finally has the
+/// guest [stopped for the last transfer](departure).
 pub(super) fn send(
     moves: &Moves,
     pid: u32,

@@ -18,8 +18,8 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Maximum count of low descriptor numbers reserved for a migrating guest's own descriptors. While the guest
-/// is being restored, its memory-mapped files are opened above this range.
+/// Maximum count of descriptor numbers reserved for a guest in a pre-copy migration. The reserved numbers
+/// start at 0. The restore opens the guest's memory-mapped files above them, so that the two cannot collide.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.
@@ -31,8 +31,9 @@ pub(super) struct Precopy {
     /// The guest's working directory, IDs, resource limits and other process settings when pre-copy started.
     spawn: Spawn,
     seekable: Vec<u32>,
-    /// The first descriptor number above the range reserved for the migrating guest's own descriptors. During
-    /// the restore, numbers from here up hold the memory-mapped files and a socket for receiving descriptors.
+    /// The lowest descriptor number for temporary use while restoring a migrating guest. Lower numbers are
+    /// reserved for the guest's own descriptors. The temporary ones are the memory-mapped files and a socket
+    /// for receiving descriptors.
     first: u32,
     /// The socket for sending a migrating guest's descriptors to its new process. That process has the other
     /// end at descriptor `number`.
@@ -40,8 +41,8 @@ pub(super) struct Precopy {
     number: u32,
 }
 
-/// Creates the process and mappings that receive an arriving guest's pages while the guest still runs
-/// elsewhere (pre-copy).
+/// Creates the process and memory mappings for a guest that is migrating to this node. They receive the
+/// guest's pages while the guest still runs on the source machine (pre-copy).
 pub(super) fn prepare(moves: &Moves, guest: MovedGuest) -> Result<(Restore, Precopy), Refusal> {
     let supervisor = &moves.supervisor;
     let MovedGuest {

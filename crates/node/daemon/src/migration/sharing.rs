@@ -15,8 +15,9 @@ use afield_sharing::{OpenFile, Process, Survey, may_share};
 use super::Moves;
 use super::common::{descriptors_of, inode_of};
 
-/// Returns true if guest `pid` must migrate together with any guests that share its memory. A debugger's
-/// `vfork` child need not: it migrates only to execute a program, and takes a copy of its memory.
+/// Returns true if guest `pid` must migrate together with any guests that share its memory. One exception is
+/// a debugger's `vfork` child. That child migrates only to execute a program, so a copy of the parent's
+/// memory is enough.
 fn takes_part(guests: &Guests, pid: u32) -> bool {
     let register = guests.lock();
     register
@@ -59,8 +60,8 @@ pub(super) fn check_address_space(guests: &Guests, (pid, leader): (u32, i32)) ->
     afield_sharing::check_address_space(leader, others)
 }
 
-/// Returns true if a departing guest may share memory with other guests. If so, [`describe`] must list that
-/// memory for the target node.
+/// Returns true if a departing guest may share memory with other guests. The target node then needs a
+/// description of that memory, which [`describe`] builds.
 pub(super) fn is_involved(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> bool {
     takes_part(&supervisor.mount.guests, pid) && may_share(leader)
 }
@@ -75,8 +76,9 @@ fn carried<'a>(supervisor: &SupervisorState, survey: &'a Survey, pid: u32) -> Ve
     files
 }
 
-/// Returns the numbers of a departing guest's shared memory descriptors. [`describe`] handles them later than
-/// the other descriptors, because every guest sharing the memory must be stopped first.
+/// Returns a departing guest's descriptors that refer to shared memory. They are left out when its descriptor
+/// table is first described. [`describe`] handles them later, once every guest sharing the memory has
+/// stopped.
 pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
     if !is_involved(supervisor, (pid, leader)) {
         return Vec::new();
@@ -88,11 +90,11 @@ pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) 
         .collect()
 }
 
-/// Describes a migrating guest's shared memory descriptors for the target machine. Also selects which of the
-/// shared pages are sent with this guest.
+/// Describes a migrating guest's shared memory descriptors for the target machine.
 ///
-/// `order` lists the guests that share the memory; they must all be stopped. `given` lists the guest's other
-/// descriptors, which were described earlier.
+/// Guests that share memory migrate together. `order` lists their pids, and they must all be stopped. `pages`
+/// is updated to say which shared pages travel with this guest. `given` lists the guest's other descriptors,
+/// which have already been described.
 pub(super) fn describe(
     supervisor: &SupervisorState,
     (pid, order): (u32, &[u32]),
@@ -156,17 +158,19 @@ pub(super) fn writable(mapped: &[Inherited]) -> Vec<Option<u64>> {
     files
 }
 
-/// Starts write-back to home for an arriving guest's writable file mappings. `files` comes from [`writable`],
-/// and the files must already be open.
+/// Registers an arriving guest's writable file mappings, so that their changes are written to home. `files`
+/// comes from [`writable`], and the files must already be open.
 pub(super) fn note_writable(supervisor: &SupervisorState, pid: u32, files: &[Option<u64>]) {
     for &handle in files {
         mapped::note(&supervisor.mount, pid, handle);
     }
 }
 
-/// Empties the robust futex lists of a process that is about to be killed. A migration makes two copies of a
-/// guest, and only one survives. When the other dies, the kernel must not mark the survivor's mutexes as
-/// abandoned, because that write would reach mapped files.
+/// Empties the robust futex lists of a process that is about to be killed.
+///
+/// During a migration a guest exists twice, and one copy is killed. The kernel would mark that copy's robust
+/// mutexes as abandoned. For a mutex in a mapped file, the mark would reach the surviving copy, which still
+/// holds the mutex.
 pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     let threads = guests.lock().process(pid).map(|process| process.threads.clone());
     for tid in threads.unwrap_or_default() {
@@ -178,14 +182,14 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     }
 }
 
-/// The memfds of the guests that are migrating to this node. Maps a guest's pid, and then a memfd's ID, to
-/// the guest's descriptor number.
+/// The memfds of the guests that are migrating to this node. The outer key is a guest's pid. The inner map
+/// gives that guest's descriptor number for each memfd ID.
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {
     /// Reconnects arriving guest `pid` to the memory that it shares with the `earlier` guests. Those guests
-    /// have migrated here first, so `descriptors` are pointed at their memfds. This guest's memfds are
-    /// recorded in turn for later arrivals.
+    /// arrived first and have already recreated the memfds. `descriptors` is updated to reopen those memfds,
+    /// and this guest's own are recorded for later arrivals.
     pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();

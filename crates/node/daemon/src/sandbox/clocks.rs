@@ -11,7 +11,7 @@ use std::os::fd::{AsRawFd, RawFd};
 use afield_guests::sys::namespaces;
 use afield_image::Clocks;
 
-/// The clocks that future children of this process see.
+/// Controls the time namespace in which this process's future children start.
 #[derive(Debug)]
 pub(super) struct ChildClocks {
     /// `/proc/self/timens_offsets`, kept open because it cannot be opened after a change of user id.
@@ -30,8 +30,8 @@ impl ChildClocks {
         })
     }
 
-    /// Ensures that future children's clocks read at least `wanted`, and not much more, by creating a new
-    /// time namespace if necessary.
+    /// Sets the clocks of this process's future children to `wanted`. Creates a new time namespace, unless
+    /// their clocks already match or are only slightly ahead.
     pub(super) fn align(&mut self, wanted: Clocks) -> io::Result<()> {
         let offsets = wanted.minus(Clocks::now().minus(self.own_offsets));
         if self.child_offsets.lag_behind(offsets).is_zero()

@@ -18,8 +18,8 @@ use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 
-/// The byte that starts the transfer of directory entries for a job's devices. The sandbox's init process
-/// sends it to the FUSE server, followed by the entries.
+/// The byte that announces the directory entries for a job's devices. The sandbox's init process sends it,
+/// and then the entries that the FUSE server must add.
 pub(super) const TAG: u8 = b'G';
 
 impl From<InstallError> for SandboxError {

@@ -1,14 +1,16 @@
-//! Tears down a sandbox when its session ends, in whatever state.
+//! Tears down a sandbox when its session ends, even after a crash.
 //!
-//! Each FUSE connection has two devices. Closing one aborts the requests read from it, and closing the last
-//! aborts the connection. Requests arrive on the session's device. The thread that sends invalidations
-//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on such a
-//! request, immune even to `SIGKILL`. It therefore has its own descriptor table, so that the session's device
-//! can close without it and unblock it.
+//! Each FUSE connection has two `/dev/fuse` descriptors, and the session process reads requests from one of
+//! them. Closing a descriptor aborts the requests that were read from it. Closing both aborts the connection.
 //!
-//! Requests that are still queued or arrive later (killed guests close their files) would stay unanswered. So
-//! the stage process, which forked init, outlives the session and fails them ([`SessionEnd::watch`]). It uses
-//! nothing in the sandbox, so it cannot block on it.
+//! The thread that sends cache invalidations
+//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on an
+//! unanswered request, immune even to `SIGKILL`. That thread therefore has its own descriptor table. The
+//! session's descriptor then closes as soon as the other threads exit, which aborts the request.
+//!
+//! This does not abort requests that are still queued, or that arrive later as killed guests close their
+//! files. The process that forked the sandbox's init outlives the session and fails those requests
+//! ([`SessionEnd::watch`]). That process uses no file in the sandbox, so it cannot block on FUSE itself.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -22,8 +24,8 @@ use zerocopy::FromBytes;
 
 use super::{SandboxError, Step};
 
-/// Two pipes for detecting the end of a session. The helper process that forked the sandbox's init watches
-/// them. It then answers the remaining FUSE requests with errors.
+/// The read ends of two pipes that signal the end of a session. The process that forked the sandbox's init
+/// waits for EOF on them. Once the session has ended, that process fails the remaining FUSE requests.
 #[derive(Debug)]
 pub struct SessionEnd {
     /// The read end of a pipe, for detecting that the session process has exited. That process holds the

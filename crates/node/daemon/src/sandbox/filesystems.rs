@@ -1,12 +1,15 @@
-//! Mirrors home's mounts below the sandbox root, so that programs see the same file system boundaries.
+//! Recreates home's mounts in the sandbox, so that guests see the same file system boundaries.
 //!
-//! Each file system has its own FUSE connection. The connection's root is synthetic; the mount source is the
-//! entry that [`afield_mount::fs::mount_points`] resolves in it.
+//! Each file system has its own FUSE connection with a synthetic root directory.
+//! [`afield_mount::fs::mount_points`] resolves a name in that directory to one of home's mount points, which
+//! is then bind-mounted into place.
 //!
-//! Before any guest exists, up to sixteen threads mount the file systems one nesting level at a time.
-//! Meanwhile the kernel may cache names on unwatched file systems (`/proc`, `/sys`, `/dev`) for a second,
-//! since it walks the same paths repeatedly. File systems whose server may hang are mounted by a separate
-//! process, for which init waits one second.
+//! Before any guest exists, up to sixteen threads mount the file systems, one nesting level at a time.
+//! Mounting walks the same paths repeatedly. During this phase the kernel may therefore cache names for a
+//! second even where home does not watch for changes (`/proc`, `/sys`, `/dev`).
+//!
+//! A separate process mounts the file systems whose server may hang. The sandbox's init waits at most one
+//! second for that process.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -25,14 +28,14 @@ use rustix::mount::{MoveMountFlags, OpenTreeFlags};
 
 use super::{SandboxError, Step};
 
-/// First kernel version that can expire a FUSE entry without detaching the mounts on it. On older ones,
-/// guests see a single file system.
+/// Minimum kernel version for recreating home's separate mounts in the sandbox. Older kernels cannot expire a
+/// FUSE entry without detaching the mounts on it, so their guests see a single file system.
 const KERNEL_MIN: (u32, u32) = (6, 2);
 
 /// Number of spare FUSE connections, for file systems that home mounts later.
 const SPARE: usize = 4;
 
-/// Timeout for mounting file systems whose server may hang. After this time, the sandbox's init process
+/// How long the sandbox's init waits for mounts that may hang, such as NFS mounts. After this time, init
 /// continues without them.
 const HUNG_MOUNT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
@@ -76,9 +79,11 @@ fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     points.iter().take(MOUNT_POINTS_MAX).filter(is_plain)
 }
 
-/// Orders home's mount points for mounting in the sandbox. Returns the ordinary ones grouped by nesting
-/// depth, and separately those whose file server may hang. Skips file systems beyond `count`, the number of
-/// FUSE connections.
+/// Orders home's mount points for mounting in the sandbox.
+///
+/// The first result groups them by nesting depth, outermost first. Mounts whose file server may hang go in
+/// the second result instead. Each file system needs one of the `count` FUSE connections; those without one
+/// are skipped.
 fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&MountPoint>) {
     let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
     // The enclosing mounts, each with the level at which its children are mounted.
@@ -136,11 +141,12 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
     rustix::fs::openat2(root, path, flags, Mode::empty(), beneath)
 }
 
-/// Recreates home's mount `points` below the sandbox's `root`, skipping those already mounted. A path that
-/// cannot be mounted stays accessible, but with its parent's device number.
+/// Recreates home's mount `points` below the sandbox's `root`, skipping those already mounted. If a mount
+/// fails, its files stay accessible but show the parent file system's device number.
 ///
-/// `roots` holds each FUSE connection's root directory (for the first connection, the hidden `.afield`
-/// directory). Use several threads only while the sandbox has no guests.
+/// `roots` holds the directories in which the mount sources are looked up, one per FUSE connection. The first
+/// is the hidden `.afield` directory; the others are the connections' roots. `threads` must be 1 once the
+/// sandbox has guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,

@@ -1,12 +1,14 @@
-//! Setup of a job's first guest, between init's fork and `execve`.
+//! Sets up a job's first guest between `fork` and `execve`.
 //!
-//! The process has its own channel to the session. It sends `H` (hello; the kernel attaches its pid) and,
-//! once traced, sets up everything that a program inherits. It then sends `F` with the seccomp listener's
-//! descriptor number and, once the session has taken the listener, calls `execve`, which closes the channel.
-//! On failure it sends `E` and an error.
+//! The sandbox's init forks the guest, which reports to the node's session process over a socket. The guest
+//! first sends `H` (hello), to which the kernel attaches the guest's pid. Once traced, the guest sets up
+//! everything that a program inherits. It then sends `F` with the descriptor number of its seccomp listener,
+//! and waits for the session to take the listener. Finally it calls `execve`, which closes the socket. On
+//! failure it sends `E` and an error.
 //!
-//! A guest that moves here with pre-copy starts with only its mapped files and a channel. [Another
-//! process](send_descriptors) later opens its descriptors in the same way and sends them over that channel.
+//! In a pre-copy migration, the new process starts with only the guest's mapped files and a second socket
+//! open. [Another process](send_descriptors) later opens the guest's descriptors and sends them over that
+//! socket.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -24,7 +26,7 @@ use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Reports to the session why a guest could not be started.
+/// Tells the node's session process why a guest could not be started.
 pub(super) fn report(answers: &UnixStream, error: &SpawnError) {
     if let Ok(mut text) = afield_link::wire::encode(error) {
         text.insert(0, b'E');
@@ -102,7 +104,7 @@ fn fail(answers: UnixStream, step: &str, error: &io::Error) -> Failure {
     ))
 }
 
-/// Returns the lowest descriptor number above all of the job's.
+/// Returns the lowest descriptor number above all of `descriptors`, but at least 3.
 fn first_free(descriptors: &[Descriptor]) -> RawFd {
     let highest = descriptors.iter().map(|descriptor| descriptor.number).max();
     highest
@@ -246,11 +248,11 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Reopens a migrating guest's descriptors and sends them to the guest's new process. That process has
-/// received the guest's memory in advance. The node's session process supplies the socket to send them on,
-/// and is notified of any failure.
+/// Reopens a migrating guest's descriptors, sends them to the guest's new process, and exits. In a pre-copy
+/// migration, that process is created before the guest's final descriptors are known.
 ///
-/// Descriptors are sent in numerical order, with a dummy descriptor for each unused number.
+/// `answers` leads to the node's session process, which supplies a socket to the new process and is notified
+/// of any failure. Descriptors are sent in numerical order, with a dummy for each unused number.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {

@@ -22,8 +22,8 @@ use super::{
     Command, GuestCommand, Ids, SandboxError, Step, become_home_user, filesystems, guest, write_failure,
 };
 
-/// The two `/dev/fuse` descriptors of a FUSE connection: the one on which the session serves requests, and
-/// the one passed to `mount`.
+/// The two `/dev/fuse` descriptors of one FUSE connection. The FUSE server reads requests from `serving`;
+/// `mounted` is passed to `mount`.
 struct Device {
     serving: OwnedFd,
     mounted: OwnedFd,
@@ -54,8 +54,9 @@ pub(super) fn stage(
     }
 }
 
-/// Forks the sandbox's init process. First opens `/dev/fuse` for each FUSE connection, and creates a time
-/// namespace with home's clocks. Returns the `/dev/fuse` descriptors that init passes to `mount`.
+/// Forks the sandbox's init process into new namespaces. Beforehand, opens `/dev/fuse` for each FUSE
+/// connection and creates a time namespace with home's clocks. Returns the caller's copies of the FUSE
+/// descriptors that init will mount.
 fn enter(
     hello: &Hello,
     loan: &Loan,
@@ -260,9 +261,11 @@ struct DeferredGuest {
     answers: UnixStream,
 }
 
-/// Forks a new guest with the same pid as at home. If an unreaped guest still has that pid, returns the new
-/// guest for a later attempt. This happens when a process at home retries after a failed `execve`, or when
-/// home reuses a killed process's pid.
+/// Forks a new guest with the same pid as at home.
+///
+/// If an unreaped guest still has that pid, forks nothing and returns the arguments for a later attempt. This
+/// happens when a process at home retries after a failed `execve`, or when home reuses a killed process's
+/// pid.
 fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -> Option<DeferredGuest> {
     let pid = guest.spawn.pid;
     match clone::fork_with(0, libc::SIGCHLD, Some(pid)) {
@@ -286,8 +289,9 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Returns true if `pid` is a child of the sandbox's init, which calls this function. An ID can also be in
-/// use otherwise, for example by a guest's thread.
+/// Returns true if `pid` is a child of the calling process, the sandbox's init. If a new guest's pid is taken
+/// by such a child, reaping the child will free it. The number could instead belong to a guest's thread, for
+/// example.
 fn is_child(pid: u32) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())

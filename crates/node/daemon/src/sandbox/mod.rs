@@ -1,16 +1,16 @@
-//! The sandbox of one session, created from outside and managed from inside by [`init`].
+//! Creates the sandbox in which one session's guests run. [`init`] then manages it from inside.
 //!
-//! Creation takes two steps, because a time namespace applies only to children. A *stage* process enters the
-//! user namespace, sets up the clocks and FUSE devices, and forks init as a child of the session (not of the
-//! stage), so that init dies with the session.
+//! A time namespace applies only to children, so an intermediate process, the *stage*, is needed. The stage
+//! enters the user namespace, sets up the clocks and FUSE devices, and forks init. `CLONE_PARENT` makes init
+//! a child of the session process, so that init dies with the session.
 //!
-//! Guests hold ambient capabilities in their user namespace, to choose pids and to bypass the node's file
-//! permission checks, which home performs. `SECBIT_NOROOT` and `SECBIT_NO_SETUID_FIXUP` are locked, so IDs
-//! and capabilities are independent. Init, and its children before `execve`, hold more capabilities, so
-//! guests cannot inspect them.
+//! Guests hold ambient capabilities in their user namespace. These let guests choose pids and bypass the
+//! node's file permission checks; home checks permissions instead. `SECBIT_NOROOT` and
+//! `SECBIT_NO_SETUID_FIXUP` are locked, so changing IDs does not affect capabilities. Guests cannot inspect
+//! init, or its children before `execve`, because those hold more capabilities.
 //!
-//! A node run as root maps a shifted ID range, so that no guest ID is the node's root. An unprivileged node
-//! maps its user's subordinate IDs (`subordinate`), or else a single user and group.
+//! A node run as root maps guest IDs to a high range, so that no guest is the node's root. An unprivileged
+//! node maps its user's subordinate IDs (`subordinate`), or else a single user and group.
 
 mod clocks;
 mod devices;
@@ -86,7 +86,7 @@ impl SandboxError {
 }
 
 pub(crate) trait Step<T> {
-    /// Labels an error with the step that failed.
+    /// Converts an I/O error into a `SandboxError` that names the failed setup `step`.
     fn step(self, step: impl Into<String>) -> Result<T, SandboxError>;
 }
 
@@ -109,13 +109,13 @@ pub struct Sandbox {
     pub notices: Option<NotifierDescriptors>,
     /// The allocator of IDs for guests' System V shared memory segments.
     pub segments: Option<Segments>,
-    /// The directory of POSIX message queues.
+    /// The directory that lists the sandbox's POSIX message queues.
     pub queues: Option<OwnedFd>,
     /// The write end of a pipe, held open for as long as the session lasts. When it closes, a helper process
     /// cleans up the sandbox.
     _life: OwnedFd,
-    /// The socket on which the revalidation helper will receive requests. That process makes the kernel
-    /// refresh the attributes of changed files. `None` once the socket has been handed over.
+    /// The request socket for the helper process that makes the kernel refresh file attributes. `None` once
+    /// the socket has been sent to the sandbox's init, which starts the helper.
     revalidator: Option<UnixStream>,
     /// The socket on which the session sends commands to the sandbox's init process.
     pub commands: UnixStream,
@@ -241,8 +241,8 @@ impl Sandbox {
         mounts::read_report(&mut ours)
     }
 
-    /// Returns true if the sandbox's init process has exited. The exit is detected on init's command socket,
-    /// which closes before the kernel kills the guests.
+    /// Returns true if the sandbox's init process has exited. Checks whether init's command socket has
+    /// closed. That happens before the kernel kills the guests in init's pid namespace.
     pub fn has_lost_init(&self) -> bool {
         let mut polls = [PollFd::new(&self.commands, PollFlags::empty())];
         let now = Timespec {
@@ -264,8 +264,8 @@ impl Sandbox {
         self.command(&Command::Spawn(Box::new(guest)), channel)
     }
 
-    /// Asks the sandbox's init process to reopen a migrating guest's descriptors. They are sent to the
-    /// guest's new process, which has received the guest's memory in advance.
+    /// Asks the sandbox's init process to reopen a migrating guest's descriptors. In a pre-copy migration,
+    /// the guest's new process already exists, so the descriptors are passed to it over a socket.
     pub fn send_descriptors(&self, descriptors: Vec<Descriptor>, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }

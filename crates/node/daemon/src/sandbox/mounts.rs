@@ -19,7 +19,8 @@ use rustix::fs::{CWD, Mode, OFlags};
 
 use super::{SandboxError, Step, filesystems};
 
-/// Staging directory for the new root: a private tmpfs over a directory that every system has.
+/// The directory in which the sandbox's root is assembled before `pivot_root`. A private tmpfs is mounted
+/// over it; `/tmp` is used because every system has it.
 const BUILD: &str = "/tmp";
 const ROOT: &str = "/tmp/root";
 
@@ -39,7 +40,8 @@ pub struct SandboxDirectories {
     /// The directory of proxy files, which guests cannot reach by path. Each proxy file stands in for a
     /// descriptor held at home.
     pub hidden: OwnedFd,
-    /// One directory per FUSE connection, from which the sandbox's bind mounts are made.
+    /// One directory per FUSE connection, in which the sandbox's init looks up home's mount points. Init then
+    /// bind-mounts each result into the sandbox.
     pub roots: Vec<OwnedFd>,
     /// The sandbox's root directory, on which home's file tree is mounted.
     root: OwnedFd,
@@ -52,8 +54,8 @@ impl SandboxDirectories {
         self.roots.iter().map(AsRawFd::as_raw_fd).chain(others)
     }
 
-    /// Recreates home's mount `points` in the sandbox. Then writes the sandbox's mount IDs and device numbers
-    /// to `channel`, covering all of home's file systems.
+    /// Recreates home's mount `points` in the sandbox, and reports the result on `channel`. The report lists
+    /// the mount IDs and device numbers of all of home's file systems in the sandbox, not only the new ones.
     pub(super) fn mount(&self, points: &[MountPoint], channel: &UnixStream) -> Result<(), SandboxError> {
         filesystems::mount_all(points, &self.root, &self.roots, 1)?;
         self.report(channel)
@@ -130,7 +132,8 @@ pub(super) fn prepare<'a>(
     Ok(())
 }
 
-/// Mounts home's other file systems and the node-local paths on the FUSE root, then pivots to it.
+/// Finishes the sandbox's file tree and makes it the root with `pivot_root`. Home's root file system is
+/// already mounted. This adds home's other file systems and the node's own files, such as `/dev/null`.
 pub(super) fn complete(hello: &Hello) -> Result<SandboxDirectories, SandboxError> {
     let strict = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
     let open = |path: &str| {

@@ -84,9 +84,9 @@ fn name_in(passwd: &str, uid: u32) -> Option<String> {
 }
 
 /// Writes the uid or gid map for the new user namespace of process `pid`. ID `own` in the namespace maps to
-/// `of_node` on the node. The other IDs, from 0 up, map to the subordinate `range`.
+/// `of_node` outside it. The other IDs, from 0 up, map to the subordinate `range`.
 ///
-/// Returns a number such that all lower IDs are mapped, or `None` on failure.
+/// Returns `n` if the IDs `0..n` are now mapped, or `None` on failure.
 pub fn map(kind: Kind, pid: u32, own: u32, of_node: u32, range: Range) -> Option<u32> {
     let mut words = vec![pid.to_string()];
     for extent in extents(own, of_node, range) {

@@ -35,14 +35,15 @@ pub fn hello() -> Hello {
     }
 }
 
-/// Starts a session in a new process. That process runs the calling test again, up to this call.
+/// Starts a node session in a new process, and connects to it. The new process reruns the calling test, and
+/// turns into the session when it reaches this call.
 pub fn start() -> (Child, Reader, Writer) {
     let (ours, child) = start_raw();
     let (reader, writer) = stream::split(Socket::Unix(ours)).unwrap();
     (child, reader, writer)
 }
 
-/// Starts a session process and returns the link as a raw socket.
+/// Starts a session process, and returns it with the test's end of the connecting socket.
 pub fn start_raw() -> (UnixStream, Child) {
     use std::os::fd::AsRawFd;
     session_in_this_process();

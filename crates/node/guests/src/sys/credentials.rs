@@ -87,8 +87,8 @@ pub fn owns_ipc(tid: i32) -> bool {
     capabilities_of(tid).is_some_and(|[effective, ..]| effective & 1 << CAP_IPC_OWNER != 0)
 }
 
-/// Builds the `capset` arguments that drop a thread's `CAP_IPC_OWNER`. The data follows a header of
-/// [`CAPABILITY_HEADER_BYTES`].
+/// Builds the `capset` arguments that drop a thread's `CAP_IPC_OWNER`. The first [`CAPABILITY_HEADER_BYTES`]
+/// bytes are the header, and the capability sets follow.
 pub fn without_ipc(tid: i32) -> Option<[u32; 8]> {
     let sets = capabilities_of(tid)?;
     Some(capability_sets(sets.map(|set| set & !(1 << CAP_IPC_OWNER))))

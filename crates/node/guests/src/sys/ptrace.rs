@@ -188,7 +188,8 @@ pub fn is_restart_code(result: i64) -> bool {
     (-516..=-512).contains(&result)
 }
 
-/// Rewinds registers taken at system call exit to just before the `syscall` instruction.
+/// Returns the registers with which a thread repeats its last system call. `after` holds the thread's
+/// registers at the exit from that call.
 pub fn before_call(after: &Registers) -> Registers {
     Registers {
         rip: after.rip - 2,

@@ -203,10 +203,12 @@ impl Listener {
         }
     }
 
-    /// Installs a duplicate of `descriptor` at the notifying process's lowest free number. If `answer` is
-    /// set, the pending call returns that number.
+    /// Installs a duplicate of `descriptor` in the process blocked on seccomp notification `id`. The
+    /// duplicate gets the lowest free descriptor number. If `answer` is true, the blocked system call also
+    /// completes and returns that number.
     ///
     /// # Errors
+    ///
     /// `EMFILE` if the process's descriptor table is full, `ENOENT` if the process no longer exists.
     pub fn add_descriptor(
         &self,
@@ -224,9 +226,11 @@ impl Listener {
         )
     }
 
-    /// Replaces descriptor `number` of the notifying process with a duplicate of `descriptor`.
+    /// Replaces a process's descriptor `number` with a duplicate of `descriptor`. The process is the one
+    /// blocked on seccomp notification `id`.
     ///
     /// # Errors
+    ///
     /// `ENOENT` if the process no longer exists.
     pub fn replace_descriptor(
         &self,
@@ -289,8 +293,8 @@ pub fn steal_descriptor(pidfd: BorrowedFd<'_>, number: RawFd) -> io::Result<Owne
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Duplicates descriptor `number` of process `leader` into this process (`pidfd_getfd`). Only a process
-/// inside the sandbox may do this for a file on the sandbox's FUSE root.
+/// Duplicates descriptor `number` of process `leader` into this process (`pidfd_getfd`). If the file is on
+/// the sandbox's FUSE file system, the caller must be inside the sandbox.
 pub fn descriptor_of(leader: i32, number: RawFd) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(leader).ok_or(io::ErrorKind::InvalidInput)?;
     let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;

@@ -32,8 +32,8 @@ use crate::SupervisorState;
 const LISTEN_TIME_MAX: Duration = Duration::from_secs(10);
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// Interval at which a listening node checks whether an already accepted connection has authenticated as the
-/// peer.
+/// Polling interval while this node waits for a peer node to connect. Accepted connections authenticate in
+/// the background, so the listener checks this often whether one has succeeded.
 const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of connections that may be authenticating at once while this node listens for a peer node.

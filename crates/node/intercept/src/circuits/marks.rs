@@ -24,9 +24,10 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 /// number arrives.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// The last sequence number sent to the peer node through home. These numbers keep node-to-node messages
-    /// from overtaking traffic through home. `sent_at` is the count of frames exchanged with home when this
-    /// number was sent.
+    /// The last sequence number that home was asked to relay to the peer node. The peer delays direct
+    /// messages until the number arrives, so that they cannot overtake traffic through home.
+    ///
+    /// `sent_at` records how many frames this node had exchanged with home at that point.
     sent: u64,
     sent_at: Option<u64>,
     /// The highest sequence number that home has relayed from the peer node. A message received directly from

@@ -51,19 +51,18 @@ use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
 use crate::{SupervisorState, calls};
 
-/// Maximum number of guests' sockets connected to mailboxes that a session tracks. Further ones
-/// are served only by home.
+/// Maximum number of mailbox sockets that a session tracks. Calls on any further mailbox sockets always go to
+/// home.
 const SOCKETS_MAX: usize = 4096;
 
 /// Maximum time to wait for home to resume serving a mailbox socket. A socket served by the node must be
 /// handed back before it can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// An action on guests' connections to mailboxes, deferred until the connections' state is
-/// unlocked.
+/// Mailbox work to do after the mailbox state has been unlocked.
 ///
-/// Guests' calls are identified by frame id. Mailbox connections and node-to-node connections are
-/// identified by numbers that home assigns.
+/// The variants identify a guest's call by its frame id. They identify a connection, to a mailbox or to
+/// another node, by the number that home assigned.
 #[derive(Debug)]
 enum Task {
     /// Answer a guest's call on a mailbox socket without involving the deputy. Holds the call's frame kind
@@ -74,10 +73,11 @@ enum Task {
     /// Tell home that the node now serves the mailbox connection with this number. This also confirms that
     /// all earlier messages on the connection have arrived.
     Lent(u64),
-    /// Ask home to take back the mailbox connection with this number, whose reads and writes it had delegated
-    /// to the node.
+    /// Ask home to resume serving the mailbox connection with this number. Home had delegated the
+    /// connection's reads and writes to the node.
     RequestRecall(u64),
-    /// Send home the remaining state of a mailbox connection that it is taking back from the node.
+    /// Hand a mailbox connection back to home. The fields are the connection's number and the state that home
+    /// needs to resume serving it.
     Returned(u64, EndpointState),
     /// Tell home that a guest has read a message from an afield mailbox. Holds the connection number and the
     /// message's size in bytes. The report must reach home before anything that the guest does next.
@@ -99,12 +99,11 @@ enum Task {
     WakeAt(Instant),
 }
 
-/// A session's state for passing the messages of mailboxes directly between guests, on this node
-/// or another, instead of through home.
+/// A session's state for passing mailbox messages directly between guests. Such messages bypass home, whether
+/// the guests are on the same node or on different nodes.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// Counts the frames exchanged with home, and buffers the reports that tell home what guests have read
-    /// from afield mailboxes.
+    /// The count of frames exchanged with home, and the unsent reports of guests' mailbox reads.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
     /// True once any guest has connected a socket to an afield mailbox. While it is false, guests'
@@ -260,8 +259,10 @@ pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &
     true
 }
 
-/// Interrupts a guest's request `id` because its thread has a signal, if the request is on a socket connected
-/// to an afield mailbox. Returns false if the caller must still send home a cancellation.
+/// Interrupts the mailbox socket operation `id`. Called when the waiting guest thread gets a signal.
+///
+/// Returns false if the caller must still ask home to cancel the operation, for example because it is not on
+/// a mailbox socket.
 pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -272,8 +273,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     is_here
 }
 
-/// Updates a mailbox socket's state if `frame` is home's reply to a guest's call on that socket.
-/// Returns true if the reply must not reach the guest, because the node itself cancelled the call.
+/// Processes `frame` if it is home's reply to a call on a mailbox socket. Returns true if the reply only
+/// confirms a cancellation by the node, and so must not reach the guest.
 pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !supervisor.circuits.in_use.load(Ordering::Acquire) {
@@ -299,8 +300,8 @@ pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket,
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Handles home's request to take back mailbox connection `number`, whose reads and writes this node
-/// has been answering. Sends home the connection's remaining state.
+/// Hands mailbox connection `number` back to home, at home's request. The node stops answering the
+/// connection's reads and writes, and sends home the remaining state.
 pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -315,9 +316,11 @@ pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Handles the sequence number `mark`, which home has relayed from a peer node. Its arrival proves that the
-/// peer's earlier traffic through home has arrived too. Messages waiting for that traffic on the node-to-node
-/// connection `way` are now delivered.
+/// Delivers a peer node's messages that were waiting for sequence number `mark`. `way` identifies the direct
+/// connection to the peer.
+///
+/// Direct messages must not overtake traffic through home. The peer therefore sends `mark` through home,
+/// after that traffic.
 pub fn pass_mark(supervisor: &Arc<SupervisorState>, way: u64, mark: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -375,8 +378,11 @@ pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) ->
     take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Asks home to take over the mailbox sockets in `handles` from this node, and waits until it has. `change`
-/// must mark each socket so that the node does not start serving it again. Returns false on timeout.
+/// Hands the mailbox sockets in `handles` back to home. Blocks until home serves them again, and returns
+/// false on timeout.
+///
+/// `change` is first applied to each socket. It must set a flag that stops the node from taking the socket
+/// over again.
 fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = supervisor.circuits.lock();
@@ -403,8 +409,10 @@ fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn
     true
 }
 
-/// Unlocks `state` and runs its queued tasks in order. Depending on `thread`, the caller may be unable to
-/// access guest memory or send to home. Such work is passed to a worker thread.
+/// Unlocks the mailbox state and runs the queued tasks in order.
+///
+/// `thread` says whether the calling thread may access guest memory and send to home. Work that the thread
+/// may not do is passed to a worker thread.
 fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>, thread: ThreadKind) {
     let tasks = std::mem::take(&mut state.tasks);
     drop(state);

@@ -84,9 +84,8 @@ pub(super) enum RequestKind {
     /// An operation on a mailbox socket that only home can execute. If the node is serving the socket,
     /// it first hands it back to home, and may serve it again later.
     NeedsRecall,
-    /// An operation that makes the node hand a mailbox socket back to home permanently. After the operation,
-    /// the socket may be shared, or may behave in a way that the node does not emulate. The handover
-    /// therefore comes first.
+    /// An operation that permanently hands a mailbox socket back to home. The operation may share the socket,
+    /// or enable a feature that the node does not emulate. It therefore runs only after the handover.
     EndsLending,
 }
 

@@ -32,8 +32,8 @@ pub(super) struct Socket {
     pub is_blocking: bool,
     /// Receive timeout (`SO_RCVTIMEO`).
     pub limit: ReceiveTimeout,
-    /// True if all calls on this mailbox socket must go to home, because the socket may be shared or may
-    /// behave in a way that the node does not emulate.
+    /// True if all calls on this mailbox socket must go to home. Set once the socket may be shared with
+    /// another process, or uses a feature that the node does not emulate.
     pub is_unlendable: bool,
     /// True if the guest that owns this mailbox socket is about to migrate, so that calls on the socket must
     /// go to home.
@@ -60,8 +60,8 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Returns whether this request, already forwarded to home, must be cancelled there: it was interrupted,
-    /// it timed out, or the node will serve it instead.
+    /// Returns whether home must be asked to cancel this forwarded mailbox call. The cause is a signal, a
+    /// timeout, or the node taking over the socket.
     fn needs_cancel(&self) -> bool {
         self.is_taken_back || self.is_cancelled || self.is_timed_out
     }
@@ -90,8 +90,8 @@ pub(super) struct Loan {
     /// The ID of the node-to-node connection that carries this mailbox socket's messages. It is 0 if the
     /// sending and receiving guests are in the same session.
     pub route: u64,
-    /// True once the other end of this mailbox connection has announced that it is ready for messages
-    /// that bypass home.
+    /// True once the other end of this mailbox connection has announced that it is ready. Only then may the
+    /// node send messages to that end directly, bypassing home.
     pub is_peer_open: bool,
     /// True once the node has asked home to take back this mailbox connection.
     pub is_recall_requested: bool,
@@ -301,8 +301,8 @@ impl State {
 
     /// Processes home's reply to a guest's call on a mailbox socket.
     ///
-    /// Returns true if the reply must not reach the guest. That is the case if the node itself cancelled the
-    /// call, either because it timed out or in order to answer it locally.
+    /// Returns true if the reply only confirms a cancellation by the node, and so must not reach the guest.
+    /// The node cancels a call when the call times out, or when the node takes over the socket.
     pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
         let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
@@ -492,9 +492,11 @@ impl State {
         }
     }
 
-    /// Handles the sequence number `mark`, which home has relayed from a peer node. Its arrival proves that
-    /// the peer's earlier traffic through home has arrived too. Messages waiting for that traffic on the
-    /// node-to-node connection `number` are now delivered.
+    /// Delivers a peer node's messages that were waiting for sequence number `mark`. `number` identifies the
+    /// direct connection to the peer.
+    ///
+    /// Direct messages must not overtake traffic through home. The peer therefore sends `mark` through home,
+    /// after that traffic.
     pub fn pass_mark(&mut self, supervisor: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);

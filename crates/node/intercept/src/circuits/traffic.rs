@@ -24,14 +24,14 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// True while this thread's frames are excluded from the count of traffic with home. Node-to-node
-    /// messages must wait for all counted frames. They need not wait for frames that only manage mailbox
-    /// connections.
+    /// True while this thread's frames to home are not counted. Direct messages to other nodes are delayed so
+    /// that they cannot overtake counted frames. Frames that only manage mailbox connections need no such
+    /// ordering.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Counts the frames exchanged with home, and buffers the reports that tell home what guests have read from
-/// afield mailboxes.
+/// The bookkeeping for mailbox messages that bypass home. It counts the frames exchanged with home, which
+/// these messages must not overtake. It also buffers reports to home of the messages that guests have read.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
@@ -45,8 +45,8 @@ struct PendingReports {
     /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
     /// sent to home.
     passed: Vec<u8>,
-    /// The time by which home must be told which messages guests have read from mailboxes. Sending the
-    /// reports earlier does not clear this deadline.
+    /// The deadline for reporting guests' mailbox reads to home. It stays set even if the reports are sent
+    /// early.
     due: Option<Instant>,
 }
 
@@ -60,9 +60,9 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Excludes one frame from the count of traffic with home. Node-to-node messages must wait for all
-    /// counted frames. They need not wait for frames that only manage mailbox connections, which guests
-    /// cannot observe.
+    /// Subtracts one from the count of frames exchanged with home. Direct messages to other nodes are delayed
+    /// so that they cannot overtake counted frames. A frame that only manages mailbox connections needs no
+    /// such ordering, because guests cannot observe it.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
@@ -121,8 +121,8 @@ impl Traffic {
     }
 }
 
-/// Runs `write`, excluding the frames that it sends from the count of traffic with home. Node-to-node
-/// messages wait only for counted frames.
+/// Runs `write` without counting the frames that it sends to home. Direct messages to other nodes may
+/// overtake uncounted frames, but never counted ones.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_UNCOUNTED.set(true);
     let written = write();

@@ -49,9 +49,10 @@ fn restart(notification: &Notification) -> Restart {
 }
 
 impl SyscallSupervisor {
-    /// Handles `getsockopt` and `setsockopt` for options whose value cannot simply be copied to or from home,
-    /// such as a pointer or descriptor. Also answers `SO_ERROR` if the node has saved an error for the
-    /// socket. Returns `None` otherwise.
+    /// Handles the special cases of `getsockopt` and `setsockopt`. Returns `None` for an ordinary option.
+    ///
+    /// An option is special if its value contains a pointer or descriptor, which cannot simply be copied
+    /// between machines. `SO_ERROR` is special if the node has saved an error for the socket.
     pub(crate) fn set_option(
         &mut self,
         notification: &Notification,

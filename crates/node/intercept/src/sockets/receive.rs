@@ -371,10 +371,11 @@ struct InstallOptions {
 }
 
 impl ReceiveTarget {
-    /// Writes the socket messages in home's reply to guest memory, and installs any passed descriptors.
+    /// Copies socket messages from home's reply to guest memory, and installs any passed descriptors.
     ///
-    /// Returns the work left for the tracer. An `O_PATH` descriptor arrives queued on a temporary socket and
-    /// must be extracted. A seekable file needs `lseek` to be intercepted.
+    /// Returns the setup that the tracer must finish. The tracer extracts each `O_PATH` descriptor from the
+    /// temporary socket that carries it. If a seekable file was passed, the tracer also starts intercepting
+    /// `lseek`.
     fn put(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -589,8 +590,9 @@ fn install(
     })
 }
 
-/// Reopens a file received from a process at home by its path in the sandbox, so that the guest can use it
-/// for path lookups.
+/// Reopens a received file inside the sandbox, and installs the descriptor in the guest. A process at home
+/// has passed the file with `SCM_RIGHTS`. Reopening by path lets the guest use the descriptor for path
+/// lookups, as in `openat`.
 fn open(
     supervisor: &SupervisorState,
     call: &Call,

@@ -65,9 +65,11 @@ struct File {
     has_offset: bool,
 }
 
-/// A guard for the descriptors attached to an outgoing `SCM_RIGHTS` message. Dropping the guard closes the
-/// files that the deputy opened for the message. If the message was not sent, it also closes the node's
-/// duplicates, which would otherwise keep pipes open.
+/// A guard for the descriptors attached to an outgoing `SCM_RIGHTS` message. On drop, it closes the files
+/// that the deputy opened for the message.
+///
+/// If the message was not sent, the guard also closes the duplicates held on the node for the receiver. They
+/// would otherwise keep pipes open.
 struct HeldResources {
     supervisor: Arc<SupervisorState>,
     pid: u32,
@@ -208,8 +210,8 @@ impl SyscallSupervisor {
         Ok(written.then_some(data.len()))
     }
 
-    /// Adds each descriptor in the `SCM_RIGHTS` data to `letter.objects`, and replaces its number in
-    /// `control` with its index in that list.
+    /// Collects the `SCM_RIGHTS` descriptors from the ancillary data `control` into `letter.objects`. Each
+    /// descriptor number in `control` is replaced with an index into that list.
     fn objects_of(
         &mut self,
         tid: i32,
@@ -292,8 +294,9 @@ impl SyscallSupervisor {
         })
     }
 
-    /// Handles a send on a socket of the node's kernel. If it passes descriptors for files open at home, home
-    /// keeps duplicates for the receiver's deputy.
+    /// Handles a guest's send on a socket in the node's kernel. The message may pass descriptors for files
+    /// that are open at home. Home is then first asked to keep duplicates, so that the receiver's deputy can
+    /// obtain those files.
     fn send_on_local_socket(
         &mut self,
         notification: &Notification,
@@ -469,9 +472,9 @@ fn send_from(
     })
 }
 
-/// Sends a guest's `SCM_RIGHTS` messages, after determining whether the socket's peer is also a guest. A
-/// receiving guest gets the sender's open files, whereas other processes can receive only files that are open
-/// at home.
+/// Determines whether a socket's peer is a guest, then sends a guest's `SCM_RIGHTS` messages. A receiving
+/// guest can be given the sender's descriptors on the node. Any other process can receive only files that are
+/// open at home.
 fn send_files(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -546,8 +549,8 @@ fn send_files(
     })
 }
 
-/// Builds the header of an extra system call that the node asks the deputy to make while handling the guest's
-/// `call`.
+/// Builds the header of an auxiliary system call for the deputy. The node uses such calls while handling the
+/// guest's `call`, for example to identify a socket's peer.
 fn query(call: &Call, number: u32, [one, two, three, four, five]: [u64; 5]) -> CallHeader {
     CallHeader {
         pid: call.pid.into(),
@@ -612,9 +615,9 @@ fn send_files_to(
     promotion::begin_files(supervisor, call, &files, Box::new(then));
 }
 
-/// Sends an `SCM_RIGHTS` message after moving its pipes, sockets and similar objects to home. Until then,
-/// they exist only in the node's kernel. Regular files that need a shared offset must already have been
-/// moved.
+/// Moves an `SCM_RIGHTS` message's pipes, sockets and similar objects to home, then sends the message. A
+/// process at home cannot receive objects that exist only in the node's kernel. Regular files that need a
+/// shared offset must already have been moved.
 fn promote_and_send(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -698,8 +701,8 @@ fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply:
     }
 }
 
-/// Asks the sandbox's init to keep the files passed with `SCM_RIGHTS` open until a guest receives them. If
-/// that fails for a file, it is reopened by path instead.
+/// Asks the sandbox's init to keep the files in an `SCM_RIGHTS` message open. Init holds them until a guest
+/// receives the message. Any file that init cannot hold is reopened by path instead.
 fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
         match supervisor
@@ -715,8 +718,8 @@ fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessa
     }
 }
 
-/// Saves an error that followed a partial transfer. The current call returns the byte count, and the next
-/// call gets the error.
+/// Saves the errno in `reply` for the next call on socket `handle`. The current call has already transferred
+/// some data, so it returns the byte count instead of the error.
 pub(super) fn keep_failure(supervisor: &SupervisorState, handle: u64, reply: &Reply) {
     let errno = i32::try_from(-reply.result).unwrap_or(0);
     supervisor.mount.files.handles.streams.keep_failure(handle, errno);

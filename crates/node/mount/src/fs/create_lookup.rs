@@ -23,7 +23,8 @@ use crate::session::Shared;
 /// path's address in guest memory.
 type PathArgument = (i32, u64);
 
-/// Returns the path argument of a system call that creates a name and fails if it exists.
+/// Returns the path argument of an exclusive create, such as `mkdir` or an `O_EXCL` open. Returns `None` for
+/// other system calls.
 fn created_path(call: &CurrentCall) -> Option<PathArgument> {
     const HERE: i32 = libc::AT_FDCWD;
     let [first, second, third, ..] = call.arguments;
@@ -41,16 +42,16 @@ fn created_path(call: &CurrentCall) -> Option<PathArgument> {
     }
 }
 
-/// A FUSE lookup made during a system call that creates a file and fails if the name exists, such as `mkdir`
-/// or `open` with `O_EXCL`.
+/// A FUSE lookup made during an exclusive create. That is a system call that fails if the name exists, such
+/// as `mkdir` or `open` with `O_EXCL`.
 #[derive(Debug)]
 pub struct CreateLookup {
     tid: i32,
     place: PathArgument,
     directory: u64,
     name: Box<[u8]>,
-    /// The call creates a directory, so its path may end with a slash. With a trailing slash, other creating
-    /// calls fail with an error that depends on whether the name exists.
+    /// True if the path may end with a slash, because the call creates a directory. Other calls reject a
+    /// trailing slash. Their error depends on whether the name exists, so their lookup cannot be skipped.
     slashes: bool,
 }
 

@@ -17,8 +17,8 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// The FUSE lookup must go to home as usual. It could be skipped only if the guest were creating that
-    /// name exclusively, as with `O_EXCL` or `mkdir`.
+    /// The FUSE lookup must go to home as usual. The guest is not creating that name exclusively (`O_EXCL`,
+    /// `mkdir`), which would have made the lookup unnecessary.
     OrdinaryLookup,
     /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
     /// with home's version, which describes the deputy. `None` if the guest has exited.
@@ -40,8 +40,10 @@ impl InspectionResults {
     }
 }
 
-/// Runs `inspect`, which inspects a process, off the FUSE server thread. Then serves the request again, or fails
-/// it with the errno that `inspect` returns.
+/// Postpones a FUSE request while a worker thread runs `inspect` on a guest process. The FUSE server thread
+/// could deadlock if it inspected the process itself.
+///
+/// The request is then served again, or fails with the errno that `inspect` returns.
 pub fn defer(
     shared: &Shared,
     request: &Request<'_>,

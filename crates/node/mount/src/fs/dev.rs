@@ -29,9 +29,10 @@ use crate::session::Shared;
 #[derive(Debug, Default)]
 pub struct SpecialFiles {
     nodes: Mutex<Nodes>,
-    /// The inode ID of the directory holding the controlling terminal device, normally `/dev`. The device's
-    /// name there is [`TERMINAL`]. The ID is set only if all users may access the device, and is cleared when
-    /// home reports a change to the directory.
+    /// The inode ID of the directory containing the [`TERMINAL`] device, normally `/dev`. It lets the node
+    /// recognise opens of `/dev/tty` without asking home.
+    ///
+    /// Set only if all users may access the device. Cleared when home reports a change to the directory.
     terminals: Mutex<Option<u64>>,
 }
 
@@ -74,8 +75,8 @@ impl SpecialFiles {
         lock(&self.nodes).known.get(&own).map(|opened| opened.node)
     }
 
-    /// Returns the handle of the FIFO or device that inode `own` stands in for, once the deputy has opened
-    /// it.
+    /// Returns the deputy's handle for the FIFO or device behind the proxy inode `own`. Returns `None` until
+    /// the deputy has opened the file.
     pub fn handle(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own)?.handle
     }

@@ -65,8 +65,8 @@ struct State {
     followed: HashMap<u64, ReadPattern>,
     /// Pending reads that also ask home to pass the file's descriptor to the node, by FUSE request ID.
     asked: HashMap<u64, PendingHandover>,
-    /// File descriptors that home has passed to the node, by home's file handle. Each waits here until the
-    /// reply to the read that requested it arrives.
+    /// File descriptors that home has passed to the node, by home's file handle. The node requests a
+    /// descriptor as part of a read. The descriptor arrives separately, and waits here for the read's reply.
     received: HashMap<u64, OwnedFd>,
 }
 

@@ -47,7 +47,8 @@ struct Held {
     /// The IDs of the FUSE requests that wait for writeback of mapped pages. This includes requests already
     /// taken from `requests` but not yet served.
     uniques: HashSet<u64>,
-    /// The thread that flushes dirty mapped pages and then serves the delayed requests is running.
+    /// True once the flush thread has been started. That thread sends dirty mapped pages home, then serves
+    /// the FUSE requests that were waiting for the flush.
     is_served: bool,
 }
 
@@ -62,8 +63,9 @@ impl MappingBarrier {
         self.active.store(false, Ordering::SeqCst);
     }
 
-    /// Holds back a FUSE request whose effect other processes can observe, if dirty mapped pages may have to
-    /// be sent home first. Returns true if the request is held.
+    /// Delays a FUSE request until guests' dirty mapped pages have been sent home. This is needed only if
+    /// such pages may exist and other processes can observe the request's effect. Returns true if the request
+    /// was delayed.
     pub fn hold(&self, shared: &Shared, request: &Request<'_>) -> bool {
         let mut held = lock(&self.held);
         // While any request is held, later ones queue behind it.

@@ -398,8 +398,9 @@ impl Files {
         }
     }
 
-    /// Returns the inode whose mapped pages the pending FUSE request `unique` reads or writes back. Returns
-    /// `None` for other requests, and for files that are not accessed through a descriptor held at home.
+    /// Returns the inode whose mapped pages the pending FUSE request `unique` transfers. This covers page
+    /// reads and writeback, but only for files that a deputy holds open. Returns `None` for any other
+    /// request.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),
@@ -552,8 +553,9 @@ impl Files {
         }
     }
 
-    /// Completes the FUSE request `unique` with the deputy's result. Used for I/O on a socket, pipe or file
-    /// that is held open at home. Does nothing if the requesting guest has been killed.
+    /// Answers the FUSE request `unique` with the result of the deputy's I/O. The deputy does the I/O for
+    /// sockets, pipes and files that are held open at home. Does nothing if the requesting guest has been
+    /// killed.
     pub fn handle_replied(&self, shared: &Arc<Shared>, unique: u64, payload: &[u8]) -> Result<(), LinkError> {
         wire::split::<HandleReply>(payload, "reply to an operation")?;
         let lease = shared.take_lease(unique | FILE_ID);
@@ -676,8 +678,8 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Serves a deferred FUSE request. Called after a worker thread has gathered the necessary information about
-/// a guest. Holds the `reading` lock, to keep FUSE requests in order.
+/// Takes the `reading` lock and serves a deferred FUSE request. The lock keeps FUSE requests in order. A
+/// request may be deferred, for example, while a worker thread inspects the calling guest.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);
@@ -728,8 +730,8 @@ fn serve_one(shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32>
     }
 }
 
-/// Returns whether a FUSE `copy_file_range` has its source or destination outside home's file tree. For
-/// example, an inherited descriptor is represented by an inode that exists only on the node.
+/// Returns whether either file of a FUSE `copy_file_range` is a synthetic inode. The node creates such inodes
+/// itself, for example to represent a descriptor inherited from home.
 fn copies_own(request: &Request<'_>) -> Result<bool, i32> {
     let copy: CopyRangeRequest = request.record()?;
     Ok((request.header.node | copy.node_out) & RESERVED_BITS != 0)

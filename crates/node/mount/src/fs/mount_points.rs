@@ -51,13 +51,14 @@ type Entry = (u64, Box<[u8]>);
 /// that lead to them, and the resulting mount IDs.
 #[derive(Debug, Default)]
 pub struct MountPoints {
-    /// The directory entries that the sandbox's init has looked up while resolving mount points, by inode.
+    /// Maps each inode on the path to a mount point to its parent and name. Entries are recorded while the
+    /// sandbox's init process resolves these paths.
     found: Mutex<HashMap<u64, Entry>>,
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
     made: Mutex<MountIds>,
-    /// Whether the sandbox has finished mounting home's file systems, successfully or not. Cleared whenever
-    /// mounting starts again; while it is set, the mount IDs in `made` are current.
+    /// Whether the latest attempt to mount home's file systems has finished, successfully or not. While this
+    /// flag is set, the mount IDs in `made` are current.
     is_made: AtomicBool,
     /// Mount setup has completed at least once.
     was_made: AtomicBool,
@@ -140,8 +141,11 @@ impl MountPoints {
         around.max_by_key(|point| point.path.len()).map(|point| point.id)
     }
 
-    /// Returns whether a process is one of those that mount home's file systems in the sandbox, such as init.
-    /// `inner` is its pid in the sandbox's pid namespace.
+    /// Returns whether process `inner` takes part in mounting home's file systems. The sandbox's init always
+    /// counts, and its mount helper counts while mounting is in progress. Until the initial mounts are
+    /// complete, every process counts.
+    ///
+    /// `inner` is a pid in the sandbox's pid namespace.
     pub fn is_mounter(&self, inner: u32) -> bool {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }

@@ -57,10 +57,11 @@ pub struct PageSnapshots {
 }
 
 impl PageSnapshots {
-    /// Enables page snapshots for the inodes `nodes`, to detect guests' stores through `mmap`.
+    /// Enables page snapshots for the inodes `nodes`, and returns the newly enabled inodes. Comparing a page
+    /// with its snapshot reveals guests' stores through `mmap`.
     ///
-    /// Returns the inodes that were not yet enabled. A snapshot is taken when the kernel reads a page, so the
-    /// kernel must reread the pages of these inodes.
+    /// A snapshot is taken only when the kernel reads the page. The caller must therefore make the kernel
+    /// reread the returned inodes.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);
@@ -69,8 +70,8 @@ impl PageSnapshots {
         new
     }
 
-    /// Frees the page snapshots of inode `node`. They serve to detect stores through `mmap`, so they are
-    /// useless once the file can no longer be mapped for writing.
+    /// Disables and frees the page snapshots of inode `node`. Snapshots detect stores through `mmap`, so they
+    /// are needed only while the file can be mapped for writing.
     pub fn end(&self, node: u64) {
         let mut state = lock(&self.state);
         if let Some(pages) = state.files.remove(&node) {

@@ -98,10 +98,10 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates a FUSE reply that home sent before the kernel asked for it.
+/// Validates a prefetched FUSE reply, which home sent before the kernel asked.
 ///
-/// Returns the reply and the resource that it pins at home: an inode reference, an open file or nothing. The
-/// resource must be released if no guest uses the reply.
+/// Home may be holding an inode reference or an open file for the reply. That resource is returned with the
+/// reply, and must be released if no guest uses the reply.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -179,10 +179,10 @@ fn checked(
     }
 }
 
-/// Caches the file data or hashes that home attached to a prefetched FUSE `OPEN` reply.
+/// Caches the file data or hashes that came with a prefetched FUSE `OPEN` reply.
 ///
-/// `encoded` is the attachment. Only its metadata is appended to the reply's `body`, because the rest goes
-/// into the cache immediately.
+/// `encoded` holds the data or hashes, together with file metadata. The metadata alone is then appended to
+/// the reply's `body`, since the rest is now cached.
 fn register_contents(
     shared: &Shared,
     node: u64,
@@ -256,8 +256,8 @@ fn fetch(shared: &Shared, wanted: Vec<ContentPrefetch>) {
     }
 }
 
-/// Answers a FUSE request with a reply that home sent in advance, processing the reply as if it had just
-/// arrived. Returns `None` if no such reply can be used.
+/// Tries to answer a FUSE request from the cache of prefetched replies. A cached reply is processed as if it
+/// had just arrived from home. Returns `None` if the cache has no usable reply.
 pub fn answer(shared: &Arc<Shared>, request: &Request<'_>) -> Option<Outcome> {
     let files = &shared.files;
     if files.mount_points.is_mounter(request.header.pid) || !files.coherent.may_use_prefetched(request) {

@@ -27,12 +27,12 @@ use zerocopy::{FromBytes, IntoBytes};
 use super::{Request, lock};
 use crate::leases::SharedBuffer;
 
-/// Duration of a write-behind lease: home's permission to report writes as successful before it has executed
-/// them.
+/// How long a write-behind lease from home lasts. During the lease, a guest's writes to the file may return
+/// before home has executed them.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
 
-/// Remaining time below which a file's write-behind lease is renewed. The lease is home's permission to let
-/// writes return before home has executed them.
+/// The node asks to renew a write-behind lease when less than this time remains. During the lease, a guest's
+/// writes to the file may return before home has executed them.
 const LEASE_RENEW_THRESHOLD: Duration = Duration::from_millis(1500);
 
 /// Maximum number of written bytes that home has not confirmed.
@@ -44,7 +44,7 @@ const WINDOW_WRITES: usize = 4096;
 /// The node asks home to acknowledge its asynchronous file writes each time it has sent this many bytes.
 const ACK_INTERVAL_BYTES: usize = WINDOW_BYTES / 4;
 
-/// Number of writes after which an acknowledgement is requested from home.
+/// The node asks home for an acknowledgement after this many asynchronous file writes.
 const ACK_INTERVAL_WRITES: usize = WINDOW_WRITES / 4;
 
 /// Writes that start beyond this offset are synchronous, because they may exceed the file system's maximum
@@ -85,8 +85,8 @@ pub enum CloseMode {
     Settled,
 }
 
-/// The position of a synchronous FUSE request, such as `FSYNC`, among the asynchronous file writes. Home's
-/// reply to the request confirms all writes that were sent before it.
+/// Records how many asynchronous writes preceded a synchronous FUSE request, such as `FSYNC`. Home executes
+/// those writes first, so its reply to the request also acknowledges them.
 #[derive(Debug, Clone, Copy)]
 pub struct SyncPoint {
     handle: u64,
@@ -98,8 +98,8 @@ pub struct SyncPoint {
     through: u64,
 }
 
-/// Tracks the open files for which home currently permits write-behind, and the writes that home has not
-/// confirmed.
+/// The node's write-behind state. Write-behind lets a guest's file write return before home has executed it.
+/// This struct tracks which open files may use write-behind, and which writes are still unacknowledged.
 #[derive(Debug, Default)]
 pub struct WriteBehind {
     state: Mutex<State>,
@@ -123,22 +123,21 @@ struct State {
     confirmed: u64,
     /// Number of open files that allow shared writable mappings.
     mappable: usize,
-    /// The total size and the number of the asynchronous writes sent since home was last asked to acknowledge
-    /// one.
+    /// The asynchronous writes sent since the last acknowledgement request, as `(bytes, count)`. When either
+    /// value reaches its threshold, the node asks home for another acknowledgement.
     since_ack_request: (usize, usize),
 }
 
 #[derive(Debug)]
 struct File {
     node: u64,
-    /// The time until which home permits reporting writes as successful before it has executed them. `None`
-    /// if write-behind is disabled for the file.
+    /// The expiry time of this open file's write-behind lease. Until then, a guest's writes may return before
+    /// home has executed them. `None` if write-behind is disabled for the file.
     lease_until: Option<Instant>,
-    /// Home has been asked to extend its permission to use write-behind for this file, and has not replied
-    /// yet.
+    /// Whether the node is waiting for home to renew this file's write-behind lease.
     is_renewing: bool,
-    /// Number of the inode's failed writes that this open file no longer needs to report. If the inode's
-    /// failure count is higher, a write error is pending.
+    /// The inode's count of failed writes, as last seen through this open file. If the inode's count is now
+    /// higher, this open file has a write error to report.
     reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
@@ -150,8 +149,8 @@ struct Inode {
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// One more than the sequence number of this inode's latest asynchronous write. Writes are numbered
-    /// across all files. Once home has acknowledged this many, the inode has none outstanding.
+    /// The total count of asynchronous writes, taken just after this inode's latest one. The count covers all
+    /// files. Once home has acknowledged this many writes, the inode has none outstanding.
     last: u64,
     /// Number of failed writes to the inode.
     failures: u64,
@@ -300,14 +299,16 @@ impl WriteBehind {
         lock(&self.state).mappable > 0
     }
 
-    /// Returns the inodes with an open file that allows shared writable mappings.
+    /// Returns the inodes that guests have open read-write. Guests can modify these inodes through shared
+    /// mappings.
     pub fn mappable_nodes(&self) -> Vec<u64> {
         let state = lock(&self.state);
         let nodes = state.nodes.iter().filter(|(_, node)| node.mappable > 0);
         nodes.map(|(node, _)| *node).collect()
     }
 
-    /// Returns whether an inode has an open file that allows shared writable mappings.
+    /// Returns whether a guest has inode `node` open read-write. If so, the guest can modify the file through
+    /// a shared mapping.
     pub fn is_mappable(&self, node: u64) -> bool {
         lock(&self.state)
             .nodes
@@ -321,12 +322,13 @@ impl WriteBehind {
         state.files.get(&handle).is_some_and(|file| file.node == node)
     }
 
-    /// Decides whether a guest's file write returns at once or waits for home's reply, and sets the flags of
-    /// the FUSE `request` accordingly.
+    /// Decides whether a guest's file write returns at once or waits for home. Sets the flags of the FUSE
+    /// `request` to match. Returns `None` if the file handle is not registered.
     ///
     /// # Errors
     ///
-    /// Returns the errno of an earlier failed write to the file. This write must then fail with that errno.
+    /// If an earlier asynchronous write to the file failed, returns that errno. The caller must report it as
+    /// the result of the current write.
     pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<WriteCompletion>, i32> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;
@@ -420,8 +422,9 @@ impl WriteBehind {
         true
     }
 
-    /// Returns the current position in the sequence of asynchronous writes to home. Call this just before
-    /// sending a `FLUSH` or `FSYNC` for `handle`; home's reply then confirms all writes up to that position.
+    /// Returns a record of how many asynchronous writes have been sent to home. Call this just before sending
+    /// a FUSE `FLUSH` or `FSYNC` for `handle`. Home's reply to that request then acknowledges all of those
+    /// writes.
     pub fn sync_point(&self, handle: u64) -> SyncPoint {
         SyncPoint {
             handle,
@@ -453,8 +456,8 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether home has permitted write-behind for an open file, even if the permission has since
-    /// expired. Home permits it only on file systems that do nothing on `close`.
+    /// Returns whether an open file has a write-behind lease, valid or expired. Home grants these leases only
+    /// on file systems that do nothing on `close`.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
@@ -501,7 +504,8 @@ impl WriteBehind {
         }
     }
 
-    /// Handles home's reply if it is for an asynchronous write. Returns `None` for other requests.
+    /// Processes home's reply to the asynchronous write with FUSE request ID `unique`. Returns `None` if no
+    /// outstanding asynchronous write has that ID.
     pub fn replied(&self, unique: u64, error: i32, body: &[u8], now: Instant) -> Option<WriteResult> {
         let mut state = lock(&self.state);
         let &place = state.sequence_numbers.get(&unique)?;

@@ -334,8 +334,9 @@ pub mod release_flag {
     pub const FLUSH: u32 = 1 << 0;
     /// Drop the open file's `flock` lock.
     pub const FLOCK_UNLOCK: u32 = 1 << 1;
-    /// The node asks home to close an idle file but keep its FUSE handle valid, reopening the file on next
-    /// use (afield extension). If home replies with an error, the file stays open.
+    /// Asks home to close an idle file but keep its FUSE handle valid. Home reopens the file when the node
+    /// next uses the handle. If home replies with an error, the file stays open. This flag is an afield
+    /// extension.
     pub const SUSPEND: u32 = 1 << 31;
 }
 
@@ -354,8 +355,8 @@ pub const FLUSH_ASYNC: u32 = 1;
 /// Home sends no reply.
 pub const LOCK_ASYNC: u32 = 1 << 30;
 
-/// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If home grants access to the
-/// directory, it becomes the caller's working directory.
+/// [`AccessRequest`] mask bit with which the node reports a guest's `chdir`. If the access check succeeds,
+/// home also changes the caller's working directory.
 pub const ACCESS_CHDIR: u32 = 1 << 31;
 
 /// FUSE `ACCESS` mask bit that marks a new job's `chdir` into its initial working directory. It is set
@@ -374,12 +375,12 @@ pub mod write_flag {
     pub const LOCK_OWNER: u32 = 1 << 1;
     /// Clear the set-id bits, which the caller is not allowed to preserve.
     pub const KILL_SUIDGID: u32 = 1 << 2;
-    /// Write-behind, set by afield on the node: the write has already been reported to the caller as
-    /// complete. Home performs it before handling any later message from the node. Home replies only if the
-    /// write fails, is slow, or [requests a reply](WANTS_REPLY).
+    /// Marks a write-behind request: the node has already told the guest that the write succeeded. Home
+    /// performs the write before handling any later message from the node. Home replies only if the write
+    /// fails, is slow, or [requests a reply](WANTS_REPLY).
     pub const BEHIND: u32 = 1 << 31;
-    /// The node asks home to reply to this write, and to state whether later writes to the file may use
-    /// [write-behind](BEHIND).
+    /// Asks home to reply to this write even if it is asynchronous. The reply says whether later writes to
+    /// the file may use [write-behind](BEHIND).
     pub const WANTS_REPLY: u32 = 1 << 30;
     /// The node has put the data to write in memory shared with home, instead of appending it to the FUSE
     /// request.
@@ -402,8 +403,8 @@ pub const WRITE_BEHIND_ALLOWED: u32 = 1 << 0;
 /// Bit of [`ReadRequest::read_flags`]: `lock_owner` is valid.
 pub const READ_LOCK_OWNER: u32 = 1 << 1;
 
-/// Bit of [`ReadRequest::read_flags`] with which a node on the same machine asks home to put the file data in
-/// memory that they share. Home replies with a [`SharedReadReply`] instead of the data.
+/// Bit of [`ReadRequest::read_flags`] that asks home to put the file data in shared memory. The node and home
+/// must be on the same machine. Home replies with a [`SharedReadReply`] instead of the data.
 pub const READ_SHARED: u32 = 1 << 31;
 
 /// Bit of [`ReadRequest::read_flags`], used with [`READ_SHARED`]. A node on the same machine as home sets it
@@ -475,8 +476,8 @@ pub mod ioctl_flag {
     pub const COMPAT: u32 = 1 << 0;
     /// The data size is not restricted to the size encoded in the command number.
     pub const UNRESTRICTED: u32 = 1 << 1;
-    /// Asks the kernel to resend the `ioctl` request with the ranges of the caller's memory that the FUSE
-    /// reply lists.
+    /// Asks the kernel to resend the `ioctl` request with different buffers. The FUSE reply lists these
+    /// buffers as iovecs in the caller's memory.
     pub const RETRY: u32 = 1 << 2;
     /// The `ioctl` uses the 32-bit ABI.
     pub const BITS_32: u32 = 1 << 3;
@@ -520,12 +521,12 @@ pub const OPEN_ASYNC: u32 = 1 << 31;
 /// contents. Home then need not attach them to its reply.
 pub const OPEN_HAS_HASHES: u32 = 1 << 24;
 
-/// Bit of a [`CreateRequest`]'s `open_flags`, set by afield on the node: if the request creates the file,
-/// home immediately takes an exclusive `flock` on it.
+/// Asks home to take an exclusive `flock` on a file immediately after creating it. The node sets this
+/// afield-specific bit in a [`CreateRequest`]'s `open_flags`.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
-/// [`Attributes`] flag with which home tells the node that reading the file will not change its atime for the
-/// next hour.
+/// [`Attributes`] flag: reads will not change the file's atime for the next hour. Home sets the flag so that
+/// the node can keep using the cached attributes after a read.
 pub const ATTRIBUTES_ATIME_STABLE: u32 = 1 << 31;
 
 /// A device number in the 32-bit encoding of [`Attributes::device`] and [`MakeNodeRequest::device`].

@@ -298,8 +298,8 @@ records! {
         lock_owner: u64,
         /// Flags of the open file.
         flags: u32,
-        /// If `READ_SHARED` is set, where home must put the file data in the memory that it shares with the
-        /// node. In the kernel's struct this field is zero padding.
+        /// The offset in shared memory at which home must put the file data. Valid only if `READ_SHARED` is
+        /// set. In the kernel's struct, this field is zero padding.
         shared_offset: u32,
     }
 
@@ -732,8 +732,8 @@ records! {
     /// Header of a `READDIRPLUS` entry. The name follows, padded to
     /// [`ENTRY_ALIGNMENT`](super::ENTRY_ALIGNMENT).
     DirectoryEntryPlus, 152 {
-        /// The result of looking up this directory entry. It increments the inode's lookup count as a
-        /// `LOOKUP` reply does, unless the inode ID is zero, which means no result.
+        /// The result of looking up this directory entry. An inode ID of zero means that no result is
+        /// supplied. Otherwise the inode's lookup count increases, as it does for a `LOOKUP` reply.
         entry: EntryReply,
         /// The directory entry header.
         directory: DirectoryEntry,

@@ -63,8 +63,8 @@ pub enum Outcome {
 pub const CARRIED: [Outcome; 3] = [Outcome::Carried; 3];
 /// The outcomes for state that prevents migration in every direction.
 pub const REFUSED: [Outcome; 3] = [Outcome::Refused; 3];
-/// The migration outcomes for a kind of process state that can exist only at home. It prevents migration to a
-/// node, and no guest can acquire it.
+/// Marks a kind of process state as possible only at home. A process with such state cannot migrate to a
+/// node, and a guest cannot acquire it.
 pub const HOME_ONLY: [Outcome; 3] = [Outcome::Refused, Outcome::Impossible, Outcome::Impossible];
 
 /// One kind of process state, and how migration treats it.

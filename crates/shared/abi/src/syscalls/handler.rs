@@ -24,8 +24,8 @@ pub enum Handler {
     ProcessDescriptor,
     /// Handles `setpgid`.
     ProcessGroup,
-    /// Handles system calls such as `getppid` and `uname`, whose results from home rarely change and can be
-    /// cached.
+    /// Handles system calls such as `getppid` and `uname` from a cache on the node. Home's results for these
+    /// calls rarely change.
     CachedQuery,
     /// Handles the CPU and I/O priority calls for a thread, process group or user.
     Priority,

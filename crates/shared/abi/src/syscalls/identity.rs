@@ -11,8 +11,10 @@ const GROUPS_MAX: u32 = 65536;
 
 /// Size of `struct __user_cap_header_struct`.
 const CAPABILITY_HEADER_BYTES: u32 = 8;
-/// Size of the data argument of `capget` and `capset`: two `struct __user_cap_data_struct`. With version 1 of
-/// that API the caller has only one, so the memory after it is copied to home and back unchanged.
+/// Size of the data argument of `capget` and `capset`: two `struct __user_cap_data_struct`.
+///
+/// A caller of version 1 of that API passes only one struct. afield still copies the full size to home; the
+/// excess bytes are not modified.
 const CAPABILITY_BYTES: u32 = 24;
 
 pub(super) const ROWS: &[Row] = &[

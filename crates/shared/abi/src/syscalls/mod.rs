@@ -118,8 +118,8 @@ pub struct Rule {
 /// How a system call argument is marshalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arg {
-    /// The argument is forwarded to home as 0, because the kernel ignores it or the node does not need its
-    /// output from home.
+    /// An unused argument, forwarded to home as 0. Either the kernel ignores the argument, or it points to
+    /// output that the node does not need from home.
     None,
     /// An integer, passed unchanged.
     Value,
@@ -128,7 +128,7 @@ pub enum Arg {
     Fd,
     /// Memory that the call reads.
     In(Len),
-    /// Memory that the call writes in full if it succeeds.
+    /// A pointer to an output buffer, which a successful system call fills completely.
     Out(Len),
     /// A pointer to memory that is copied to home and back. The system call either reads and writes it, or
     /// writes only a part and must leave the rest intact.
@@ -170,8 +170,11 @@ impl Arg {
 pub enum Len {
     /// A fixed number of bytes.
     Fixed(u32),
-    /// An array of `unit`-byte elements whose count is the `int` argument `index`. The count is capped at
-    /// `max`, beyond which the kernel fails the call or accesses nothing. A negative count means zero.
+    /// The buffer is an array of `unit`-byte elements. System call argument `index` holds the element count
+    /// as an `int`; a negative count means zero.
+    ///
+    /// The count is capped at `max`. Given a larger count, the kernel either fails the call or does not
+    /// access the excess elements.
     Argument {
         /// Index of the argument that holds the element count.
         index: u8,
@@ -255,14 +258,13 @@ pub struct Row {
     pub class: Class,
     /// Argument-dependent overrides, checked in order.
     pub rules: &'static [Rule],
-    /// Selects the call-specific code that the node runs when this system call raises a seccomp user
-    /// notification.
+    /// The handler that the node runs when this system call raises a seccomp user notification.
     pub handler: Handler,
     /// How each argument is forwarded to home, unless a matching entry of `rules` overrides this.
     pub shape: [Arg; 6],
     /// Restart behavior of an interrupted call if no rule matches.
     pub restart: Restart,
-    /// Argument index and flag bits that make the call non-blocking.
+    /// The flag, if any, that makes this system call non-blocking, as `(argument index, bit mask)`.
     pub nonblocking: Option<(u8, u32)>,
     /// Whether the call may block indefinitely at home.
     pub blocks: bool,
@@ -469,7 +471,8 @@ pub fn row(number: u32) -> Option<&'static Row> {
     INDEX.get(number as usize).copied().flatten()
 }
 
-/// Returns true if any stop of the calling thread makes the call fail with `EINTR`, even if no handler runs.
+/// Returns whether merely stopping a thread makes system call `number` fail with `EINTR`. Such a call fails
+/// even if no signal handler runs.
 pub fn is_interrupted_by_stop(number: i64) -> bool {
     let row = u32::try_from(number).ok().and_then(row);
     row.is_some_and(|row| row.restart == Restart::Fails)
@@ -485,8 +488,8 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Returns whether a guest should migrate home if the node cannot support system call `number`. If false, the
-/// unsupported call just fails, because programs already expect that a kernel may lack it.
+/// Returns whether a guest migrates home when the node cannot support system call `number`. The other
+/// unsupported calls simply fail, because programs already expect some kernels to lack them.
 pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(

@@ -8,8 +8,9 @@ use super::Restart::{Fails, NoHandler};
 use super::Test::Any;
 use super::{Handler, Row, call, nr, rule};
 
-/// Signals whose disposition home's kernel consults, to decide whether children become zombies and whether a
-/// background process may use its terminal.
+/// The signals whose disposition home's kernel must know. The disposition of `SIGCHLD` determines whether
+/// children become zombies. Those of the terminal signals determine whether a background process may use its
+/// terminal.
 const HOME_SIGNALS: &[u32] = &[
     libc::SIGCHLD as u32,
     libc::SIGTSTP as u32,
@@ -17,7 +18,7 @@ const HOME_SIGNALS: &[u32] = &[
     libc::SIGTTOU as u32,
 ];
 
-/// The system call table's explanation of whether the node or home sends a thread-directed signal.
+/// The note in `docs/syscalls.md` for calls that signal a single thread, such as `tgkill`.
 const THREADS: &str = "on the node if the target is a guest, otherwise at home";
 
 pub(super) const ROWS: &[Row] = &[

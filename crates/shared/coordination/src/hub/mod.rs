@@ -69,7 +69,8 @@ struct Peer {
     pid: u32,
     /// The key that identifies the client's home machine, if the client is remote.
     home: Option<String>,
-    /// The name of a mailbox, if the client connected to the socket dedicated to that mailbox.
+    /// The mailbox to which this client's connection is bound, if any. It is set when the client connects to
+    /// a mailbox's own socket.
     mailbox: Option<Arc<str>>,
     open: BTreeSet<Ticket>,
 }

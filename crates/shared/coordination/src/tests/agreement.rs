@@ -74,8 +74,8 @@ struct Home {
     state: State,
     agreement: Option<Agreement>,
     connections: [Option<u64>; NODES],
-    /// The time at which this client's simulated command exits after losing the lock. `None` until the lock
-    /// is lost.
+    /// The time at which the simulated command that runs under the lock will exit. Set only after this client
+    /// has lost the lock.
     ends: Option<Time>,
     /// The simulated time at which this lock client acts next.
     due: Time,

@@ -42,7 +42,8 @@ struct Simulation {
     written: u64,
     received: Vec<u64>,
     answered: u64,
-    /// The request that the receiving client has read but not answered.
+    /// The number of the mailbox request that is awaiting a reply. The receiving client has already read that
+    /// request.
     serving: Option<u64>,
     lent: u32,
     settled: u32,
@@ -371,7 +372,7 @@ fn endpoint_rejects_impossible_input() {
 }
 
 /// A mailbox endpoint is woken whenever a message becomes readable. A server reads one request at a time, so
-/// an already queued request wakes it after it replies to the previous one.
+/// replying to one request makes the next queued request readable.
 #[test]
 fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

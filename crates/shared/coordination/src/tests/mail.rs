@@ -36,16 +36,15 @@ const CLIENTS: [Role; 9] = [
 /// Length of the final fault-free phase, in which all clients catch up.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(120);
 
-/// Minimum number of messages that the mailbox must store in each simulation run. With some seeds both
-/// senders are unreachable most of the time, so they keep sending after faults end until this number is
-/// reached.
+/// Minimum number of messages that the mailbox must store in each simulation run. With some seeds, network
+/// faults block almost all messages. The senders then make up the shortfall after the faults end.
 const KEPT_MIN: usize = 21;
 
 #[derive(Debug, Default)]
 struct Client {
     connection: Option<u64>,
     due: Time,
-    /// The received message that the client has yet to acknowledge.
+    /// The number of the mailbox message that this client has received but not yet acknowledged.
     held: Option<u64>,
     /// The last sequence number that this client received from each sender connection.
     last: BTreeMap<u64, u64>,

@@ -25,8 +25,8 @@ pub type End = usize;
 enum State {
     #[default]
     Open,
-    /// The client end has timed out and sends nothing more. It does not close the connection yet, because the
-    /// server would then release a lock that may still be in use.
+    /// The client has timed out and stopped sending, but leaves the connection open. Closing would make the
+    /// server release the client's lock, which may still be in use.
     Quiet,
     /// This end of the simulated connection is closed. It keeps notifying its peer until the peer has closed
     /// too.

@@ -42,7 +42,7 @@ impl Random {
 pub enum RegisterOperation {
     /// A read of the shared counter, which returned this value.
     Read(u64),
-    /// An increment of the shared counter, which had this value before.
+    /// An increment of the shared counter. The field is the counter's previous value.
     Increment(u64),
     /// A client's access to the shared counter had no effect, because the access was rejected or the client
     /// exited.

@@ -15,9 +15,10 @@ use crate::injector::Caller;
 /// process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Binding {
-    /// Reopen a file in the restored process's own `/proc/PID` as descriptor `number`. Beforehand, that
-    /// descriptor refers to the `/proc` directory, and `path` is relative to that directory. `thread` is the
-    /// index of the thread that must open the file.
+    /// Reopen one of the restored process's own `/proc/PID` files.
+    ///
+    /// Descriptor `number` initially refers to `/proc`. The thread with index `thread` opens `path` relative
+    /// to that directory, and the opened file then replaces descriptor `number`.
     ProcFile {
         number: u32,
         thread: usize,
@@ -25,8 +26,8 @@ pub enum Binding {
         flags: u32,
         offset: u64,
     },
-    /// Duplicate descriptor `of` onto descriptor `number`. `of` is a `/proc` file, reopened by an earlier
-    /// [`Binding::ProcFile`].
+    /// Make descriptor `number` a duplicate of a reopened `/proc` file. An earlier [`Binding::ProcFile`] has
+    /// opened that file as descriptor `of`.
     Duplicate { number: u32, of: u32, flags: u32 },
     /// Add a signalfd to an epoll instance. The restored process must make this call, because epoll reports
     /// the signals of the process that added the signalfd.
@@ -34,8 +35,8 @@ pub enum Binding {
         epoll: u32,
         registration: (u32, u32, u64),
     },
-    /// Restore the signal-driven I/O settings of descriptor `number`. If `owner` is set, the signals are
-    /// directed to the restored process (`F_OWNER_PID`) or to its main thread (`F_OWNER_TID`).
+    /// Restore the signal-driven I/O settings of descriptor `number`. `owner`, if set, selects who gets the
+    /// signals: `F_OWNER_PID` for the restored process, or `F_OWNER_TID` for its main thread.
     Signals {
         number: u32,
         owner: Option<i32>,
@@ -78,8 +79,9 @@ impl Image {
 }
 
 impl Restore {
-    /// Makes the restored process set up its own `/proc` descriptors, signalfd epoll registrations and
-    /// signal-driven I/O. `callers` are its threads, in the image's order.
+    /// Restores the descriptor state that a process must set up itself, by injecting system calls. This
+    /// covers open `/proc` files, signalfds in epoll sets, and signal-driven I/O. `callers` are the process's
+    /// threads, in the image's order.
     pub(super) fn bind_descriptors(&mut self, callers: &[Caller]) -> Result<(), Error> {
         const F_SETSIG: u64 = 10;
         const F_SETOWN_EX: u64 = 15;

@@ -60,7 +60,8 @@ impl Restore {
         self.image.mappings.iter().map(end_of).max().unwrap_or_default()
     }
 
-    /// Extends shared memory objects to their mapped size, which may have grown since they were created.
+    /// Grows the restored process's shared memory files to cover their mappings. A mapping may have grown
+    /// since its file was created.
     pub(super) fn extend_memory(&mut self) -> Result<(), Error> {
         let memory = self
             .image

@@ -22,8 +22,8 @@ pub(super) struct Layout {
     pub(super) scratch: Span,
     /// Location of this kernel's vDSO.
     pub(super) vdso: Span,
-    /// Location for a copy of the source machine's vDSO, if a copy is needed. The range covers both code and
-    /// data pages; the address is where the code starts.
+    /// Where to place a copy of the source machine's vDSO, if one is needed. The `Span` covers the code and
+    /// data pages, and the `u64` is the address of the code.
     pub(super) foreign: Option<(Span, u64)>,
 }
 
@@ -66,8 +66,9 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     free_range
 }
 
-/// Returns whether the restore must create an [origin page](crate::origin) even if the kernels have the same
-/// vDSO. The page records a change of CPU, and continues the CPU-time clocks.
+/// Returns whether to create an [origin page](crate::origin) even if source and target have identical vDSOs.
+/// Besides redirecting vDSO calls, that page records the program's original CPU and keeps the CPU-time clocks
+/// from restarting at zero.
 fn needs_origin_page(image: &Image) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.

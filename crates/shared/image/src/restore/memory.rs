@@ -46,7 +46,7 @@ fn is_temporarily_writable(image: &Image, mapping: &Mapping) -> bool {
     mapping.protection & libc::PROT_WRITE as u32 == 0 && (mapping.written || opens_without_pages)
 }
 
-/// Returns the protection that a mapping has while its pages are filled.
+/// Returns the `PROT_*` bits that a mapping has while its contents are being restored.
 pub(super) fn first_protection(image: &Image, mapping: &Mapping) -> u32 {
     match is_temporarily_writable(image, mapping) {
         true => (libc::PROT_READ | libc::PROT_WRITE) as u32,
@@ -140,8 +140,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Injects the system call `call(start, length, argument)` for each mapping with `flags & mask == value`.
-    /// Returns whether all calls succeeded.
+    /// Injects a system call for each mapping that satisfies `flags & mask == value`. The arguments are the
+    /// mapping's address, its length and `argument`. Returns whether all calls succeeded.
     fn call_where(&mut self, (mask, value): (u32, u32), call: i64, argument: u64) -> Result<bool, Error> {
         let mappings = self.image.mappings.iter();
         let calls: Vec<Call> = mappings
@@ -164,8 +164,9 @@ impl Restore {
         Ok(())
     }
 
-    /// Restores huge page advice, guard regions and mapping names before the pages are filled. Other
-    /// `madvise` settings come later, since the program may still revoke them during pre-copy.
+    /// Restores huge page advice, guard regions and mapping names. This runs before the memory contents are
+    /// written. Other `madvise` settings are restored later, because the program may still revoke them during
+    /// pre-copy.
     pub(super) fn advise(&mut self) -> Result<(), Error> {
         self.give_advice(flags::HUGE_PAGES | flags::NO_HUGE_PAGES)?;
         let guards = self.image.mappings.iter().flat_map(|mapping| &mapping.guards);

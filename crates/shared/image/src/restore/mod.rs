@@ -55,11 +55,14 @@ impl Restore {
     /// The ptrace options that a restore requires. A partly restored process is killed if its tracer exits.
     pub const TRACE_OPTIONS: i32 = crate::hold::OPTIONS | libc::PTRACE_O_EXITKILL;
 
-    /// Recreates the image's address space in a process that the calling thread has stopped at its exec
-    /// event. `files` gives that process's descriptor for each of the image's files, or -1 for
+    /// Starts restoring a process by recreating the memory mappings in `image`. The calling thread must have
+    /// stopped the process at `PTRACE_EVENT_EXEC`.
+    ///
+    /// `files` holds the process's descriptor for each entry of `image.files`. It holds -1 for shared
     /// [memory](crate::MappedFile::memory) that must be recreated.
     ///
     /// # Errors
+    ///
     /// After an error the process is unusable.
     pub fn begin(leader: ThreadId, image: Image, files: &[i32]) -> Result<Self, Error> {
         if files.len() != image.files.len() {
@@ -215,8 +218,8 @@ impl Filler {
         Ok(())
     }
 
-    /// Adds the address and the mapped file to a write error. The kernel reports every cause as `EIO`, such as a
-    /// file that has been truncated or cannot be read.
+    /// Adds the address and mapped file's name to an error from writing a process's memory. The kernel
+    /// reports only `EIO` whatever the cause, such as a truncated or unreadable file.
     fn name_mapping(&self, span: Span, error: &io::Error) -> io::Error {
         let Maps { mappings, files } = maps::read(self.tid).unwrap_or_default();
         let mapping = mappings.iter().find(|mapping| mapping.span.overlaps(&span));

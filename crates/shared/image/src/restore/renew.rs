@@ -41,12 +41,14 @@ impl Restore {
         self.files.get(index).copied()
     }
 
-    /// Updates the partly restored address space to a newer image of the same process, keeping the pre-copied
-    /// pages that are still valid.
+    /// Updates a partly restored process's mappings to match a newer `image`. The source process kept running
+    /// during pre-copy, so its mappings may have changed. Pre-copied pages that are still valid are kept.
     ///
-    /// [`crate::Tracking::finish`] must have recorded the populated ranges in `image`. `files` gives the
-    /// process's descriptor for each of the image's files, or -1 for shared memory to recreate (see
-    /// [`Restore::begin`]). Reuse the descriptors from [`Restore::descriptor_of`] where available.
+    /// [`crate::Tracking::finish`] must have recorded the populated ranges in `image`.
+    ///
+    /// As in [`Restore::begin`], `files` holds the process's descriptor for each entry of `image.files`, or
+    /// -1 for shared memory to recreate. Reuse the descriptors from [`Restore::descriptor_of`] where
+    /// available.
     ///
     /// # Errors
     ///

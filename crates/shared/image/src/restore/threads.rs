@@ -146,8 +146,8 @@ impl Restore {
         }
     }
 
-    /// Creates a thread with a kernel-chosen ID and patches the C library's copy of the ID, which is at the
-    /// `clear_child_tid` address.
+    /// Recreates a thread with a new, kernel-chosen ID. The C library stores the old ID at the thread's
+    /// `clear_child_tid` address, so that word is patched.
     fn make_renamed_thread(&mut self, index: usize, arguments: CloneArguments) -> Result<Caller, Error> {
         let Thread { id, clear_tid, .. } = self.image.threads[index];
         let mut noted = [0; 4];
@@ -171,7 +171,8 @@ impl Restore {
         Caller::prepare(child)
     }
 
-    /// Replaces a thread's former ID with `inner` in the C library's data, the thread's locks and its timers.
+    /// Updates references to a restored thread whose ID has changed to `inner`. The references are in the C
+    /// library's thread data, held locks and POSIX timers.
     fn rename_thread(&mut self, index: usize, inner: u32) -> Result<(), Error> {
         let Thread { id, clear_tid, .. } = self.image.threads[index];
         self.write(clear_tid, &inner.to_ne_bytes(), "correcting a thread's id")?;
@@ -273,8 +274,9 @@ impl Restore {
         Ok(())
     }
 
-    /// Recreates the kernel's restart state for a thread's timed wait, and returns the registers to resume
-    /// with.
+    /// Lets a restored thread continue its interrupted timed wait, such as `nanosleep`. The wait is injected
+    /// again and interrupted, which recreates the kernel's `restart_syscall` state. Returns the registers
+    /// with which the thread must resume.
     fn begin_wait(&mut self, thread: &Thread, caller: &Caller) -> Result<Registers, Error> {
         let Some(wait) = &thread.wait else {
             return Ok(thread.registers);
@@ -298,11 +300,11 @@ impl Restore {
         })
     }
 
-    /// Recreates the `restart_syscall` state of a restored thread's `poll`. To do so, injects a new `poll`
-    /// and interrupts it.
+    /// Injects and interrupts a `poll`, to recreate a restored thread's `restart_syscall` state.
     ///
-    /// The `pollfd` entries are disabled during the injected call, because descriptors served by home report
-    /// `POLLERR` until the thread resumes. The kernel reads the real entries when it restarts the call.
+    /// Descriptors served by home report `POLLERR` until the thread resumes, which would end the `poll`
+    /// early. So the `pollfd` entries are disabled during the injected call. The kernel reads the real
+    /// entries when it restarts the call.
     fn begin_poll(&mut self, caller: &Caller, mut call: Call) -> Result<i64, Error> {
         const STEP: &str = "restarting poll";
         /// Maximum number of `pollfd` entries read from the process: the default of `fs.nr_open`.
@@ -327,8 +329,9 @@ impl Restore {
         Ok(result)
     }
 
-    /// Restores the main thread's interrupted timed wait, then unmaps the scratch memory used for injected
-    /// calls. Returns the registers with which that thread resumes.
+    /// Unmaps the restored process's scratch memory for injected system calls. The main thread's interrupted
+    /// timed wait needs that memory, so it is restored first. Returns the registers with which the main
+    /// thread must resume.
     fn unmap_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
         let registers = self.begin_wait(thread, leader)?;
         self.injector.forget_stub();

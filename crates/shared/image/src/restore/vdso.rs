@@ -1,12 +1,12 @@
-//! Connects a moved process to the vDSO of its new kernel.
+//! Redirects a migrated process's vDSO calls to its new kernel.
 //!
-//! The program has stored the addresses of its first kernel's vDSO functions. That code therefore stays in
-//! place as ordinary memory, and each function that reads kernel data jumps to a trampoline in the
-//! [origin page](crate::origin). Later moves only rewrite that page. Functions that need no kernel data (SGX,
-//! robust futexes) keep their original code, whether or not the target has them.
+//! The program has stored pointers into its original vDSO, so that vDSO stays in place as ordinary memory.
+//! Each function that reads kernel data is patched to jump to a trampoline in the [origin
+//! page](crate::origin). Later moves only rewrite that page. Other functions (SGX, robust futexes) keep their
+//! original code, even if the new kernel lacks them.
 //!
-//! A signal handler or a system call may return into the middle of the source's vDSO. So its code is always
-//! copied, and its data pages become zeros, which make the code fall back to the system call.
+//! Every move also copies the source machine's vDSO code, because a signal handler or system call may return
+//! into the middle of it. The copy's data pages hold zeros, which makes the code fall back to system calls.
 
 use object::read::elf::{FileHeader, Sym};
 use object::{LittleEndian, elf};
@@ -67,8 +67,9 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
 }
 
 impl Image {
-    /// Returns whether a running signal handler will return to vDSO instructions that a restore overwrites with a
-    /// jump. The process cannot be moved until that handler has returned.
+    /// Returns whether a running signal handler would return into overwritten code after a migration. A
+    /// restore overwrites the start of some vDSO functions with a jump. If a handler interrupted those
+    /// instructions, the process cannot move until the handler returns.
     pub(crate) fn returns_into_patch(&self, vdso_start: u64) -> bool {
         let is_overwritten = |address: u64| {
             let mut entries = VDSO_CALLS
@@ -101,8 +102,10 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Writes the copy of the source machine's vDSO, patched to call this kernel's. This does not need the
-    /// process's memory contents, so it also works in a dry run that omits them.
+    /// Copies the source machine's vDSO into the restored process. On the first move, the copy is patched to
+    /// call this kernel's vDSO.
+    ///
+    /// This step also works in a dry run, which does not restore the process's memory contents.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {
@@ -128,7 +131,8 @@ impl Restore {
         Ok(())
     }
 
-    /// Fills the [origin page](crate::origin), if the process has one. The threads must have their final IDs.
+    /// Writes the restored process's [origin page](crate::origin), if it has one. The page stores CPU-time
+    /// clock offsets by thread ID, so the threads must already have their final IDs.
     pub(super) fn write_origin_page(&mut self) -> Result<(), Error> {
         let origin = self.image.origin;
         let Some(start) = origin.page else {

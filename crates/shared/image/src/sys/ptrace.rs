@@ -58,7 +58,7 @@ pub fn detach(tid: i32, signal: i32) -> io::Result<()> {
     request(libc::PTRACE_DETACH, tid, 0, signal as usize).map(drop)
 }
 
-/// Replaces the options that `seize` has set.
+/// Replaces a tracee's ptrace options (`PTRACE_SETOPTIONS`).
 pub fn set_options(tid: i32, options: i32) -> io::Result<()> {
     request(libc::PTRACE_SETOPTIONS, tid, 0, options as usize).map(drop)
 }
@@ -74,7 +74,7 @@ pub fn resume(tid: i32, how: Resume, signal: i32) -> io::Result<()> {
     request(how, tid, 0, signal as usize).map(drop)
 }
 
-/// Returns the message of the ptrace event at which a thread stopped.
+/// Returns the `PTRACE_GETEVENTMSG` value of a stopped thread, such as a new child's pid.
 pub fn event_message(tid: i32) -> io::Result<u64> {
     let mut message: libc::c_ulong = 0;
     request(libc::PTRACE_GETEVENTMSG, tid, 0, &raw mut message as usize)?;

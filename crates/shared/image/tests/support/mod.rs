@@ -264,7 +264,8 @@ impl Running {
         moved
     }
 
-    /// Moves the program back: restores it into the shell process that `depart` left behind as a mock deputy.
+    /// Moves the test program back into its original process. Since `depart`, that process has been running a
+    /// shell as a mock deputy.
     pub fn come_home(&self, moved: Self, directory: &Directory) {
         let held = StoppedProcess::stop(moved.pid).unwrap();
         let image = held.capture();

@@ -26,9 +26,9 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// only the compression.
 const COST_FACTOR: f64 = 1.4;
 
-/// Limit on the compression backoff, as a multiple of a frame's size. When compressing a frame costs more
-/// time than it saves, the following data is sent uncompressed. That amount doubles each time this happens in
-/// a row, up to this limit.
+/// Maximum amount of data for which compression is suspended, in multiples of a frame's size. Compression is
+/// suspended when compressing a frame costs more time than it saves. The suspension doubles with each such
+/// frame in a row, up to this limit.
 const BACKOFF_MAX: usize = 256;
 
 /// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
@@ -42,9 +42,8 @@ const SAMPLES_MAX: usize = 64;
 /// [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Limits the overhead of bandwidth measurements. Each measurement sends one frame uncompressed. These frames
-/// make up at most `1 / PROBED_PART` of the compressible bytes, and take at most that fraction of the link's
-/// time.
+/// Limits bandwidth measurements to `1 / PROBED_PART` of the link's time and compressible bytes. Measuring
+/// has a cost, because the timed frame is sent uncompressed.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -67,8 +66,8 @@ pub(super) struct Policy {
     probe_id: u64,
     /// Recent bandwidth measurements in bytes per second, newest first. Each is a lower bound.
     samples: VecDeque<f64>,
-    /// Bytes of compressible frames sent since the last bandwidth measurement began, counted before
-    /// compression. The next measurement waits until this is large enough.
+    /// Total uncompressed size of the compressible frames sent since the last bandwidth measurement began.
+    /// Used to space out the measurements.
     unprobed_bytes: usize,
     /// Number of bytes to send uncompressed before compression is tried again.
     skip_bytes: usize,
@@ -149,8 +148,8 @@ impl Policy {
     }
 }
 
-/// Builds the payload of a [`Kind::Compressed`] frame, unless it would be no smaller than the original. Also
-/// returns the CPU time spent.
+/// Compresses a frame into a [`Kind::Compressed`] payload, and returns it with the CPU time spent. The
+/// payload is `None` if compression saves no space.
 pub(super) fn compress(kind: Kind, id: u64, parts: &[&[u8]]) -> (Option<Vec<u8>>, Duration) {
     let cpu_time = || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).unwrap_or_default();
     let (began, plain) = (cpu_time(), parts.concat());

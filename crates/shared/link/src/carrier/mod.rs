@@ -44,9 +44,9 @@ use handshake::{run_handshake, timespec};
 /// Size of the buffer for one read from the connection.
 const READ_BYTES: usize = 256 << 10;
 
-/// Minimum size of a frame that triggers a check for acknowledgements. Before sending such a frame, a thread
-/// reads the peer's pending acknowledgements to free space in the retransmission buffer. It does so only if
-/// at least `UNACKNOWLEDGED_BYTES_HIGH` bytes are unacknowledged.
+/// Minimum frame size at which a sender first reads the peer's pending acknowledgements. Reading them frees
+/// space in the retransmission buffer. The read is skipped if fewer than `UNACKNOWLEDGED_BYTES_HIGH` bytes
+/// are unacknowledged.
 const BULK_BYTES_MIN: usize = 32 << 10;
 const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
@@ -164,8 +164,8 @@ struct Inner {
     generation: u64,
     /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
     blocked: bool,
-    /// Whether a blocked sending thread is polling the connection. A sender does this while it waits for
-    /// space in the send queue. Meanwhile, the link's maintenance thread need not poll.
+    /// Whether a sender is polling the connection while it waits for send queue space. If so, the link's
+    /// maintenance thread need not poll.
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
     /// Whether the `arrived` eventfd is currently signalled. That eventfd tells the link's readers that
@@ -351,9 +351,9 @@ impl Carrier {
         self.write_with_hooks(class, kind, id, parts, around)
     }
 
-    /// Sends a frame together with pending updates, such as cache invalidations. Otherwise behaves like
-    /// `write_frame`. The callbacks in `around` supply the updates, as extra frames before and after this
-    /// one. The extra frames may exceed the send queue's size limit.
+    /// Sends a frame like `write_frame`, with extra frames immediately before and after it. The callbacks in
+    /// `around` supply the extra frames, such as cache invalidations. Those frames may exceed the send
+    /// queue's size limit.
     pub(crate) fn write_with_hooks(
         &self,
         class: Class,
@@ -421,8 +421,8 @@ impl Carrier {
         payload
     }
 
-    /// Sends the pending updates, such as cache invalidations, that would otherwise accompany the next frame.
-    /// Returns false if the send queue is too full.
+    /// Sends pending updates, such as cache invalidations, immediately. Normally they wait to accompany the
+    /// next outgoing frame. Returns false if the send queue is too full.
     pub(crate) fn try_flush_piggyback(&self, around: &FrameHooks<'_>) -> Result<bool, CarrierError> {
         let mut inner = self.shared.lock();
         if let Some(over) = &inner.close_reason {
@@ -502,8 +502,8 @@ impl Carrier {
         }
     }
 
-    /// Returns true if the link has nothing to read: no queued frame, no bytes waiting on the connection, and
-    /// no end of session to report.
+    /// Returns true if the link has nothing to read. Returns false if a frame is queued, bytes are waiting on
+    /// the connection, or the session has ended.
     pub fn is_drained(&self) -> bool {
         let stream = {
             let inner = self.shared.lock();
@@ -538,7 +538,8 @@ impl Carrier {
         self.shared.end(&mut inner, CloseReason::Closed);
     }
 
-    /// Waits until the peer has been notified of the close, or the attempt is abandoned after one second.
+    /// Waits until the peer has been notified that the session is closing. The link stops trying to notify it
+    /// after one second, and this call waits at most two.
     pub fn finish(&self) {
         let inner = self.shared.lock();
         let waits = |inner: &mut Inner| inner.maintenance_started && !inner.finished;
@@ -548,9 +549,10 @@ impl Carrier {
             .wait_timeout_while(inner, 2 * CLOSE_TIMEOUT, waits);
     }
 
-    /// Handles, on a node, an incoming connection that asks to resume this session. A new thread calls
-    /// `secure` with a deadline to set up the transport (normally TLS), then authenticates the peer as home.
-    /// The session keeps its current connection until both steps succeed.
+    /// Tries to resume this session on a connection that the node has just accepted.
+    ///
+    /// A new thread calls `secure` with a deadline to set up the transport, normally TLS. The thread then
+    /// checks that the peer is home. The session keeps its current connection until both steps succeed.
     pub fn offer(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>> + Send + 'static) {
         if self.shared.candidates.fetch_add(1, Ordering::SeqCst) >= CANDIDATES_MAX {
             self.shared.candidates.fetch_sub(1, Ordering::SeqCst);

@@ -70,7 +70,7 @@ impl Relay {
         relay
     }
 
-    /// Shuts down all current connections.
+    /// Shuts down all connections through the test proxy.
     fn cut(&self) {
         for socket in self.shared.sockets.lock().unwrap().drain(..) {
             let _ = socket.shutdown(Shutdown::Both);

@@ -1,9 +1,9 @@
-//! Shows guests the node's limits in the cgroup files, such as `cpu.max`, from which language runtimes size
-//! their thread pools and heaps.
+//! Makes cgroup files, such as `cpu.max`, show guests the node's limits. Language runtimes read these files
+//! to size their thread pools and heaps.
 //!
-//! A guest sees home's cgroup hierarchy, so that paths stay valid when the guest moves. When a guest opens
-//! one of these files, home puts the file's [code](LimitFile::code) into the FUSE open reply. The node then
-//! answers reads with its own values, in the format of home's cgroup version.
+//! A guest sees home's cgroup hierarchy, so that paths stay valid when the guest moves. When a guest opens a
+//! limit file, home's FUSE reply identifies the file by a [code](LimitFile::code). The node then answers
+//! reads with its own values, in the format of home's cgroup version.
 
 use super::{Memory, UNLIMITED_V1};
 
@@ -49,9 +49,9 @@ const FILES: [(&str, Value); 16] = [
 pub struct LimitFile(usize);
 
 impl LimitFile {
-    /// FUSE lookup flag: make this cgroup file appear even if home's cgroup lacks its controller. A node sets
-    /// the flag for a file such as `cpu.max` if the node enforces that limit. The flag is stored in the
-    /// request header's `padding` field.
+    /// FUSE lookup flag that asks home to report a cgroup file as existing. A guest must see `cpu.max`, for
+    /// example, if the node limits CPU, even if home's cgroup lacks that controller. The flag is stored in
+    /// the request header's `padding` field.
     pub const LOOKUP_REQUIRED: u16 = 1;
 
     pub fn named(name: &[u8]) -> Option<Self> {
@@ -71,9 +71,8 @@ impl LimitFile {
         (0..FILES.len()).map(Self).find(|file| file.code() == code)
     }
 
-    /// Returns whether guests must see this cgroup v2 file even if home lacks it. They need the file if it
-    /// reports a limit that the node has: the CPU quota `cpus` or the memory limit `memory`. For example,
-    /// `cpu.max` is required only if there is a CPU quota.
+    /// Returns whether guests must see this cgroup v2 file even if home lacks it. A file is required if the
+    /// node has the corresponding limit. `cpus` is the node's CPU quota, and `memory` is its memory limit.
     pub fn is_required(self, cpus: Option<f64>, memory: Option<Memory>) -> bool {
         match FILES[self.0].0 {
             "cpu.max" => cpus.is_some(),
@@ -82,8 +81,8 @@ impl LimitFile {
         }
     }
 
-    /// Returns the text that this cgroup file would have on this machine under the given CPU and memory
-    /// limits.
+    /// Generates the text that a guest reads from this cgroup file. `cpus` and `memory` are the limits to
+    /// show.
     pub fn contents(self, cpus: Option<f64>, memory: Option<Memory>) -> String {
         let quota = cpus.map(|cpus| (cpus * PERIOD_US as f64).round() as u64);
         let limit = memory.map(|memory| memory.limit_bytes);

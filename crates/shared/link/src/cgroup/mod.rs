@@ -100,8 +100,8 @@ impl Groups {
         self.0.iter().filter_map(quota).reduce(f64::min)
     }
 
-    /// Returns the lowest memory limit and the least free memory among the process's cgroups and their
-    /// ancestors.
+    /// Returns the effective memory limit and usage of the process's cgroups, including their ancestors. The
+    /// result combines the lowest limit with the smallest amount of free memory.
     pub fn memory(&self) -> Option<Memory> {
         let memory = |group: &PathBuf| {
             let least = |files: &[&str]| files.iter().filter_map(|file| field(group, file, 0)).min();

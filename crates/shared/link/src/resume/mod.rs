@@ -73,8 +73,8 @@ pub enum Class {
 /// Buffer limits and timeouts for one end of a session.
 #[derive(Debug, Clone)]
 pub struct Limits {
-    /// The receive window: the maximum total size of the frames that have begun to arrive and that this end
-    /// has not yet consumed.
+    /// The receive window in bytes. It limits the total size of received but unconsumed frames, including
+    /// those that have only partly arrived.
     pub window_bytes: usize,
     /// Maximum total size of the frames queued for in-order delivery. Bulk data has its own limit.
     pub ordered_bytes_max: usize,
@@ -241,7 +241,8 @@ impl Core {
         self.phase
     }
 
-    /// Returns the number of fragments received, for the handshake on a new connection.
+    /// Returns the number of frame fragments received in this session. After a reconnection, this count tells
+    /// the peer where to resume sending.
     pub fn received(&self) -> u64 {
         self.inbox.received()
     }

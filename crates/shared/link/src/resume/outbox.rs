@@ -32,8 +32,8 @@ struct QueuedFrame {
     /// The reassembly id that each fragment of this frame carries. It lets the peer separate the fragments of
     /// interleaved bulk data frames. In-order frames use 0.
     slot: u32,
-    /// Number of in-order frames queued before this frame since the session began. Bulk data must not
-    /// overtake those frames, so it waits until they have all reached the send buffer.
+    /// Number of in-order frames that this session queued before this frame. A bulk data frame must not
+    /// overtake them, so it waits until that many have reached the send buffer.
     after: u64,
     /// Whether the frame was queued for in-order delivery rather than as bulk data. Only such frames are
     /// counted in `ordered_in` and `ordered_out`.
@@ -93,8 +93,8 @@ pub struct Outbox {
     /// If a frame fragment has been only partly written to the connection, the number of its bytes written so
     /// far.
     sent_part: usize,
-    /// Sequence number of the first frame fragment that has never been completely sent. It is not rewound
-    /// after a reconnection. The peer must not acknowledge this or any later fragment.
+    /// One past the sequence number of the newest frame fragment ever completely sent. An acknowledgement
+    /// beyond this point is a protocol error. Retransmitting after a reconnection does not lower the value.
     sent_end: u64,
     /// Total size of all frames that this end has begun to send in this session. Used to stay within the
     /// peer's receive window.
@@ -251,8 +251,8 @@ impl Outbox {
         outstanding == 0 || outstanding + length as u64 <= self.window
     }
 
-    /// Moves queued frames into the send buffer as fragments, until it holds `unsent_bytes_max` unsent bytes
-    /// or no frame may be sent yet.
+    /// Splits queued frames into fragments and moves them to the send buffer. Stops when the buffer holds
+    /// `unsent_bytes_max` unsent bytes, or when no queued frame may be sent yet.
     pub fn fragment(&mut self, received: u64) {
         while self.unsent_bytes() < self.limits.unsent_bytes_max {
             match self.next() {
@@ -321,9 +321,8 @@ impl Outbox {
         }
     }
 
-    /// Finds the next bulk data queue that can send a fragment. There is one queue per receiving process, and
-    /// the one found is rotated to the front. Returns false if there is none. Unless `may_begin` is set, a
-    /// queue may only continue a partly sent frame.
+    /// Rotates the per-process queues of bulk data until the front one can send a fragment. Returns false if
+    /// none can. If `may_begin` is false, only a queue with a partly sent frame qualifies.
     fn find_stream(&mut self, may_begin: bool) -> bool {
         for _ in 0..self.streams.len() {
             let ready = self
@@ -407,8 +406,8 @@ impl Outbox {
         self.sent_part == 0
     }
 
-    /// Points `slices` at as many of the send buffer's unsent bytes as they can cover. With `only_this`,
-    /// stops at the end of the current frame fragment.
+    /// Points `slices` at the send buffer's unsent bytes, for a vectored write. Stops when the slices run out
+    /// or, if `only_this` is set, at the end of the current frame fragment.
     pub fn unsent<'a>(&'a self, only_this: bool, slices: &mut [IoSlice<'a>]) {
         let start = self.sent_bytes + self.sent_part;
         let end = match (only_this, self.lengths.get(self.sent)) {

@@ -17,8 +17,8 @@ const SEND_BYTES_MAX: usize = 256 << 10;
 /// Size of the buffer for incoming TLS ciphertext. Without the buffer, rustls makes a system call for every 4
 /// KiB.
 ///
-/// One read from the TLS stream must be able to drain the whole buffer. The reader polls the socket next, and
-/// would not notice data left in the buffer.
+/// The buffer must be small enough for one read of the TLS stream to drain it. After that read, the caller
+/// polls the socket and would not notice buffered data.
 const RECEIVE_BYTES: usize = 128 << 10;
 
 /// An authenticated and encrypted stream.

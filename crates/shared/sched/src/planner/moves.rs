@@ -66,9 +66,9 @@ pub(super) struct Moves {
 
 /// Returns whether a program is a compiler, assembler or linker.
 ///
-/// Once started at home, such a program stays there unless the user prefers nodes. afield does not record
-/// side effects at home, so it could not rerun the program after migrating it. Losing the node would then
-/// fail the build.
+/// If such a program starts at home, it is not migrated unless the user prefers nodes. Losing the node would
+/// fail the build, because afield could not rerun the program. A rerun needs a record of the program's side
+/// effects, and none is kept at home.
 fn is_build_step(name: &str) -> bool {
     const STEPS: &str =
         "cc1 cc1plus cc1obj cc1objplus f951 lto1 clang clang++ rustc clippy compile link as ld lld mold";
@@ -78,7 +78,8 @@ fn is_build_step(name: &str) -> bool {
 }
 
 impl Planner {
-    /// Assigns a program that has not started to the least loaded node that can run it, even a busy one.
+    /// Reassigns a program to the least loaded compatible node, even if that node is busy. Used before
+    /// starting a program that cannot run at home.
     pub fn send_anywhere(&mut self, ticket: Ticket) -> Option<NodeId> {
         let followed = self.tickets.get_mut(&ticket.0)?;
         let required = self.profiles.required_cpu(&followed.program);
@@ -210,8 +211,8 @@ impl Planner {
         machine.recent_memory += memory;
     }
 
-    /// Cancels the proposed migration because the program is blocked. It becomes a candidate again once it is
-    /// seen using the CPU.
+    /// Cancels the migration that `relocate` proposed, because the chosen program is blocked. The program can
+    /// be chosen again once it is seen using the CPU.
     pub fn postponed(&mut self) {
         let Some(Relocation { ticket, to }) = self.moves.current.take() else {
             return;
@@ -236,8 +237,8 @@ impl Planner {
         }
     }
 
-    /// Estimates a program's remaining CPU time at home's speed. A program that has already used more than
-    /// its earlier runs predict is expected to run as long again.
+    /// Estimates a program's remaining CPU time at home's speed, from its earlier runs. If this run has
+    /// already exceeded the prediction, it is assumed to be half done.
     fn remaining_cpu(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let used = self.computed(followed, now);
         let whole = self.profiles.estimate(&followed.program).cpu;
@@ -247,8 +248,8 @@ impl Planner {
         }
     }
 
-    /// Returns how many times longer a program takes on the machine `site` than on an uncontended CPU at
-    /// home.
+    /// Returns a program's slowdown factor on the machine `site`. A factor of 1 means as fast as on an
+    /// uncontended CPU at home.
     fn slowdown(&self, site: Site, now: Duration) -> f64 {
         match site {
             Site::Home => self.home.contention(now) / self.home.part(),
@@ -262,8 +263,8 @@ impl Planner {
 }
 
 impl Machine {
-    /// Returns whether the machine can accept a program now, and records in `free_since` when that became
-    /// true. `usual` is the number of CPUs that other work occupies on an average node.
+    /// Returns whether the machine can accept a program now, and updates `free_since` to match. `usual` is an
+    /// average node's load from programs that this planner did not place, in CPUs.
     fn update_free_since(&mut self, now: Duration, usual: f64) -> bool {
         let is_free = self.idle_cpus(now, usual) >= FREE_CPU_MIN && !self.is_closed();
         self.free_since = is_free.then(|| self.free_since.unwrap_or(now));

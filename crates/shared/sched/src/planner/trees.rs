@@ -1,9 +1,11 @@
-//! Decides which programs are placed together with their descendants.
+//! Decides which programs are placed on one machine together with their descendants.
 //!
-//! A *driver*, such as `cc`, runs a few programs one after another. Sending it to a node keeps the intermediate
-//! files there, and saves home the short steps. A build tool must stay at home instead, so that its programs can
-//! use several machines. Compilers are known to be drivers. Other programs become drivers by their behaviour in
-//! the current job; this is not stored, because a mistake would confine a whole build to one node.
+//! A *driver*, such as `cc`, runs a few programs one after another. If the driver runs on a node, its
+//! intermediate files stay there, and home need not run its short-lived children. A build tool, in contrast,
+//! must stay at home so that its children can use several machines.
+//!
+//! Compilers are known to be drivers. Other drivers are recognized by their behaviour in the current job.
+//! That finding is not saved for later jobs, because a mistake would confine a whole build to one node.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -41,8 +43,9 @@ const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl 
 /// one after another, so it and its children can be placed on one machine.
 #[derive(Debug, Default)]
 pub(super) struct Drivers {
-    /// Counts, for each command, the runs in which it behaved like `cc`. In such a run, the command executes
-    /// only a few children, one after another. Similar command lines share a key, `Program::kind`.
+    /// How many times each command has run a few children sequentially, as `cc` does. After enough such runs,
+    /// the command is placed on one machine together with its children. The key is `Program::kind`, which
+    /// similar command lines share.
     runs: HashMap<u64, u32>,
     /// The names of programs that must not be scheduled as one unit with their descendants.
     rejected: HashSet<String>,
@@ -73,8 +76,8 @@ pub(super) struct Family {
 }
 
 impl Planner {
-    /// Chooses a machine for a new child program, and records it as belonging to `parent`. Call this when a
-    /// descendant of `parent` is about to execute `program`.
+    /// Chooses a machine for `program`, which a descendant of `parent` is about to execute. The planner
+    /// tracks the new program as a child of `parent`.
     pub fn place_child(&mut self, program: Program, parent: Ticket, now: Duration) -> Placement {
         let Some(followed) = self.tickets.get(&parent.0) else {
             return self.place(program, now);
@@ -105,7 +108,7 @@ impl Planner {
         placement
     }
 
-    /// Records the number and resource usage of a finished program's descendants on its node. `can_rerun`
+    /// Records how many descendants a finished program had on its node, and their resource usage. `can_rerun`
     /// says whether afield could have rerun the program if the node had failed.
     pub fn record_descendants(&mut self, ticket: Ticket, count: u32, usage: &RunUsage, can_rerun: bool) {
         if let Some(followed) = self.tickets.get_mut(&ticket.0) {
@@ -126,10 +129,10 @@ impl Planner {
             && !self.drivers.rejected.contains(program.name())
     }
 
-    /// Updates the planner's history with a finished program and its descendants.
+    /// Learns from a finished program and its descendants.
     ///
-    /// The resource usage is added to the program's averages and to its parent's totals. The run also
-    /// determines whether the program and its descendants will be placed as one unit in future. `own` is the
+    /// Adds the run's resource usage to the program's averages and to its parent's totals. Also decides
+    /// whether later runs should be placed on one machine together with their descendants. `own` is the
     /// program's usage, excluding descendants that were placed separately.
     pub(super) fn learn_tree(&mut self, followed: TrackedProgram, own: &RunUsage) {
         let TrackedProgram {
@@ -159,8 +162,8 @@ impl Planner {
         }
     }
 
-    /// Decrements the count of running children in a program's parent. `family` belongs to the child. Returns
-    /// the parent's `Family`, or `None` if the planner is not tracking the parent.
+    /// Records in a program's parent that the program is no longer running. `family` is the child's record.
+    /// Returns the parent's record, or `None` if the planner is not tracking the parent.
     pub(super) fn leave_parent(&mut self, family: &Family) -> Option<&mut Family> {
         let parent = family.parent?;
         let followed = self.tickets.get_mut(&parent.0)?;

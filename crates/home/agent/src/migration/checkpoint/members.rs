@@ -27,8 +27,8 @@ const MEMBERS_MAX: usize = 4096;
 /// for example. The processes already stopped stay stopped meanwhile.
 const STOP_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum time to wait for a process to exit after it could not be stopped for a checkpoint, in case it was
-/// already exiting.
+/// Maximum time that a checkpoint waits for a process to exit. A process that could not be stopped may just
+/// be exiting.
 const EXIT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// The machine on which a process being checkpointed runs: home or a node.

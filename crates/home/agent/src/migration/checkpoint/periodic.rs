@@ -42,9 +42,9 @@ impl Schedules {
 pub(super) struct Scheduled {
     pub log: Arc<EffectLog>,
     thread: OnceLock<ThreadId>,
-    /// The job's state since its last checkpoint. It records whether standard input was read, and whether
-    /// periodic checkpoints were cancelled. The mutex is held while a checkpoint is committed, so that none
-    /// completes after a cancellation.
+    /// Records whether the job has read standard input since its last checkpoint. Also records whether
+    /// periodic checkpoints were cancelled. The mutex is held while a checkpoint is committed, so that no
+    /// checkpoint completes after a cancellation.
     last: Mutex<LastCommit>,
 }
 
@@ -150,8 +150,10 @@ impl Scheduled {
     }
 }
 
-/// Replaces the checkpoint schedule of process `pid`; `None` cancels periodic checkpoints. Returns `true` if
-/// the process's standard input is a pipe and has certainly not been read since the last checkpoint.
+/// Replaces the checkpoint schedule of process `pid`; `None` cancels periodic checkpoints.
+///
+/// Returns `true` if the process's standard input is a pipe that has certainly not been read since the last
+/// checkpoint. Resuming from that checkpoint then loses no input.
 pub(super) fn replace(agent: &Arc<Agent>, pid: u32, schedule: Option<Schedule>) -> Result<bool, Refusal> {
     let former = lock(&agent.schedules.0).remove(&pid);
     let is_input_unread = former.is_some_and(|former| {

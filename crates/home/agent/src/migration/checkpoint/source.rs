@@ -92,8 +92,8 @@ struct Stored<'a> {
     request: &'a RestoreRequest,
     target: &'a Arc<Session>,
     job: Arc<Job>,
-    /// Maps the new pid of each process being restored to its saved state, its future deputy, and the socket
-    /// to that deputy.
+    /// The processes being restored, by new pid. Each value holds the process's saved state, its future
+    /// deputy, and the socket to that deputy.
     members: HashMap<u32, (&'a Process, &'a NewDeputy, &'a OwnedFd)>,
     described: HashMap<u32, (Arc<DeputyEntry>, DeputyHandoff)>,
 }

@@ -32,8 +32,9 @@ impl Guests<'_> {
         })
     }
 
-    /// Captures a stopped guest's state for a checkpoint. Also returns a callback that maps the guest's
-    /// descriptors to files at home, including duplicates fetched from its deputy.
+    /// Captures a stopped guest's state for a checkpoint. Also returns a callback that gives the file at home
+    /// behind each of the guest's descriptors. For files held by the deputy, the callback returns a duplicate
+    /// descriptor.
     pub(in crate::migration) fn describe_with_files(
         &mut self,
         pid: u32,

@@ -1,6 +1,6 @@
-//! Reattaches a deputy when its guest migrates off a node. The socket to the deputy is read for at most one
-//! node at a time. The deputy's messages to the guest are queued during the migration, and then delivered
-//! wherever the guest resumes.
+//! Switches a deputy to its guest's new machine during a migration. Only one node connection at a time reads
+//! the deputy's socket. The deputy's messages to the guest are queued during the migration, and then
+//! delivered wherever the guest resumes.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -12,8 +12,8 @@ use afield_proto::messages::{FromDeputy, ToDeputy};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Maximum time that a migrating guest stays paused while its buffered output drains to the other ends of its
-/// connections.
+/// Maximum time to wait for a migrating guest's buffered output to be flushed. The guest is paused meanwhile,
+/// and its peers may not be reading.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limit on the messages queued from a deputy to its paused guest. At the limit, further signals are dropped.
@@ -72,8 +72,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Waits until home has written out the guest's buffered output. Writes from the target machine go
-    /// through the deputy and must not overtake it.
+    /// Waits until home has flushed a migrating guest's buffered output. Otherwise the guest's writes after
+    /// the migration, which go through the deputy, could overtake the buffered data.
     pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
         let until = Instant::now() + DRAIN_TIMEOUT;
         while !self.source.streams.are_drained(self.deputy.pid) {

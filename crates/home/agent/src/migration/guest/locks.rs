@@ -14,8 +14,8 @@ use super::deputy::Migration;
 use crate::session::Session;
 
 impl Migration<'_> {
-    /// Fails if the guest has a `flock` or OFD lock that could not be handed to the deputy, such as a lock on
-    /// a directory.
+    /// Refuses to migrate a guest that would lose a `flock` or OFD lock. Such locks are normally handed to
+    /// the deputy before a migration. That is not always possible, for example for a lock on a directory.
     pub(super) fn refuse_locks(&self, guest: &MovedGuest) -> Result<(), Refusal> {
         // Reading `/proc/locks` waits for an RCU grace period, which would prolong the pause.
         if !guest
@@ -49,8 +49,8 @@ impl Migration<'_> {
         Ok(())
     }
 
-    /// Translates the deputy's record-locked files to the target node's FUSE inode numbers. The same file has
-    /// a different number on each node.
+    /// Updates the FUSE inode numbers of a migrating guest's locked files. The deputy tracks record locks by
+    /// these numbers, and the target node numbers files differently.
     pub(super) fn renumber_locks(&self, target: &Session) {
         let former = std::mem::take(&mut lock(&self.deputy.status).source_lock_files);
         if former.is_empty() {

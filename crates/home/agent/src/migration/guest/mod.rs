@@ -33,8 +33,8 @@ pub(super) struct Guests<'a> {
     aliases: Option<Aliases>,
     tracked: Option<u32>,
     stopped: HashMap<u32, Migration<'a>>,
-    /// The process state that the source node captured for each guest stopped for migration, by pid.
-    /// `describe` removes the entry.
+    /// The state of each stopped guest, by pid, as captured by the migration's source node. `describe`
+    /// consumes a guest's entry.
     departed: HashMap<u32, MovedGuest>,
     /// One guard for each migrating guest that is stopped by job control. The guard keeps the guest's deputy
     /// running under ptrace, so that the deputy can take part in the migration.

@@ -38,8 +38,9 @@ impl Pause {
         }
     }
 
-    /// Decides whether the process must be paused until home's monotonic clocks catch up with its own. If so,
-    /// postpones the timers in `image` by that time.
+    /// Plans a pause that keeps a migrating process's monotonic clocks from going backwards. The process will
+    /// wait at home until home's clocks catch up, so the timers in `image` are postponed by the length of the
+    /// pause. Returns `None` if no pause is needed. Fails if the pause would exceed `limit`.
     pub(super) fn plan(pid: u32, image: &mut Image, limit: Duration) -> Result<Option<Self>, String> {
         let pause = Self {
             pid,

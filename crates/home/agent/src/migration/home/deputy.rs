@@ -48,7 +48,7 @@ pub(super) struct Guest {
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
     pub(super) image: Image,
-    /// The descriptor number of each mapped file of `image`, in the process being restored. An entry of -1
+    /// The descriptor numbers for mapping the files of `image` into the restored process. An entry of -1
     /// stands for a memory object that only this guest uses. The restore recreates such objects.
     files: Vec<i32>,
     /// The descriptors in `files` that stay open after the restore, because closing them would release the

@@ -38,9 +38,9 @@ use crate::stats::explain;
 /// they resume.
 pub(crate) type BeforeResume<'a> = dyn FnMut(&[ThreadId]) -> Result<(), FailedCall> + 'a;
 
-/// A system call to fail with `errno` when a process resumes at home. Normally the call that triggered the
-/// migration is restarted. But `ptrace`, for example, must fail unless both tracer and tracee could migrate
-/// home.
+/// A system call that must return `errno` after its caller has migrated home. Normally the call that
+/// triggered the migration is restarted. But `ptrace`, for example, must fail unless both tracer and tracee
+/// could migrate home.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FailedCall {
     pub(crate) call: u32,
@@ -101,9 +101,9 @@ impl Target for Home<'_, '_> {
         afield_image::local_cpu()
     }
 
-    /// Returns whether to pre-copy the memory of a guest that migrates home, which is done only if the user
-    /// requested the migration. Automatic migrations gain little: a guest that migrates to make a system call
-    /// is blocked anyway, and one that mostly waits for home writes little memory.
+    /// Returns whether to copy a guest's memory home while the guest still runs. Only migrations requested by
+    /// the user do this. Automatic migrations gain little: a guest that migrates to make a system call is
+    /// blocked anyway, and one that mostly waits for home writes little memory.
     fn wants_precopy(&self) -> bool {
         matches!(self.why, ReturnReason::Asked)
     }

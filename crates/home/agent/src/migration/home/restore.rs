@@ -25,8 +25,8 @@ pub(super) struct RestoreDescriptors<'a> {
     /// restore must create a memory object instead.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
-    /// The descriptors of mapped files (from `files`) that must stay open after the guest is restored at
-    /// home.
+    /// The descriptors in `files` that stay open after the guest is restored at home. Closing them would
+    /// release the process's record locks.
     pub(super) kept: &'a [i32],
 }
 

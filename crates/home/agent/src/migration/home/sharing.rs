@@ -20,8 +20,8 @@ type Slot = (u32, u32);
 #[derive(Default)]
 pub(super) struct SharedFiles {
     memory: MemoryFiles,
-    /// The descriptors to duplicate for processes restored later, as pid and descriptor number. Duplicating
-    /// them keeps the open file descriptions shared between the processes.
+    /// The descriptors whose open file description is shared with another migrating process. Each entry is a
+    /// pid and a descriptor number. Processes restored later get a duplicate, which preserves the sharing.
     wanted: HashSet<Slot>,
     opened: HashMap<Slot, OwnedFd>,
     attributes: HashMap<u32, Vec<(u32, Attributes)>>,

@@ -22,8 +22,8 @@ use crate::migration::driver::{Sink, Snapshot};
 use crate::migration::group::all_pids;
 use crate::migration::removed::{as_path, carry_removed_code, open_path};
 
-/// Open files with generated names, for use during a checkpoint. A process image refers to files by path, but
-/// some files have none, such as unlinked libraries. The image uses the generated name instead.
+/// A table that gives temporary names to open files during a checkpoint. A process image refers to files by
+/// path, but some files, such as unlinked libraries, have no path. The image uses the temporary name instead.
 #[derive(Default)]
 struct Pinned(RefCell<Vec<(Vec<u8>, OwnedFd)>>);
 
@@ -44,7 +44,8 @@ impl Pinned {
     }
 }
 
-/// The memory and mapped files shared among a checkpoint's stopped processes at home.
+/// The shared memory and shared file mappings of processes being checkpointed at home. The processes are
+/// stopped.
 pub(in crate::migration) struct NativeGroup(SharedObjects, Pinned);
 
 impl NativeGroup {

@@ -20,8 +20,8 @@ use crate::migration::removed::{as_path, is_alias};
 /// keeps more new files open, the migration falls back to stop-and-copy.
 const OPENED_MEANWHILE: usize = 6;
 
-/// A placeholder that reserves a descriptor number on a migration's target node. The process keeps running
-/// during pre-copy, and may open more files.
+/// A placeholder for a file that a migrating process may open during pre-copy. It reserves a descriptor
+/// number on the target node.
 const FILE: Inherited = Inherited::Handle {
     handle: 0,
     flags: 0,

@@ -131,9 +131,9 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Chooses the job for process `pid`, which is migrating from home to a node. The process joins its
-    /// parent's job if the parent is a guest or migrates with it. Otherwise, or if either process runs under
-    /// `--spread`, a new job is created.
+    /// Returns the job that process `pid` joins when it migrates from home to a node. If the parent is a
+    /// guest or is part of the same migration, this is the parent's job. Otherwise a new job is created. A
+    /// new job is also created if the process or its parent runs under `--spread`.
     fn job_of(&self, pid: u32) -> Arc<Job> {
         let supervisor = self.agent.supervisor_above(pid);
         let job = |parent| match self.described.get(&parent) {

@@ -54,7 +54,8 @@ fn deputy_program() -> Result<Vec<u8>, String> {
 pub(super) struct Process {
     pub(super) pid: u32,
     pub(super) held: StoppedProcess,
-    /// The process's descriptor number for its channel to the agent, once created.
+    /// The descriptor number, in the stopped process, of its socket to the agent. `None` until the socket is
+    /// created.
     channel: Option<RawFd>,
 }
 
@@ -104,8 +105,9 @@ impl Process {
         injected.map_err(|error| error.to_string())
     }
 
-    /// Checks in advance that the process can execute afield to become a deputy. A later failure would be too
-    /// late: a group's migration cannot be rolled back once one member has become a deputy.
+    /// Checks that a migrating process will be able to execute afield and become a deputy. This must be known
+    /// in advance when several processes migrate together. Once one of them has become a deputy, the
+    /// migration cannot be rolled back.
     pub(super) fn check_deputy(&self) -> Result<(), String> {
         let path = std::ffi::CString::new(deputy_program()?).map_err(|error| error.to_string())?;
         let length = path.as_bytes_with_nul().len() as u64;
@@ -163,8 +165,9 @@ impl Process {
         copy.map_err(|errno| format!("a channel to the agent: {errno}"))
     }
 
-    /// Turns a process that is leaving home into its own deputy, by making it execute afield and resuming it.
-    /// Returns the signals that arrived meanwhile. On error, the process is unchanged.
+    /// Turns a process into a deputy by making it execute afield, then resumes it. Called after the process
+    /// has been copied from home to a node. Returns the `siginfo` of the signals that arrived meanwhile. On
+    /// error, the process is unchanged.
     pub(super) fn execute_deputy(
         &mut self,
         image: &Image,

@@ -33,8 +33,9 @@ pub(super) struct SharedObjects {
     survey: Survey,
     /// Pids of the processes that migrate together, in the order in which the target creates them.
     order: Vec<u32>,
-    /// The path by which the target node opens each file that the migrating processes map as shared. `None`
-    /// if the file is reachable only through those mappings; its contents are then copied as memory.
+    /// The paths by which the target node opens the migrating processes' `MAP_SHARED` files. A value is
+    /// `None` if the file is reachable only through its mappings. Such a file's contents are copied as
+    /// memory.
     paths: HashMap<ObjectId, Option<Vec<u8>>>,
 }
 

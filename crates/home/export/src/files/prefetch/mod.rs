@@ -85,8 +85,8 @@ const DEPTH_MAX: usize = 64;
 /// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The flags that an `open` may have and still be recorded for prefetching. Any other flag would prevent
-/// guests from sharing one FUSE file handle.
+/// The `open` flags that are compatible with prefetching. An open with any other flag is not recorded for
+/// later runs, because guests could not share its FUSE file handle.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)
@@ -188,7 +188,8 @@ impl PrefetchState {
         self.budget.answers_max == 0
     }
 
-    /// Marks a directory's listing as prefetched to the node. Returns true if it was already marked.
+    /// Records that a directory's listing is being prefetched. Returns true, and changes nothing, if an
+    /// earlier prefetch is still on record.
     fn is_listed(&self, directory: u64) -> bool {
         let mut listed = lock(&self.listed);
         if listed.contains_key(&directory) {
@@ -256,7 +257,8 @@ impl FileService {
         Some(ChangeGuard(&self.prefetch.changes))
     }
 
-    /// Returns the program's path if `request` is an open for `execve` and `reply` reports success.
+    /// Returns the program's path if this FUSE request successfully opened a program for `execve`. Always
+    /// returns `None` if prefetching is off.
     pub fn executed(&self, request: &[u8], reply: &[u8]) -> Option<Program> {
         if self.prefetch.is_off()
             || ReplyHeader::read_from_prefix(reply).is_ok_and(|(header, _)| header.error != 0)
@@ -455,9 +457,10 @@ impl FileService {
                 .is_ok_and(|node| node.identity.kind == libc::S_IFLNK)
     }
 
-    /// After a FUSE lookup or `mkdir`, prefetches the parent directory's listing and passes it to `send`. If
-    /// the lookup found a symlink or directory, also prefetches its target or listing. Skips whatever was
-    /// recently sent to the node.
+    /// Prefetches directory listings after a FUSE lookup or `mkdir`, and passes them to `send`.
+    ///
+    /// The parent directory is listed, and so is a directory that the lookup found. If the lookup found a
+    /// symlink, its target is prefetched. Anything recently sent to the node is skipped.
     ///
     /// # Errors
     ///
@@ -596,8 +599,8 @@ impl PrefetchBatch {
     }
 }
 
-/// Returns true if a request may modify files. The requesting node learns of such a change from the reply,
-/// and gets no invalidation.
+/// Returns true if a FUSE request may modify files. Prefetching must detect such requests, because a node
+/// gets no cache invalidations for its own changes.
 fn changes(opcode: Opcode, request: &Request<'_>) -> bool {
     match opcode {
         Opcode::Open => {

@@ -359,8 +359,8 @@ mod tests {
         assert!(self::predict_requests(b"/nosuch").is_empty());
     }
 
-    /// Parsing a library's dependencies tolerates FIFOs, devices and ELF headers that claim huge sizes, since
-    /// a guest can name any file as a library.
+    /// The dependency parser tolerates FIFOs, devices and ELF headers that claim huge sizes. This matters
+    /// because a guest can name any file as a library.
     #[test]
     fn arbitrary_library_files_are_tolerated() {
         let path = std::env::temp_dir().join(format!("afield-library-{}", std::process::id()));

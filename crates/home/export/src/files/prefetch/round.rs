@@ -26,10 +26,8 @@ const ATTRIBUTES_MAX: usize = 192;
 /// expected to list the whole directory, as in a tree walk.
 const WALK_ENTRIES_MAX: usize = 4096;
 
-/// Number of bytes per FUSE directory read when prefetching a listing.
-///
-/// It also determines `ENTRY_BYTES_MAX`, the assumed size of one entry. That size times the entry limit gives
-/// the size of the largest listing that is prefetched.
+/// Number of bytes per FUSE directory read when prefetching a listing. `ENTRY_BYTES_MAX` is derived from this
+/// value, so raising it also lets larger listings be prefetched.
 const LISTING_BYTES: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = LISTING_BYTES / ATTRIBUTES_MAX;
 
@@ -312,8 +310,8 @@ impl<'a> Round<'a> {
         self.list_with(node, 0..=ATTRIBUTES_MAX, false);
     }
 
-    /// Prefetches a directory's listing and its entries' attributes, when a program is expected to list the
-    /// whole directory. This may update the directory's atime, which the program's own read would do too.
+    /// Prefetches a directory's listing and its entries' attributes. Call only if a guest is expected to list
+    /// the whole directory anyway, because this may update the directory's atime.
     pub(super) fn list_whole(&mut self, node: u64) {
         self.list_with(node, 0..=WALK_ENTRIES_MAX, true);
     }
@@ -324,9 +322,10 @@ impl<'a> Round<'a> {
         self.list_with(node, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Prefetches a directory listing, with or without the entries' attributes. `attributes` is the range of
-    /// entry counts for which they are included. A directory with more entries is sent as names only, up to a
-    /// size limit; one with fewer is not sent.
+    /// Prefetches the listing of the directory with inode ID `node`.
+    ///
+    /// If the number of entries is within the range `attributes`, each entry's attributes are included. A
+    /// larger directory is sent as names only, up to a size limit. A smaller one is not sent.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.inodes.get(node) else { return };
@@ -539,8 +538,10 @@ fn parent(path: &[u8]) -> &[u8] {
     &path[..at.max(1)]
 }
 
-/// Lexically resolves a symlink target against the canonical path `directory`. Returns `None` if that is not
-/// possible.
+/// Converts a symlink's target to an absolute path, without accessing the file system. `directory` is the
+/// canonical path of the symlink's parent.
+///
+/// Returns `None` if the target is empty, the result is too long, or a `..` might come after another symlink.
 fn resolve_target(directory: &[u8], target: &[u8]) -> Option<Vec<u8>> {
     let mut path = match target.first()? {
         b'/' => Vec::new(),

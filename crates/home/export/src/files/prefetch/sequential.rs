@@ -1,19 +1,21 @@
-//! Prefetches the files that follow an opened file in its directory. A program that reads files sequentially,
-//! such as a compiler reading headers, finds the next ones already open and their contents on the node.
+//! Prefetches the files that follow an opened file in its directory. This helps programs that read files in
+//! order, such as a compiler reading headers. The next files are then already open, and their contents are on
+//! the node.
 //!
-//! Programs traverse a directory either in listing order, which is also inode ID order, or in name order, as
-//! in shell globs. The prefetcher uses whichever order puts the opened file closely after the previous one.
+//! Programs traverse a directory either in `readdir` order, which is also inode ID order, or in name order,
+//! as in shell globs. The prefetcher uses whichever order puts the opened file closely after the previous
+//! one.
 //!
-//! The window adapts to use. A request for a file just past the prefetched ones implies that they were read,
-//! and doubles the window; any other request halves it. Once sequential reading is established, opening a
-//! directory immediately prefetches its first files. At the end of a directory, prefetch continues in the
-//! next sibling if the previous sibling was also read, as in a tree search.
+//! The number of prefetched files adapts. If the node requests a file just past the prefetched ones, it has
+//! read them, and the number doubles. Any other request halves the number. Once it is large, merely opening a
+//! directory prefetches its first files. At the end of a directory, prefetching continues in the next sibling
+//! directory if the previous sibling was also read, as in a tree search.
 //!
-//! The node reports which prefetched files were opened ([`FileService::record_prefetch_hits`]). They are added to
-//! the program's trace, so that its next start on a new node gets them immediately.
+//! The node reports which prefetched files were opened ([`FileService::record_prefetch_hits`]). Home records
+//! them, and sends them immediately when the program next starts on a new node.
 //!
-//! In a small directory, opening a second file prefetches all files: a program that reads its data files,
-//! such as a locale's, in an arbitrary order needs most of them.
+//! In a small directory, opening a second file prefetches all files. Programs often need most files of such a
+//! directory, for example a locale's, but read them in arbitrary order.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -45,9 +47,9 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// The prefetch window, in files, at which home assumes that sequential reading will continue. From then on,
-/// merely opening a directory prefetches its first files. The window grows while a guest reads files in
-/// order.
+/// The prefetch window size at which merely opening a directory prefetches its first files. The window is the
+/// number of files sent ahead of a guest. It grows while the guest reads files in order, so a large window
+/// suggests that this pattern will continue.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -79,9 +81,9 @@ pub(super) struct SequentialState {
     /// Number of files to prefetch ahead of a guest that opens a directory's files in order.
     window: usize,
     order: Order,
-    /// The pid of the last guest to open a directory, and whether it reads files. The flag is a guess:
-    /// opening a file sets it, and unlinking one clears it. This avoids prefetching file data for programs
-    /// such as `find` and `rm`.
+    /// The pid of the last guest to open a directory, and whether it reads files. The flag is set when the
+    /// guest opens a file, and cleared when it unlinks one. This heuristic avoids prefetching file data for
+    /// programs such as `find` and `rm`.
     walker: (u32, bool),
     /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and when that
     /// happened.
@@ -109,9 +111,10 @@ struct PrefetchedFile {
 }
 
 impl SequentialState {
-    /// Returns the inode ID of the file last opened or prefetched in `directory`. The caller compares it with
-    /// the newly opened `file` to detect a sequential scan. Returns `None` if the directory was not used
-    /// recently, or if prefetching deliberately skipped `file`.
+    /// Returns the inode ID of the file last opened or prefetched in `directory`. If the newly opened `file`
+    /// closely follows that one, a guest is probably reading the files in order.
+    ///
+    /// Returns `None` if the directory was not used recently, or if prefetching deliberately skipped `file`.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
         let (last, since) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
@@ -126,8 +129,8 @@ impl SequentialState {
 
     /// Records an open of `file`, and returns how many following files to prefetch.
     ///
-    /// `follows` is `Some` if the open looks sequential: `file` comes shortly after the [last](Self::last)
-    /// file used in `directory`. The value says whether that holds in `readdir` order or in name order.
+    /// `follows` is the sort order (`readdir` or by name) in which `file` comes shortly after the directory's
+    /// [last](Self::last) used file. Pass `None` if the open is not sequential in either order.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -155,8 +158,8 @@ impl SequentialState {
         }
     }
 
-    /// Returns true if this is the second time that the node opens any file in `directory`. Call before
-    /// recording the current open with `opened`.
+    /// Returns true if the node is making its second open of a file in `directory`. Call before recording
+    /// that open with `opened`.
     fn is_second(&mut self, directory: u64) -> bool {
         if self.several.len() >= RECENT_MAX {
             self.several.clear();
@@ -282,11 +285,11 @@ impl FileService {
         }
     }
 
-    /// Prefetches up to `count` files that follow inode `after` in `directory`. At the end of the directory,
-    /// continues in the one that the guest is expected to visit next.
+    /// Prefetches up to `count` files that follow inode `after` in `directory`. If the directory has too few,
+    /// continues in the directory that the guest is expected to visit next.
     ///
-    /// An `after` of 0 means the start of the directory. The listing is then prefetched too, unless it was
-    /// sent recently.
+    /// If `after` is 0, starts at the first file. In that case the directory's listing is also prefetched,
+    /// unless it was sent recently.
     fn send_following<E>(
         &self,
         program: Option<&Program>,
@@ -405,8 +408,9 @@ impl FileService {
             .collect()
     }
 
-    /// Handles the node's report of files opened from its cache. Each prefetched file among them is added to
-    /// its program's access history, so that the program's next run gets it at startup.
+    /// Records that guests have opened the prefetched files with inode IDs `nodes`. The node reports these
+    /// opens, since it served them from its cache. When the same program next starts, these files are
+    /// prefetched immediately.
     pub fn record_prefetch_hits(&self, nodes: &[u64]) {
         let mut reading = lock(&self.prefetch.sequential);
         let mut traces = lock(&TRACES);

@@ -76,9 +76,10 @@ pub(super) struct Series {
 }
 
 impl Series {
-    /// Counts a metadata query on inode `node`, and returns whether to prefetch now. Home then answers the
-    /// same query for the directory's other files. Prefetching starts at the second query, or at the first if
-    /// `alone` is set.
+    /// Counts a metadata query, and returns whether to prefetch for the directory's other files. `node` is
+    /// the inode ID of the queried file.
+    ///
+    /// Prefetching normally starts at the second query in a directory. Set `alone` if one query is enough.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self
             .since
@@ -98,10 +99,11 @@ impl Series {
         is_due
     }
 
-    /// Adjusts the backoff after a metadata prefetch has found `count` new files.
+    /// Sets how many metadata queries must pass before the next prefetch for this directory. Prefetches are
+    /// repeated because each covers only the files that the node knows so far.
     ///
-    /// A prefetch covers only the files that the node knows so far, so home repeats it after some number of
-    /// queries. A low `count` doubles that number; any other resets it to zero.
+    /// `count` is the number of new files that the latest prefetch found. Below `USEFUL_SCAN_MIN`, the
+    /// backoff doubles; otherwise it is reset to zero.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -1,7 +1,8 @@
-//! Traces of the file requests that programs made on nodes with cold caches. Does no I/O.
+//! Records each program's file requests, so that later runs can prefetch them. Does no I/O.
 //!
-//! A trace is an ordered list of requests by path. It stores no results, which are recomputed on each replay,
-//! so it only needs to be a good prediction.
+//! A program's *trace* lists, in order, the requests that missed the node's cache. It stores paths and
+//! operations, but no results. Home executes the requests again for each prefetch, so an outdated trace
+//! cannot produce stale data.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

@@ -1,10 +1,13 @@
-//! Prefetch for programs that walk a directory tree, such as `find` and `tar`: home lists and opens the next
-//! directories before they are requested.
+//! Prefetches directories for programs that walk a tree, such as `find` and `tar`. Home opens and lists the
+//! next directories before the node requests them.
 //!
-//! Such a program opens a directory, then its subdirectories, then its siblings. Two directories in this
-//! order start a walk. A request for exactly the directory after the last prefetched one implies that all
-//! earlier ones were used, and doubles the window. A request for another nearby directory does not, because a
-//! program that imports packages opens a few directories of a tree in arbitrary order.
+//! Such a program opens a directory, then its subdirectories, then its siblings. Prefetching starts after two
+//! steps in this order.
+//!
+//! If the node requests the directory right after the last prefetched one, it has used them all, and home
+//! prefetches twice as many. A request for another nearby directory leaves the number unchanged. Such
+//! requests also come from programs that import packages, which open only a few directories, in arbitrary
+//! order.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;
@@ -29,8 +32,8 @@ const BYTES_MAX: usize = 512 << 10;
 enum Step {
     /// The opened directory is the next one in a pre-order walk of the tree.
     Next,
-    /// The opened directory is close to the previous one, but was not predicted. Its parent is the previous
-    /// directory or an ancestor of that directory.
+    /// The opened directory is near the previous one, but is not next in pre-order. It is a child of the
+    /// previous directory, or of one of that directory's ancestors.
     Near,
     Away,
 }

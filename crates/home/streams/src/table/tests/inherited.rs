@@ -7,8 +7,8 @@ use afield_link::wire::Usage;
 
 use super::*;
 
-/// Registers `file` as inherited by the test's guest, and simulates the guest's first write. From that first
-/// use on, home sends the file's state to the node.
+/// Sets up `file` as a descriptor that the test's guest has inherited. Also simulates one write, because home
+/// reports a file's state to the node only after its first use.
 fn begin(streams: &Streams, file: OwnedFd) {
     streams.inherited(PID, HANDLE);
     assert_eq!(ask(streams, HandleOp::Write, 1), Disposition::Begin);
@@ -102,8 +102,9 @@ fn backlogged_lines_stay_whole_and_delay_writer_exit() {
     assert_eq!(streams.free_exits().len(), 1);
 }
 
-/// A guest's pipe output waits until the deputy has executed the guest's earlier requests. An exit must also
-/// end the wait. Otherwise the buffered output would keep the pipe open, and its reader would never see EOF.
+/// Home delays a guest's pipe output until the deputy has executed the guest's earlier requests. The guest's
+/// exit must release the output too. Otherwise the buffered output would keep the pipe open, and the reader
+/// would never see EOF.
 #[test]
 fn output_waits_for_pending_deputy_operations() {
     let streams = Streams::new(None).unwrap();

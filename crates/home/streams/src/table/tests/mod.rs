@@ -37,8 +37,8 @@ fn pair() -> (TcpStream, TcpStream) {
     (guest, peer)
 }
 
-/// Waits until the other end is fully closed. Other tests' children briefly hold all of this process's
-/// descriptors.
+/// Waits until the peer of `end` has hung up. Closing the peer may not take effect at once, because children
+/// forked by other tests briefly hold copies of all descriptors.
 fn await_hang_up(end: impl AsFd) {
     let over = PollFlags::RDHUP | PollFlags::HUP | PollFlags::ERR;
     while !ready_for(end.as_fd(), PollFlags::RDHUP).intersects(over) {
@@ -544,8 +544,9 @@ fn urgent_data_disables_updates() {
     assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
-/// Socket data must not reach the node ahead of an earlier file change. Data that arrives while home collects
-/// cache invalidations therefore waits for the next batch: its sender may just have changed a file.
+/// Socket data must not reach the node ahead of an earlier file change. A peer may change a file and then
+/// send data, just as home is collecting cache invalidations. That data must wait for the next batch of
+/// updates.
 #[test]
 fn update_precedes_change_notification() {
     let (guest, peer) = pair();

@@ -20,8 +20,9 @@ use crate::installer::{NewDescriptor, Target};
 pub(super) type Notifications = HashMap<u32, (Arc<Listener>, u64)>;
 
 impl DescriptorRef {
-    /// Returns the parameters for replacing this guest descriptor through seccomp. The replacement needs a
-    /// pending seccomp notification from the guest. Returns `None` if `ways` has none.
+    /// Returns the parameters for replacing this guest descriptor. Seccomp can replace a descriptor only
+    /// while the guest is blocked on a notification. Returns `None` if `ways` has no notification for the
+    /// guest.
     pub(super) fn target(&self, ways: &Notifications) -> Option<Target> {
         let (listener, notification) = ways.get(&self.pid)?;
         Some(Target {
@@ -54,8 +55,9 @@ impl Promotion {
         });
     }
 
-    /// Finds a pending seccomp notification for each guest whose descriptors must be replaced, as the kernel
-    /// requires one to install them. Returns `None` if some guest has none yet.
+    /// Finds a pending seccomp notification for each guest whose descriptors must be replaced. The kernel
+    /// installs descriptors only in a process that is blocked on such a notification. Returns `None` if some
+    /// guest has none yet.
     fn notifications(&self, supervisor: &SupervisorState, call: &Call) -> Option<Notifications> {
         let mut ways = HashMap::from([(call.pid, (Arc::clone(&call.listener), call.notification))]);
         for waiting in &self.turn.waiting {
@@ -209,11 +211,11 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Recreates guests' epoll registrations and memory mappings after their files have moved to home. This
-    /// is done by injecting system calls into the guests.
+    /// Recreates guests' epoll registrations and memory mappings for files just moved to home. This is done
+    /// by injecting system calls into the guests.
     ///
-    /// The move was triggered by a guest's `SCM_RIGHTS` send. That guest may need injected calls too, so its
-    /// send is interrupted. When restarted, the send finds nothing left to move.
+    /// One guest is still blocked in the `SCM_RIGHTS` send that triggered the move. The send is interrupted
+    /// so that this guest can run injected calls too. It then restarts, and finds the files already at home.
     fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();

@@ -25,9 +25,11 @@ pub(in crate::sockets) struct SharedFile {
     pub(in crate::sockets) inode: u64,
 }
 
-/// Returns home's file handle for descriptor `number` of guest `pid`, if that open file holds a lock. All
-/// processes that share the open file must use this handle, because a reopened file would not hold the lock.
-/// Blocks until the sandbox's init has responded.
+/// Returns home's file handle for descriptor `number` of guest `pid`. Returns `None` unless the open file
+/// holds a lock.
+///
+/// The lock belongs to that handle, so processes that share the open file must use the handle rather than
+/// reopen the file. Blocks until the sandbox's init has responded.
 pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
     let files = &supervisor.mount.files.home.locked_files;
     if files.is_empty() {
@@ -42,8 +44,8 @@ pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Optio
         .home_of_locked(files.take_probed(question)?)
 }
 
-/// Starts moving the open file descriptions of files passed with `SCM_RIGHTS` to home, so that guests and the
-/// receiver share one offset.
+/// Starts moving the open file descriptions of `files` to home. A guest is passing these files to a process
+/// there with `SCM_RIGHTS`. Both sides must share one file offset.
 pub(in crate::sockets) fn begin_files(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -123,8 +125,8 @@ impl Promotion {
     /// Starts intercepting `lseek` in every guest that shares the open file `end`. The file has moved to
     /// home, so seeks must now change the offset there.
     ///
-    /// The tracer sets this up through each guest's main thread. In the guest that made `call`, it uses the
-    /// calling thread instead.
+    /// The tracer needs one thread per guest to set this up. It uses the thread blocked in `call`, and the
+    /// main thread of every other guest.
     pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

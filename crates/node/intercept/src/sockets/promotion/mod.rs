@@ -92,8 +92,8 @@ pub(super) struct LocalObject {
     pub(super) placeholder: u64,
 }
 
-/// The result of moving the pipes, sockets and similar objects in an `SCM_RIGHTS` message to home: the
-/// handles of their replacements there.
+/// The handles of pipes, sockets and similar objects newly recreated at home. A guest is passing the
+/// originals to a process at home with `SCM_RIGHTS`.
 pub(super) struct Promoted {
     /// For each object that was moved to home: its index in the `SCM_RIGHTS` message, and the handle of its
     /// replacement.
@@ -170,11 +170,12 @@ pub(super) fn begin(
     );
 }
 
-/// Queues the move to home of the objects that a guest is sending with `SCM_RIGHTS`. These are the pipes and
-/// files in `things`, and the socket pairs that `sockets` belong to.
+/// Queues a move of pipes, files and socket pairs to home. A guest is passing them to a process there with
+/// `SCM_RIGHTS`.
 ///
-/// `passed` gives each descriptor's index in the message and its number in the sender. `promises` lists the
-/// ids of the duplicates that the node holds for the receiver.
+/// `things` lists the pipes and files. For each socket in `sockets`, the whole pair is moved. `passed` gives
+/// each descriptor's index in the message and its number in the sender. `promises` identifies the duplicate
+/// descriptors that the node holds for the receiver.
 fn enter(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -297,8 +298,8 @@ fn ask(
     }
 }
 
-/// Time limit, including retries, for pausing all guests that hold a pipe, socket or file that is being moved
-/// to home.
+/// Time limit for pausing guests before moving their pipe, socket or file to home. It covers all guests that
+/// hold the object, and includes retries.
 const TIME_MAX: Duration = Duration::from_secs(2);
 
 /// An open file created at home to replace one in the node's kernel, such as one end of a pipe or socket
@@ -354,8 +355,8 @@ impl Promotion {
         Ok(())
     }
 
-    /// Pauses every guest that holds one of the pipes, sockets or files being moved to home, repeating until
-    /// no new holder is found.
+    /// Pauses all guests that hold the pipes, sockets or files being moved to home. A running guest can pass
+    /// a descriptor on, so the search repeats until it finds no new guest.
     fn quiesce_holders(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let References {
             holdings,
@@ -388,7 +389,8 @@ impl Promotion {
         self.await_quiescence(supervisor, call, new, false);
     }
 
-    /// Returns whether the sender still holds every descriptor that it is passing.
+    /// Returns whether guest `pid` still holds every descriptor that it is passing with `SCM_RIGHTS`. Another
+    /// of its threads may have closed one since the send began.
     fn has_all(&self, pid: u32) -> bool {
         self.passed.iter().all(|&(place, number)| {
             let copied = |(index, _): &(usize, u64)| *index == place;
@@ -397,8 +399,8 @@ impl Promotion {
         })
     }
 
-    /// Pauses the guests in `new`, in addition to those already paused. Then searches again for guests that
-    /// hold the pipes, sockets or files being moved to home.
+    /// Pauses the guests in `new`, then looks for more guests to pause. A pipe, socket or file can be moved
+    /// to home only while all guests that hold it are paused.
     fn await_quiescence(self, supervisor: &Arc<SupervisorState>, call: Call, new: Vec<u32>, later: bool) {
         let sender = call.tid;
         supervisor.quiesce(new, (Some(sender), later), move |supervisor, there| match there {
@@ -420,8 +422,8 @@ impl Promotion {
         self.await_quiescence(supervisor, call, Vec::new(), true);
     }
 
-    /// Returns the first guest descriptor found for one end of a pipe, socket pair or other object being
-    /// moved to home.
+    /// Returns the first guest descriptor found for an object being moved to home. `thing` is an index into
+    /// `self.objects`. For a pipe or socket pair, `end` selects the end.
     fn first(&self, thing: usize, end: usize) -> Option<&DescriptorRef> {
         let of = |holding: &&DescriptorRef| (holding.object, holding.end) == (thing, end);
         self.holdings.iter().find(of)
@@ -616,9 +618,11 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Asks home to keep a duplicate of each recreated file that other guests also use. So far, only the
-    /// sending guest's deputy has these files open. The other deputies obtain them from the duplicates.
-    /// Starts at entry `index` of `self.ends`.
+    /// Makes the files just recreated at home available to other guests' deputies. So far, only the sending
+    /// guest's deputy has them open.
+    ///
+    /// For each file that another guest uses, home is asked to keep a duplicate descriptor. Starts at entry
+    /// `index` of `self.ends`.
     fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(supervisor, call);

@@ -64,8 +64,8 @@ impl Promotion {
         Ok(found)
     }
 
-    /// Asks home to execute the `fcntl` operations in `raising`, which restore the signal owner and `O_ASYNC`
-    /// of files moved to home. Calls `then` once all have succeeded.
+    /// Restores signal-driven I/O on files that have moved to home. `raising` lists the `fcntl` operations
+    /// that set the signal owner and `O_ASYNC` there. Calls `then` once all have succeeded.
     pub(super) fn enable_async(
         self,
         supervisor: &Arc<SupervisorState>,

@@ -12,7 +12,8 @@ pub(in crate::sockets) enum Refusal {
     OnlyMapped,
     /// The memfd is too large or uses huge pages.
     LargeMemory,
-    /// The object has an epoll registration that cannot be recreated.
+    /// The file cannot be moved to home because its epoll registration cannot be recreated. The registration
+    /// is disarmed (`EPOLLONESHOT`), or uses a descriptor number that has been closed.
     Watched,
     /// The pipe, socket or file cannot be moved to home, because a descriptor still in transit (`SCM_RIGHTS`)
     /// may refer to it.
@@ -23,7 +24,7 @@ pub(in crate::sockets) enum Refusal {
     /// A file cannot be moved to home because of unusual descriptor table sharing (`CLONE_FILES`). A guest
     /// that holds the file has per-thread tables, or shares its table with another process.
     SharedTable,
-    /// The object uses `O_ASYNC` in a way that cannot be transferred.
+    /// The object cannot be moved to home because its signal-driven I/O (`O_ASYNC`) cannot be recreated.
     Signals,
     /// The pipe, socket or file cannot be moved to home, because a guest's AIO context (`io_setup`) may refer
     /// to it.
@@ -48,10 +49,11 @@ pub(in crate::sockets) enum Refusal {
     Urgent,
     /// A socket has queued messages that cannot be peeked.
     HiddenMessages,
-    /// A guest could not be paused in time to have its descriptor replaced. It may have its own seccomp
-    /// filter, be still starting, or fail to stop.
+    /// A guest could not be paused in time for its descriptor to be replaced. Possible causes are that the
+    /// guest has its own seccomp filter, is still starting, or does not stop.
     Busy,
-    /// The file is a directory, whose offset cannot be shared. Holds home's inode id for it.
+    /// The file is a directory, so its offset cannot be shared with home's processes. The field is home's
+    /// inode id for the directory.
     Directory(u64),
     /// A system call failed with this errno.
     Failed(i32),
@@ -67,11 +69,11 @@ impl Refusal {
         })
     }
 
-    /// Returns whether to retry moving a pipe, socket or file to home. The obstacle may soon disappear, for
-    /// example when queued data is read or a process calls `execve`.
+    /// Returns whether a failed move of a pipe, socket or file is worth retrying. Some obstacles soon
+    /// disappear, for example when queued data is read or a process calls `execve`.
     ///
-    /// Even an unsupported file type counts as temporary. Another thread may have closed the inspected
-    /// descriptor and reused its number.
+    /// Even an unsupported file type is worth a retry, because the wrong file may have been inspected.
+    /// Another thread may have closed the descriptor and reused its number.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,

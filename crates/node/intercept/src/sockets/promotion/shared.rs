@@ -22,8 +22,8 @@ pub struct SharedDescriptors {
     pub own: Vec<u32>,
 }
 
-/// Callback for the result of moving shared pipes, sockets and files to home. Before a guest migrates, those
-/// that it shares with other guests must be moved.
+/// Callback that receives the result of moving a migrating guest's shared descriptors to home. Pipes, sockets
+/// and files that other guests also use must move there before the guest can leave.
 pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
 
 /// Moves a migrating guest's shared pipes, sockets and files to home. These are the ones that other guests

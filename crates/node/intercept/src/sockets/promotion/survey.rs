@@ -34,7 +34,8 @@ pub(super) enum Object {
 }
 
 impl Object {
-    /// Identifies the pipe or eventfd behind the sender's descriptor from its link target.
+    /// Identifies the pipe or eventfd that a guest is passing as descriptor `number`. `link` is the
+    /// descriptor's link target in `/proc/PID/fd`. Fails for any other file type.
     pub(super) fn of(link: &[u8], number: u32) -> Result<Self, Refusal> {
         if let Some(inode) = inode_in(link, b"pipe:[") {
             return Ok(Self::Pipe(inode));
@@ -71,8 +72,8 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// The index of this descriptor's file among the objects being replaced. For a pipe or socket pair, `end`
-    /// says which end.
+    /// The pipe, socket pair or file that this descriptor refers to. It is an index into the list of objects
+    /// being replaced. For a pipe or socket pair, `end` says which end.
     pub(super) object: usize,
     pub(super) end: usize,
 }
@@ -103,8 +104,8 @@ pub(super) struct Mapping {
     pub(super) protection: u32,
 }
 
-/// The descriptors, epoll registrations and memory mappings through which guests use the pipes, sockets or
-/// files being replaced.
+/// Guests' references to the pipes, sockets or files being replaced, usually by ones at home. A reference is
+/// a descriptor, an epoll registration or a memory mapping.
 #[derive(Debug, Default)]
 pub(super) struct References {
     pub(super) holdings: Vec<DescriptorRef>,
@@ -115,11 +116,11 @@ pub(super) struct References {
 }
 
 /// Finds guests' references to the pipes, sockets or files in `things`. A reference is a descriptor, an epoll
-/// registration or a memory mapping.
+/// registration or a memory mapping. `still` lists the guests that are already paused.
 ///
-/// `still` lists the paused guests. An irreplaceable reference is an error only in a paused guest, because a
-/// running guest may soon drop it. A guest that ran during the scan must be paused and scanned again, because
-/// it may have renumbered or passed on a descriptor.
+/// Fails if a paused guest has a reference that cannot be replaced. A running guest may soon drop such a
+/// reference, so that guest is only listed for pausing and another scan. So is any guest that ran during the
+/// scan, because it may have renumbered or passed on a descriptor.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,
@@ -304,8 +305,8 @@ fn scan_table(
     Ok(())
 }
 
-/// Checks that all descriptors for the same object, or the same end of a pipe or socket pair, share one open
-/// file description.
+/// Checks that all descriptors for the same object share one open file description. Each end of a pipe or
+/// socket pair is checked separately. Reopening an object through `/proc` makes the check fail.
 fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
     for (index, holding) in found.iter().enumerate() {
         let same_end = |other: &&DescriptorRef| (other.object, other.end) == (holding.object, holding.end);
@@ -318,7 +319,8 @@ fn one_file_each(found: &[DescriptorRef]) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Returns whether a descriptor refers to `thing`.
+/// Returns whether a guest's descriptor refers to the pipe, socket pair or file `thing`. `link` is the
+/// descriptor's link target in `/proc/PID/fd`.
 fn refers_to(thing: Object, sender: i32, descriptor: (i32, u32), link: &[u8]) -> bool {
     match thing {
         Object::Pipe(inode) => inode_in(link, b"pipe:[") == Some(inode),
@@ -366,8 +368,9 @@ fn mapped(maps: &str, pid: u32, things: &[Object]) -> Vec<Mapping> {
     maps.lines().filter_map(mapping).collect()
 }
 
-/// Returns an epoll instance's entries: descriptor number, index among the entries with that number, events
-/// and user data.
+/// Returns the entries of the epoll instance at descriptor `number` of process `leader`. Each tuple holds the
+/// watched descriptor number, an index, the events and the user data. The index distinguishes entries with
+/// the same descriptor number.
 pub(super) fn targets(leader: i32, number: u32) -> Vec<(u32, u32, u32, u64)> {
     let registrations = Info::read(leader, number).unwrap_or_default().registrations();
     registrations
@@ -450,7 +453,7 @@ fn has_asynchronous(leader: i32) -> bool {
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The system call reported as failed when a descriptor cannot be passed to home.
+/// The system call to name in errors about passing a descriptor to home.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

@@ -72,8 +72,8 @@ impl Promotions {
         }
     }
 
-    /// Returns whether a thread is blocked until the pipes, sockets or files that it is passing have been
-    /// moved to home.
+    /// Returns whether thread `tid` is blocked in an `SCM_RIGHTS` send, awaiting a move to home. The passed
+    /// pipes, sockets or files must be recreated there before the send can proceed.
     pub fn is_sender(&self, tid: i32) -> bool {
         self.state().senders.contains_key(&tid)
     }
@@ -169,8 +169,8 @@ impl QuiesceGuard {
         }
     }
 
-    /// Quiesces a guest until this guard is dropped. Blocks until its threads have stopped, or returns false
-    /// after `limit`.
+    /// Pauses guest `pid` until this guard is dropped. Blocks until the guest's threads have stopped. Returns
+    /// false if that takes longer than `limit`.
     pub fn quiesce(&self, pid: u32, limit: Duration) -> bool {
         let (sender, still) = channel();
         self.supervisor.quiesce(vec![pid], (None, false), move |_, _| {

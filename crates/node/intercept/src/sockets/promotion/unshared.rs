@@ -1,4 +1,5 @@
-//! Node-local objects held by a single guest. When the guest migrates, they are recreated on the target node.
+//! Captures a migrating guest's unshared pipes, socket pairs and similar kernel objects. No other guest holds
+//! them, so they can be recreated on the target node.
 
 use std::os::fd::{AsFd, OwnedFd};
 

@@ -19,13 +19,14 @@ use super::{Coherence, lock, prefetched_replies};
 use crate::fs::Request;
 use crate::session::Shared;
 
-/// Maximum number of remembered owners to which a `chown` has succeeded.
+/// Maximum number of uid and gid pairs remembered from successful `chown` calls. A later `chown` by root to a
+/// remembered pair need not wait for home.
 const OWNERS_MAX: usize = 1 << 10;
 
 const OWNER: u32 = set_flag::UID | set_flag::GID;
 
-/// The file attributes that a guest can change without waiting for home, as `valid` bits of FUSE `SETATTR`. A
-/// `chown` skips the wait only if the caller is root and home has accepted the same uid and gid before.
+/// The FUSE `SETATTR` `valid` bits that the node may acknowledge without waiting for home. For a `chown`, the
+/// caller must also be root, and home must have accepted the same uid and gid before.
 const CERTAIN: u32 = OWNER
     | set_flag::MODE
     | set_flag::ACCESS_TIME
@@ -96,8 +97,8 @@ pub(super) fn sets_owner(set: &SetAttributesRequest) -> bool {
 }
 
 impl State {
-    /// Remembers the owner and group of a successful `chown` at home, so that later changes to the same pair
-    /// need not wait for home.
+    /// Remembers the uid and gid of a `chown` that succeeded at home. A later `chown` by root to the same uid
+    /// and gid need not wait for home.
     pub(super) fn record_owner(&mut self, attributes: &Attributes) {
         if self.accepted_owners.len() >= OWNERS_MAX {
             self.accepted_owners.clear();
@@ -129,9 +130,11 @@ impl Coherence {
         lock(&self.state).predict_attributes(request)
     }
 
-    /// Updates the node's caches for an asynchronous FUSE `SETATTR`. Cached replies about the file predate
-    /// the change, so they are dropped. `attributes` is the predicted result, and is cached if the prediction
-    /// still holds.
+    /// Updates the node's caches for a FUSE `SETATTR` answered without waiting for home. Cached replies about
+    /// the file are now stale, and are dropped.
+    ///
+    /// `attributes` is the predicted result. It is cached unless the file's attributes have been changed or
+    /// invalidated since the prediction.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

@@ -27,7 +27,8 @@ use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
 /// Maximum number of inodes with cached attributes. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// Lifetime of cached attributes; shorter than the hour for which home guarantees them.
+/// How long the node caches a file's attributes. This must be less than one hour, the period for which home
+/// guarantees them.
 const LIFETIME: Duration = Duration::from_secs(50 * 60);
 
 /// The validity of an inode's cached attributes.
@@ -91,8 +92,8 @@ impl AttributeCache {
         holds.then_some(known.attributes)
     }
 
-    /// Returns a file's cached attributes even if only the size is up to date. That is enough for the kernel
-    /// to validate its page cache.
+    /// Returns a file's cached attributes, of which only the size may be accurate. The size is all that the
+    /// kernel needs to validate its page cache.
     pub fn for_page_cache(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
         (now.saturating_duration_since(known.since) < LIFETIME).then_some(known.attributes)

@@ -67,7 +67,8 @@ impl Gate {
         std::mem::take(&mut self.invalidations)
     }
 
-    /// Dequeues the next frame from home, or resumes direct delivery if the queue is empty.
+    /// Dequeues the next frame from home that was delayed by a cache invalidation. If none is left, returns
+    /// `None`, and later frames are delivered without queueing.
     pub fn next_frame(&mut self) -> Option<Frame> {
         let next = self.waiting.pop_front();
         self.closed = next.is_some();
@@ -85,8 +86,8 @@ impl Gate {
 struct Progress {
     /// The last batch of invalidations has been applied.
     done: bool,
-    /// True if no thread is waiting for the current batch of kernel cache invalidations. Frames from home are
-    /// being queued instead. The invalidation thread must restart their delivery when it finishes.
+    /// True if no thread is waiting for the current kernel cache invalidations to finish. Delivery of home's
+    /// frames has been suspended instead, so the invalidation thread must resume it afterwards.
     detached: bool,
 }
 

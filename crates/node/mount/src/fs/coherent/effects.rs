@@ -1,5 +1,5 @@
-//! Determines how home's reply to each FUSE request affects the node's caches, and tracks which directory
-//! entries and attributes the kernel may cache as a result.
+//! Determines how home's FUSE replies affect the node's caches. Also records which directory entries and
+//! attributes the kernel may have cached from those replies.
 
 use afield_abi::fuse::{
     ATTRIBUTES_ATIME_STABLE, Attributes, CreateRequest, DirectoryEntryPlus, EntryReply, LinkRequest,
@@ -39,17 +39,21 @@ pub(super) enum ReplyEffect {
     Permissions {
         sets_owner: bool,
     },
-    /// Home's reply is the result of an access check or extended attribute lookup. It may be cached if the
-    /// cache still has the given generation.
+    /// The reply is the result of an access check or extended attribute lookup. The second field is the
+    /// cache's generation when the request was sent. If the generation has advanced since, the result may be
+    /// stale and is not cached.
     Answer(InodeQuery, QueryGeneration),
-    /// Home's reply confirms that it has closed a file that was kept open for reuse. The reply is discarded,
-    /// because the FUSE `RELEASE` came from afield rather than the node's kernel.
+    /// The reply confirms that home has closed a cached file handle. afield issued the FUSE `RELEASE` itself,
+    /// so the reply is not passed to the kernel.
     Closed,
-    /// The node has asked home to close the idle file with this handle and reopen it on its next use. The
-    /// reply says whether home agreed.
+    /// The reply says whether home has agreed to close an idle file temporarily. If so, home reopens the file
+    /// on its next use. The field is home's file handle.
     Suspended(u64),
-    /// Home's reply carries an unshared file handle for a file already open on the node. Locking a file
-    /// requires one, and an asynchronous open also gets one. The `u64` is the node's own handle for the file.
+    /// The reply carries home's handle for a file already open on the node. No other open file shares that
+    /// handle. Either home has reopened the file for locking, or the guest's `open` returned without waiting
+    /// for home.
+    ///
+    /// The `u64` is the node's own handle for the file.
     ExclusiveOpen(u64, OpenKey),
 }
 

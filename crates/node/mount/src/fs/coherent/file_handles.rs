@@ -40,8 +40,7 @@ impl Coherence {
         self.close(shared, closings);
     }
 
-    /// Returns home's file handle for the open file that the node's kernel knows by the FUSE file handle
-    /// `handle`.
+    /// Translates a node-allocated FUSE file handle into home's handle for the same file.
     pub fn home_handle(&self, handle: u64) -> Option<u64> {
         lock(&self.state).opens.home(handle)
     }

@@ -106,8 +106,10 @@ impl Listing {
         nodes.filter(|node| *node != 0)
     }
 
-    /// Answers a lookup with a positive or negative entry, transferring its lookup reference to the caller.
-    /// Returns `None` if the answer is unknown.
+    /// Answers a FUSE lookup of `name` from this directory listing. Returns `None` if home must be asked.
+    ///
+    /// An unlisted name yields a negative entry. A positive entry is returned only once, because the caller
+    /// takes over its lookup reference.
     pub fn take(&mut self, name: &[u8]) -> Option<EntryReply> {
         // An overlong name fails with a different error than a missing one, and the limit depends on home's
         // file system.
@@ -138,8 +140,11 @@ impl Listing {
         count
     }
 
-    /// Marks a name in the listing as changed, adding it if it is new. Returns the inode that the name had,
-    /// if its lookup reference must now be released.
+    /// Marks the entry `name` as stale in this cached directory listing. A name that is not listed is added,
+    /// because it may exist now.
+    ///
+    /// If the entry held a FUSE lookup reference, returns the inode so that the caller can release the
+    /// reference.
     pub fn invalidate_name(&mut self, name: &[u8]) -> Option<u64> {
         self.changed = true;
         let Some(at) = self.names.get(name) else {
@@ -154,9 +159,11 @@ impl Listing {
         (entry.node != 0).then_some(entry.node)
     }
 
-    /// Builds a `readdir` reply of at most `size` bytes from cookie `offset`, with attributes if `plus`. Also
-    /// returns the inodes whose lookup references pass to the caller. Returns `None` if the listing cannot
-    /// answer the request.
+    /// Builds a FUSE `READDIR` reply from this listing. If `plus` is true, the format is `READDIRPLUS`. The
+    /// reply starts at directory offset `offset` and has at most `size` bytes.
+    ///
+    /// Also returns the inodes whose lookup references the caller takes over. Returns `None` if the listing
+    /// is stale or otherwise cannot answer the request.
     pub fn read_entries(&mut self, offset: u64, size: usize, plus: bool) -> Option<(Vec<u8>, Vec<u64>)> {
         if plus && !self.full || self.changed {
             return None;

@@ -121,8 +121,8 @@ fn is_reading(opcode: Opcode) -> bool {
 /// invalidations, or discard it.
 #[derive(Debug)]
 pub enum Delivery {
-    /// Deliver home's FUSE reply. Holds the ID, in the sandbox's pid namespace, of the thread that waits for
-    /// the reply.
+    /// Pass home's FUSE reply to the kernel. The field is the waiting thread's ID in the sandbox's pid
+    /// namespace, or 0 if unknown.
     Deliver(u32),
     /// Deliver the FUSE reply, then apply these kernel cache invalidations before delivering anything else
     /// from home. The `u32` is the ID, in the sandbox, of the thread that waits for the reply.
@@ -236,7 +236,7 @@ impl Coherence {
     }
 
     /// Translates a locked file's FUSE handle into home's file handle. Returns `None` if other open files
-    /// share home's handle, which means that the file cannot hold a lock.
+    /// share home's handle, because locks are never taken on a shared handle.
     pub fn home_of_locked(&self, handle: u64) -> Option<u64> {
         if handle & LOCAL == 0 {
             return Some(handle);
@@ -265,8 +265,10 @@ impl Coherence {
         })
     }
 
-    /// Caches `home`, home's handle for an open file with cacheable contents, so that later opens can reuse
-    /// it. Returns a node-allocated handle to give the kernel, or `None` if nothing was cached.
+    /// Caches `home`, a file handle from home, for reuse by later opens. Home must have declared the file's
+    /// contents cacheable.
+    ///
+    /// Returns a node-allocated handle to give the kernel, or `None` if nothing was cached.
     pub fn hold(&self, way: OpenKey, home: u64) -> Option<u64> {
         lock(&self.state).opens.hold(way, home)
     }
@@ -463,9 +465,11 @@ impl Coherence {
         Ok(None)
     }
 
-    /// Opens a newly written file for reading without waiting for home. Home opens the file in the
-    /// background. The node must still have the file's entire contents cached, and the opener must be its
-    /// owner and have read permission.
+    /// Answers a read-only open of a newly written file without waiting for home. Home opens the file in the
+    /// background.
+    ///
+    /// Returns `None` unless the whole file is still cached on the node. The guest must also own the file and
+    /// have read permission.
     fn open_async(&self, state: &mut State, request: &Request<'_>, way: OpenKey) -> Option<Outcome> {
         let RequestHeader {
             unique, node, uid, ..
@@ -497,8 +501,8 @@ impl Coherence {
         })
     }
 
-    /// Defers a lock request until home has reopened the file, so that the lock is taken on a handle that no
-    /// other open file shares.
+    /// Postpones a lock request until home has reopened the file. A lock needs its own file handle at home,
+    /// but the current handle is shared with other open files.
     fn lock_later(
         &self,
         state: &mut State,

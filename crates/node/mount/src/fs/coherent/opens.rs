@@ -42,7 +42,7 @@ pub struct OpenKey {
     pub directory: bool,
 }
 
-/// A home file handle that can be closed, and how it was opened.
+/// A file handle for home to close, with the file's inode and open flags.
 pub type HandleToClose = (u64, OpenKey);
 
 #[derive(Debug)]
@@ -91,8 +91,8 @@ pub struct OpenFileCache {
     held: HashMap<u64, CachedHandle>,
     /// The cached home handles, by inode.
     nodes: HashMap<u64, Vec<u64>>,
-    /// The cached file handles whose files are currently open at home. Home has closed the other, idle files,
-    /// and reopens them on their next use.
+    /// The cached file handles that home currently keeps open. Home closes idle files temporarily, and
+    /// reopens them on their next use.
     active: HashSet<u64>,
     local: HashMap<u64, LocalHandle>,
     last: u64,
@@ -122,9 +122,11 @@ impl OpenFileCache {
         Some(self.add(home, false))
     }
 
-    /// Caches `home`, a FUSE file handle from home, for reuse by later opens of the same file with the same
-    /// flags. Returns a node-allocated handle to give the kernel, or `None` if nothing was cached and `home`
-    /// must be used directly.
+    /// Caches `home`, a FUSE file handle from home. Later opens of the same file with the same flags can
+    /// reuse the handle.
+    ///
+    /// Returns a node-allocated handle to give the kernel. `None` means that nothing was cached, so the
+    /// kernel must be given `home` itself.
     pub fn hold(&mut self, way: OpenKey, home: u64) -> Option<u64> {
         let is_full = self.held.len() >= CACHED_HANDLES_MAX || self.active.len() >= ACTIVE_HANDLES_MAX;
         if is_full || self.by_key.contains_key(&way) || self.held.contains_key(&home) {
@@ -149,8 +151,8 @@ impl OpenFileCache {
         self.add(PROMISED, false)
     }
 
-    /// Returns whether home has yet to answer the open of file handle `number`. In an asynchronous open, the
-    /// node allocates this handle before home has opened the file.
+    /// Returns whether home is still opening the file behind the node-allocated handle `number`. This happens
+    /// when the node answers a guest's `open` without waiting for home.
     pub fn is_promised(&self, number: u64) -> bool {
         self.local
             .get(&number)
@@ -196,11 +198,11 @@ impl OpenFileCache {
         Some(ExclusiveHandle::Ready(home))
     }
 
-    /// Assigns an unshared file handle at home to an open file on the node. `number` is the node's handle,
-    /// and `home` is the one that home has just opened.
+    /// Maps the node's file handle `number` to `home`, a newly opened handle at home. No other open file will
+    /// share `home`.
     ///
-    /// Returns a handle for home to close, if any. That is the file's previous handle once it is unused, or
-    /// `home` itself if the file no longer needs it.
+    /// Returns any handle that home should now close. Normally that is the file's previous handle, if it is
+    /// no longer needed. It is `home` itself if the file has been closed or already has an unshared handle.
     pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -222,8 +224,8 @@ impl OpenFileCache {
         Some((home, way))
     }
 
-    /// From now on, makes home close a file as soon as no guest has it open, instead of keeping it for reuse.
-    /// Needed when a guest watches for close events.
+    /// Stops keeping unused files open at home for reuse. From now on, home closes a file as soon as no guest
+    /// has it open. This is needed when a guest watches for `inotify` close events.
     pub fn close_at_once(&mut self) {
         self.at_once = true;
     }
@@ -242,8 +244,9 @@ impl OpenFileCache {
 
     /// Releases the node-allocated file handle `number`.
     ///
-    /// If the file had its own handle at home, returns that handle as `Err`; the caller must forward the FUSE
-    /// `RELEASE`. If it used a shared handle that home can now close, returns that handle as `Ok(Some(..))`.
+    /// Returns `Err` with home's handle if that handle was not shared with other open files. The caller must
+    /// then forward the FUSE `RELEASE`. Returns `Ok(Some(..))` if home's handle was a shared one and can now
+    /// be closed.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -278,8 +281,10 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the cached file handles that have become idle. Call periodically: a handle is idle once it has
-    /// been unused for more than `most` calls, or sooner if the cache is filling up.
+    /// Returns the cached file handles that have become idle.
+    ///
+    /// Call periodically; each call counts as one tick. A handle is idle after more than `most` ticks without
+    /// use, or sooner if the cache is filling up.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -323,9 +328,10 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts the file handle `home` from the cache. Called when home refuses to close an idle file
-    /// temporarily and reopen it on demand. Returns the handle if no guest uses it, so that the caller can
-    /// close it permanently.
+    /// Evicts an idle file handle that home has refused to close temporarily. Normally, home closes an idle
+    /// file and reopens it on demand, so the handle can stay cached.
+    ///
+    /// Returns the handle if no guest uses it, so that the caller can close it permanently.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -84,9 +84,11 @@ impl PrefetchKey {
         }
     }
 
-    /// Returns the key under which a FUSE request's reply may have been prefetched. Returns `None` if home
-    /// never prefetches such replies. For an open, `way` gives the inode and flags, or is `None` if the open
-    /// cannot share a handle at home.
+    /// Returns the prefetch cache key for a FUSE request. Returns `None` if home never sends the reply to
+    /// such a request in advance.
+    ///
+    /// For an open, `way` gives the inode and flags. Pass `None` if the open needs its own file handle at
+    /// home.
     pub fn of(request: &Request<'_>, way: Option<OpenKey>) -> Option<Self> {
         let node = request.header.node;
         match request.opcode {
@@ -132,7 +134,8 @@ impl PrefetchKey {
 pub enum HomeResource {
     /// The prefetched reply holds neither an inode reference nor an open file at home.
     Nothing,
-    /// One FUSE lookup count that home holds on this inode for a prefetched reply.
+    /// A reference to this inode. Home incremented the inode's FUSE lookup count when it prefetched the
+    /// reply.
     Node(u64),
     /// A file or directory that home holds open for a prefetched reply.
     Open {
@@ -185,8 +188,8 @@ struct CacheEntry {
 }
 
 impl CacheEntry {
-    /// Returns the inodes under which this prefetched reply is indexed. For a lookup, that is the inode
-    /// found. The parent directory is left out, because it may have any number of cached lookups.
+    /// Returns the inodes under which this prefetched reply is indexed. A lookup is indexed under the inode
+    /// that it found. It is not indexed under the parent directory, which may have very many cached lookups.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
         if !matches!(self.question, PrefetchKey::Name(..)) {
@@ -228,7 +231,8 @@ pub struct PrefetchCache {
     /// have sent those replies before seeing the change. An inode leaves the set when home confirms the
     /// change or the kernel forgets the inode.
     modified: HashSet<u64>,
-    /// Files that guests have opened using prefetched replies since the last report to home.
+    /// The inodes of prefetched files that guests have opened, not yet reported to home. Home uses the
+    /// reports to prefetch the same files next time.
     opened: Vec<u64>,
     next: u64,
     now: u64,
@@ -326,7 +330,7 @@ impl PrefetchCache {
             .map_or_else(Vec::new, CacheEntry::into_resources)
     }
 
-    /// Removes the prefetched reply with key `number` from the `by_inode` index of inode `node`.
+    /// Removes prefetched reply `number` from the set of replies about inode `node`.
     fn unindex(&mut self, node: u64, number: u64) {
         if let Some(about) = self.by_inode.get_mut(&node) {
             about.remove(&number);
@@ -472,8 +476,10 @@ impl PrefetchCache {
         back
     }
 
-    /// Drops the prefetched replies for one name and for its directory's attributes; other names stay cached.
-    /// Returns the inode references and file handles that they held, to be released at home.
+    /// Drops the prefetched replies made stale by a change to `name` in `directory`. These include the
+    /// directory's attributes, but not lookups of other names.
+    ///
+    /// Returns the dropped replies' inode references and file handles, which the caller must release at home.
     pub fn invalidate_name(&mut self, directory: u64, name: &[u8]) -> Vec<HomeResource> {
         let mut back = self.drop_where(directory, |question| *question != PrefetchKey::Names(directory));
         if let Some(number) = self.numbers.get(&PrefetchKey::Name(directory, name.into())) {
@@ -527,8 +533,9 @@ impl PrefetchCache {
         }
     }
 
-    /// Records that guests modify a file without waiting for home. Prefetched replies about the file are
-    /// dropped, and later ones are rejected.
+    /// Drops the prefetched replies about inode `node`, and rejects any that arrive later. Called when a
+    /// guest modifies the file without waiting for home. Replies already in transit would not reflect that
+    /// change.
     pub fn mark_modified(&mut self, node: u64) -> Vec<HomeResource> {
         self.modified.insert(node);
         self.invalidate(node)

@@ -54,7 +54,8 @@ impl InodeQuery {
         matches!(self, Self::Access(mask) if mask & libc::W_OK as u32 != 0)
     }
 
-    /// Returns whether a result (an errno or zero) stays valid until home invalidates it.
+    /// Returns whether the node may cache `errno` (zero for success) as this query's result. A result is
+    /// cacheable if it stays valid until home sends an invalidation.
     pub fn is_cacheable_result(&self, errno: i32) -> bool {
         match self {
             Self::Access(_) => matches!(errno, 0 | libc::EACCES),
@@ -70,9 +71,9 @@ pub struct QueryCache {
     changes: u64,
 }
 
-/// A snapshot of the number of file attribute changes made by guests. It is taken when an access check or
-/// extended attribute lookup is sent to home. If the number has grown when home replies, the reply is not
-/// cached.
+/// The generation of the cache of access checks and extended attribute lookups. It advances whenever a guest
+/// changes file attributes. A reply from home is cached only if the generation has not advanced since the
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct QueryGeneration(u64);
 
@@ -93,8 +94,11 @@ impl QueryCache {
         QueryGeneration(self.changes)
     }
 
-    /// Caches home's reply to an access check or extended attribute lookup, unless the result is transient or
-    /// the query raced with a guest's change.
+    /// Caches home's reply to an access check or extended attribute lookup. Only results that stay valid
+    /// until home invalidates them are cached.
+    ///
+    /// `asked` is the cache's generation when the request was sent. If a guest has changed file attributes
+    /// since then, the reply may be stale and is not cached.
     pub fn learn(&mut self, node: u64, question: InodeQuery, errno: i32, asked: QueryGeneration) {
         // The reply may predate a concurrent change by a guest, and home sends no invalidation for this
         // session's own changes.

@@ -405,7 +405,8 @@ impl Coherence {
     }
 }
 
-/// Returns the offset and data of a write, if the data is inline and home writes it unchanged at that offset.
+/// Returns the offset and data of an ordinary FUSE `WRITE`. Returns `None` for appends and page cache
+/// writeback, which home may not apply exactly as given. Also returns `None` if the data is in shared memory.
 fn plainly_written<'a>(request: &'a Request<'_>) -> Option<(u64, &'a [u8])> {
     let (write, data) = WriteRequest::ref_from_prefix(request.body()).ok()?;
     let other = write_flag::CACHE | write_flag::SHARED;

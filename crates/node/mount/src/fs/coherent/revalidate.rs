@@ -55,7 +55,8 @@ impl Coherence {
         lock(&self.state).kernel_cache.anchor(directory, name);
     }
 
-    /// Makes the kernel look up a file, and waits until it has received `attributes`.
+    /// Gives the node's kernel the current `attributes` of inode `node`. A helper process looks the file up,
+    /// and the FUSE reply carries the attributes. Blocks until the lookup has completed.
     pub(super) fn revalidate(&self, revalidator: &mut Revalidator, node: u64, attributes: Attributes) {
         if !lock(&self.state).kernel_cache.is_known(node) {
             return;
@@ -74,11 +75,14 @@ impl Coherence {
         *lock(&self.revalidation.current) = None;
     }
 
-    /// Answers the FUSE lookup that a helper process makes to give the kernel a file's current attributes.
-    /// The reply is marked uncacheable, so the kernel keeps the new file size but asks again for other
-    /// attributes.
+    /// Answers a FUSE lookup from the revalidation helper. That process looks a file up only to make the
+    /// kernel refresh the file's attributes.
+    ///
+    /// The reply is marked uncacheable. The kernel therefore keeps the new file size, but asks again for the
+    /// other attributes.
     ///
     /// # Errors
+    ///
     /// `ENOENT` if the kernel has forgotten the inode.
     pub fn answer_revalidation(&self, request: &Request<'_>) -> Result<Outcome, i32> {
         let node = std::str::from_utf8(request.name()?)

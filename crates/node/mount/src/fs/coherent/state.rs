@@ -1,5 +1,5 @@
-//! The state of the FUSE server's caches of home's files, with the counters that detect when a guest's change
-//! has made a reply from home stale.
+//! The combined state of the node's caches of home's files. It includes a logical clock, which detects
+//! replies from home that a guest's concurrent change has made stale.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -46,8 +46,8 @@ pub(super) struct InFlightRequest {
     pub(super) changes: u64,
 }
 
-/// The logical time ([`State::changes`]) of guests' last access to each inode, used to detect stale
-/// attributes in home's replies. One instance tracks modifications and another tracks reads.
+/// Records when guests last accessed each inode, in logical time ([`State::changes`]). Attributes requested
+/// from home before that time may be stale. One instance tracks modifications and another tracks reads.
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
@@ -102,8 +102,10 @@ pub(super) struct State {
 }
 
 impl State {
-    /// Invalidates what the node has cached about the names and inodes in `touched`, which a guest's FUSE
-    /// request modifies. Call both when the request is sent and when home replies.
+    /// Invalidates the cache entries for the names and inodes in `touched`. A guest's FUSE request is
+    /// modifying them. Call both when the request is sent and when home replies.
+    ///
+    /// Returns the inode references and file handles to release at home.
     pub(super) fn touch(&mut self, touched: &Modifications) -> Vec<HomeResource> {
         if !touched.modifies_anything() {
             return Vec::new();

@@ -99,10 +99,10 @@ impl Modifications {
     }
 
     /// Records that a FUSE request modifies the entry `name` in `directory`. The entry's inode is recorded
-    /// too, if it is cached.
+    /// too, if the node has the entry cached.
     ///
-    /// `changes` is true if the request also modifies that inode, as `unlink` does. If the inode is then
-    /// unknown, all inodes are treated as modified.
+    /// Set `changes` if the request modifies the inode itself, as `unlink` does. For an uncached entry, this
+    /// marks all inodes as modified, because the affected one is unknown.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {

@@ -11,7 +11,8 @@ use rustix::fs::{Mode, OFlags, ResolveFlags};
 use super::readahead::Readahead;
 use super::{QueuedRead, lock};
 
-/// The directory in which the node may have files identical to home's.
+/// The directory searched on the node for identical copies of home's files. Reading such a copy, for example
+/// of a library, saves fetching the data.
 const SYSTEM: &str = "/usr/";
 
 /// The node's own installed copy of a home file.

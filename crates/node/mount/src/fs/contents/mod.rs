@@ -55,16 +55,16 @@ const READERS: usize = 2;
 /// Maximum number of reads queued for the disk threads. Further reads go to home.
 const READS_MAX: usize = 256;
 
-/// Maximum number of received file bytes in each of the queues for hashing and for writing to the disk cache.
-/// Further data is not cached.
+/// Maximum number of bytes in each queue of file data received from home. One queue feeds hashing, and the
+/// other feeds the disk cache. Data that does not fit is not cached.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum number of read-ahead bytes in flight. Smaller than the in-memory cache of file chunks, which would
 /// otherwise evict that data before it is read.
 const READAHEAD_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum number of bytes in flight when prefetching files for program startup. Chunks evicted from the
-/// in-memory cache remain in the disk cache.
+/// Maximum number of bytes in flight when prefetching files for program startup. This may exceed the
+/// in-memory cache, because evicted chunks can still be read from the disk cache.
 const STARTING_BYTES_MAX: usize = 32 << 20;
 
 /// How long session shutdown waits for a hung disk. Pending writes are bounded by [`QUEUED_BYTES_MAX`], so a
@@ -115,8 +115,8 @@ pub struct Fetch {
     pieces: Range<u64>,
 }
 
-/// A read to be served from the disk cache or from chunks already requested from home. Includes the FUSE
-/// request to send to home on a miss.
+/// A FUSE read waiting for the disk cache, or for data already requested from home. The original request is
+/// kept so that it can be forwarded to home on a cache miss.
 #[derive(Debug)]
 pub struct QueuedRead {
     reading: CachedRead,
@@ -383,8 +383,8 @@ impl ContentCache {
         split_fetches(&known, ranges)
     }
 
-    /// Loads the file chunks selected for prefetching from disk, and returns those that must be fetched from
-    /// home. Must not be called on the thread that reads from home.
+    /// Loads the file chunks in `wanted` from the node's disk, where possible. Returns the missing chunks,
+    /// which must be fetched from home. Must not be called on the thread that receives home's messages.
     pub fn absent(&self, wanted: Vec<Fetch>) -> Vec<Fetch> {
         let mut absent = Vec::new();
         for Fetch { known, pieces } in wanted {
@@ -410,8 +410,8 @@ impl ContentCache {
         absent
     }
 
-    /// Adds one file chunk to the count of read-ahead bytes requested from home. Returns false, without
-    /// adding, if the count has already reached `most`.
+    /// Reserves one file chunk's worth of the read-ahead budget. Returns false if at least `most` bytes of
+    /// read-ahead are already in flight.
     fn try_reserve(&self, most: usize) -> bool {
         let add = |bytes: usize| (bytes < most).then_some(bytes + CHUNK_BYTES);
         let flying = &self.in_flight_bytes;

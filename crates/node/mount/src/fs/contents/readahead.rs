@@ -41,8 +41,10 @@ impl<W> Default for Readahead<W> {
 }
 
 impl<W> Readahead<W> {
-    /// Records a read of `size` bytes at `offset` in a file of length `bytes`. Returns the ranges of chunks
-    /// to read ahead, limited to those that `wanted` accepts, and marks them as in flight.
+    /// Records a read, and returns the ranges of file chunks to read ahead. The read covers `size` bytes at
+    /// `offset`, and `bytes` is the file's length.
+    ///
+    /// Chunks that `wanted` rejects are skipped. The returned chunks are marked as in flight.
     pub fn follow(
         &mut self,
         (offset, size): (u64, u64),

@@ -27,18 +27,18 @@ use crate::session::Shared;
 /// wrote, and home sends the file's data only if it differs.
 const PREDICTIONS_MAX: usize = 64;
 
-/// File size above which the node stops reusing cached handles for a freshly written file. The next open then
-/// goes to home, whose reply carries the new chunk hashes. For a smaller file, the hashes are not worth the
-/// round trip.
+/// File size above which a freshly written file must be reopened at home. Home's reply to the open carries
+/// the new chunk hashes, by which the node finds the data in its cache. A smaller file is not worth the round
+/// trip, so its cached handles stay in use.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// The content cache's copies of data that guests are writing.
 #[derive(Debug, Default)]
 pub(super) struct WrittenData {
     pub(super) assembler: Mutex<Assembler>,
-    /// The expected data of each pending conditional read, by FUSE request ID. The node predicts the data
-    /// from guests' earlier writes and sends home its hash. If the hash matches, the node answers the read
-    /// with this data.
+    /// The predicted data of pending FUSE reads, by request ID. The node predicts the data from guests'
+    /// earlier writes, and sends home a hash with the read. If the hash matches, home omits the data and the
+    /// node uses this copy.
     predictions: Mutex<HashMap<u64, Vec<u8>>>,
     /// True if the data that guests write may be cached on the node's disk. Home allows this if the session
     /// has no encrypted or private files. Otherwise the data is cached only in memory.
@@ -126,7 +126,8 @@ impl ContentCache {
         }
     }
 
-    /// Records home's reply to a request that created a file (`is_new`) or opened it for writing.
+    /// Tells the content cache that home has opened inode `node` for writing. If the file was just created
+    /// (`is_new`), the cache starts collecting the data that guests write.
     pub fn opened_for_writing(&self, node: u64, open: &OpenReply, is_new: bool) {
         if open.open_flags & open_reply_flag::STORE_WRITES != 0 {
             self.written.is_storable.store(true, Ordering::Relaxed);

@@ -21,8 +21,8 @@ pub(super) fn directory(node: u64) -> Attributes {
     }
 }
 
-/// Builds the lookup reply for the hidden directory in the FUSE root, in which sockets, pipes and files open
-/// at home appear.
+/// Builds the FUSE lookup reply for afield's hidden directory in the sandbox's root. That directory has an
+/// entry for each socket, pipe or file open at home.
 pub fn hidden_entry(unique: u64) -> Vec<u8> {
     directory_entry(unique, HIDDEN)
 }

@@ -22,15 +22,16 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a mapped file stays cached while home transfers pages of other files. The period starts at the
+/// How long a mapped file stays cached despite page transfers for other files. The period starts at the
 /// file's first read.
 ///
-/// A message from home normally invalidates the cached pages of every mapped file received from home. Without
-/// this grace period, a program using several such files would keep invalidating its own pages.
+/// Processes at home can modify a file that they passed to a guest, so each message from home normally
+/// invalidates the file's mapped pages. Without this grace period, a program that maps several such files
+/// would lose one file's pages whenever it read another's.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum time to wait for home to acknowledge other processes' writeback of mapped pages. Writeback
-/// normally completes as fast as any other request.
+/// Maximum time to wait for deputies to acknowledge the writeback of mapped pages. A guest waits only for
+/// other guests' deputies. Writeback normally completes as fast as any other request.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
@@ -39,8 +40,8 @@ const BEHIND_BYTES_MAX: usize = 16 << 20;
 /// A session's state for memory-mapped files that were received from processes at home.
 #[derive(Debug, Default)]
 pub struct MappedObjects {
-    /// The memory-mapped files that have pages in the node's page cache, by inode, with the time at which
-    /// each file was first read.
+    /// The memory-mapped files that have pages in the node's page cache. Maps each inode to the time of its
+    /// first page read since the last invalidation.
     filled: Mutex<HashMap<u64, Instant>>,
     /// Set if the kernel may cache pages of any file in `filled`. Can be checked without locking that table.
     any: AtomicBool,
@@ -67,9 +68,11 @@ impl MappedObjects {
         lock(&self.filled).remove(&node);
     }
 
-    /// Returns whether a deputy must keep a file open because its guest still maps it. Called when the guest
-    /// closes its last descriptor for the file. If true, the guest is recorded, and its deputy closes the
-    /// file on the final FUSE release.
+    /// Returns whether guest `pid` still has file `handle` mapped. Called when the guest closes its last
+    /// descriptor for the file.
+    ///
+    /// If so, the deputy must keep the file open. The pid is recorded so that the deputy can close the file
+    /// on the final FUSE release.
     pub(super) fn keeps(&self, handle: u64, (pid, tid): (u32, i32)) -> bool {
         let has = maps(tid, HANDLE | handle);
         if has {
@@ -78,8 +81,9 @@ impl MappedObjects {
         has
     }
 
-    /// Removes and returns the pids of the deputies keeping a mapped file open. A deputy does so when its
-    /// guest closes the file without unmapping it. Called on the file's final FUSE release.
+    /// Removes and returns the pids of the deputies that still hold file `handle` open. Their guests closed
+    /// the file while it was still mapped. Called on the final FUSE release, after which the deputies can
+    /// close it.
     pub(super) fn keepers(&self, handle: u64) -> Vec<u32> {
         lock(&self.kept).remove(&handle).unwrap_or_default()
     }
@@ -122,10 +126,11 @@ impl MappedObjects {
         self.arrived.notify_all();
     }
 
-    /// Waits for deputies to acknowledge the writeback of mapped pages, for at most `WRITEBACK_TIMEOUT`.
+    /// Waits until deputies have acknowledged the dirty mapped pages sent to them. Gives up after
+    /// `WRITEBACK_TIMEOUT`.
     ///
-    /// The deputy of guest `pid` is skipped. It executes requests in order, so that guest's next request
-    /// cannot overtake its own writeback.
+    /// Does not wait for the deputy of guest `pid`. A deputy executes requests in order, so that guest's next
+    /// request cannot overtake the pages.
     pub fn await_others(&self, pid: Option<u32>) {
         let mut behind = lock(&self.unacknowledged);
         let until = Instant::now() + WRITEBACK_TIMEOUT;
@@ -145,11 +150,12 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the mapped files whose cached pages must be dropped before delivering home's next message. The
-    /// files are identified by inode, and are recorded as no longer cached.
+    /// Returns the inodes whose mapped pages must be invalidated before delivering home's next message.
+    /// Processes at home can modify these files without notice. The returned files are recorded as no longer
+    /// cached.
     ///
-    /// If the message only completes a read or writeback of one file's pages, pass that file's inode as
-    /// `pages`. That file and recently read files then stay cached.
+    /// If the message only completes a page read or writeback, pass that file's inode as `pages`. That file
+    /// then stays cached, as do files first read within `PAGE_GRACE_PERIOD`.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();

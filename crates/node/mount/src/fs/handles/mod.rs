@@ -63,7 +63,7 @@ pub struct PendingOperation {
     interrupted: bool,
     /// The calling thread in the session's pid namespace.
     tid: i32,
-    /// The ID under which the deputy holds open the socket, pipe or file for this FUSE request.
+    /// The deputy's handle for the socket, pipe or file that this FUSE request uses.
     handle: u64,
     kind: OperationKind,
 }
@@ -79,8 +79,10 @@ impl PendingOperation {
     }
 
     /// Returns the ID of the FUSE request that is waiting for this deputy operation. Normally that is
-    /// `unique`, the operation's own ID. A writeback of mapped pages records the FUSE ID separately, and
-    /// returns `None` if the kernel is not waiting.
+    /// `unique`, the operation's own ID.
+    ///
+    /// A writeback of mapped pages is the exception, because it is sent under a new ID. If the kernel is not
+    /// waiting for the writeback, the result is `None`.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -170,7 +172,8 @@ impl OperationKind {
     }
 }
 
-/// The name of the subdirectory of afield's hidden directory on which the sandbox's own procfs is mounted.
+/// The name of the mount point for the sandbox's own procfs. It is inside afield's hidden directory in the
+/// sandbox's root.
 pub const HIDDEN_PROC: &str = "proc";
 
 /// The name of the directory that holds a mount of each additional FUSE connection. It is inside afield's
@@ -187,8 +190,8 @@ impl Driver for Handles {
     }
 }
 
-/// Allocates a buffer in memory shared with home for a read or write on a pipe, socket or other non-seekable
-/// file. Returns `None` for other files, or if no such memory is available.
+/// Allocates a read or write buffer in memory shared with home. Only pipes, sockets and other non-seekable
+/// files use such buffers. Returns `None` for other files, or if no shared memory is available.
 fn lend(shared: &Shared, known: table::ObjectState, length: usize) -> Option<SharedBuffer> {
     shared.leases.as_ref().filter(|_| known.stream)?.allocate(length)
 }

@@ -18,8 +18,8 @@ use crate::facts::{CacheEffect, FactQuery};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply};
 use crate::session::Shared;
 
-/// Serves a FUSE request on a file or socket open at home when the caller is not a guest. The request then
-/// comes from the kernel itself, or from a process that the sandbox's init is still setting up.
+/// Serves a non-guest's FUSE request on a file or socket open at home. Such requests come from the kernel
+/// itself, or from a process that the sandbox's init is still setting up.
 pub(super) fn without_caller(
     shared: &Arc<Shared>,
     opcode: Opcode,
@@ -45,7 +45,7 @@ pub(super) fn without_caller(
     }
 }
 
-/// Answers a FUSE open of a file or socket that is already open at home, without contacting home.
+/// Answers a FUSE `OPEN` without contacting home. The file or socket must already be open there.
 pub(super) fn open_known(shared: &Shared, header: &RequestHeader) -> Result<Outcome, i32> {
     let handle = header.node & !HANDLE;
     let opened = shared.files.handles.change(handle, |known| {

@@ -1,5 +1,5 @@
-//! Sends deputies the operations on sockets, pipes and files that are open at home, for both FUSE requests
-//! and intercepted system calls.
+//! Asks deputies to operate on their open sockets, pipes and files. The node uses these operations to serve
+//! both FUSE requests and intercepted system calls.
 
 use afield_guests::descriptors::current_call;
 use afield_link::frame::Kind;
@@ -165,8 +165,8 @@ pub fn send_operation_shared(
     .send(shared, pid, id)
 }
 
-/// Asks the deputy to seek its open file to `offset`, if a guest's `lseek` has changed the offset only in the
-/// node's kernel. Call before an operation that uses the offset.
+/// Asks the deputy to seek file `handle` to `offset`, if necessary. A guest's `lseek` may have moved the
+/// offset only in the node's kernel. Call before any operation that uses the offset.
 pub(super) fn follow_seek(
     shared: &Shared,
     pid: u32,

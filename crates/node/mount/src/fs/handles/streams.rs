@@ -60,8 +60,7 @@ pub struct Streams {
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// The result of trying to read from a socket or pipe at home using only data that is already available on
-/// the node.
+/// The result of trying to serve a socket or pipe read without asking home.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Read {
     /// This many bytes were read.
@@ -145,8 +144,8 @@ impl Streams {
         lock(&self.flows).remove(&handle);
     }
 
-    /// Suspends a read of a socket or pipe for which the node has fewer than `size` bytes. Runs `again` to
-    /// retry it once enough data has arrived from home or no more is expected.
+    /// Postpones a socket or pipe read until `size` bytes have arrived from home. The task `again` then
+    /// retries the read. It also runs if no more data is expected.
     pub fn park(&self, shared: &Shared, handle: u64, size: usize, again: MemoryTask) {
         let Some(flow) = self.flow(handle) else {
             return shared.with_memory(again);
@@ -334,9 +333,11 @@ impl Streams {
         }
     }
 
-    /// Closes the descriptor through which the node reads and writes a guest's socket directly. Called when
-    /// the guest closes the socket, which this descriptor would otherwise keep open. Other guests that share
-    /// the socket then get its data in messages from home.
+    /// Closes the node's duplicate of a guest's socket. A node on home's machine uses such a duplicate to
+    /// read and write the socket directly.
+    ///
+    /// Called when the guest closes the socket, because the duplicate would keep the socket open. Any other
+    /// guests using the socket then get their data through home.
     pub(super) fn drop_socket(&self, shared: &Shared, (handle, pid): (u64, u32)) {
         let Some(flow) = self.flow(handle) else {
             return;
@@ -421,8 +422,10 @@ impl Streams {
         Ok(true)
     }
 
-    /// Saves `errno` for the next call on a socket, because the call that hit it had already transferred data
-    /// and returns a short count. Does nothing unless home's kernel reports this error only once.
+    /// Saves `errno` for the next call on socket `handle`. The current call has already transferred data, so
+    /// it returns a short count instead of the error.
+    ///
+    /// Only errors that home's kernel reports just once are saved.
     pub fn keep_failure(&self, handle: u64, errno: i32) {
         if !is_reported_once(errno) {
             return;

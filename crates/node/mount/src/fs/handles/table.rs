@@ -33,9 +33,9 @@ pub(super) struct ObjectState {
     /// The file position in the node's kernel after the last operation that moved it. A read or write that
     /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
-    /// True if guests share this open file at home through separate FUSE files. This happens when they arrive
-    /// on the node already sharing it. Each FUSE file has its own offset, which does not follow the other
-    /// guests' reads and writes.
+    /// True if several FUSE files on the node represent this open file at home. This happens when guests
+    /// already share the file as they arrive on the node. The node's kernel then keeps a separate offset for
+    /// each FUSE file, so those offsets may differ from home's.
     pub(super) several: bool,
     /// The file's size in bytes as last reported by home; unused for sockets and pipes. The node's kernel
     /// denies access to mapped pages beyond it.
@@ -59,8 +59,8 @@ pub(super) struct ObjectState {
     /// Sequence number of the latest poll result from the deputy that watches this file or socket. Older
     /// results are ignored.
     pub(super) sample_number: u32,
-    /// The pid and sequence number of each deputy's last readiness notification. Used to recognise older poll
-    /// results, which may still arrive in replies.
+    /// The latest unsolicited poll report from each deputy, as pid and sequence number. A reply that arrives
+    /// later may carry an older poll result, which these numbers expose as stale.
     last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
@@ -99,8 +99,8 @@ impl ObjectState {
         self.last_notifications[0] = (pid, sample.number);
     }
 
-    /// Returns whether a readiness notification has superseded the poll result `sample`. The notification
-    /// must be from the deputy of `pid`, and be at least as recent as `sample`.
+    /// Returns whether the poll result `sample` has been superseded. It has if the deputy of `pid` has sent
+    /// an unsolicited report with the same or a later sequence number.
     fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
@@ -145,13 +145,12 @@ pub struct Handles {
     /// The pids of the guests that have polled each file or socket, by handle. When the file or socket
     /// becomes ready, the node sends one wake-up per guest.
     pollers: Mutex<HashMap<u64, Vec<u32>>>,
-    /// For each socket or pipe at home, the data that home has sent ahead and the amount that the node may
-    /// write without waiting.
+    /// The read-ahead buffers and write flow-control state of the sockets and pipes at home.
     pub streams: Streams,
     /// The state of memory-mapped files that guests have received from processes at home.
     pub mapped: MappedObjects,
-    /// The thread that checks, on `close`, whether the guest has another descriptor for the same open file at
-    /// home.
+    /// The thread that scans a guest's descriptor table on `close`. The deputy may close a file only if the
+    /// guest has no other descriptor for it.
     pub(super) closings: DescriptorScanner,
 }
 
@@ -273,7 +272,9 @@ impl Handles {
     }
 
     /// Returns whether a socket at home is one end of a guest's socket pair. Such a pair moves to home when
-    /// the guest passes one end to a process there. `SO_PEERCRED` still names a guest, whichever process
+    /// the guest passes one end to a process there.
+    ///
+    /// `SO_PEERCRED` cannot identify the peer of such a socket: it always names a guest, even if a non-guest
     /// holds the other end.
     pub fn is_pair(&self, handle: u64) -> bool {
         self.get(handle).is_some_and(|known| known.pair)
@@ -337,8 +338,10 @@ impl Handles {
     }
 
     /// Records which files and sockets at home a new guest inherits. The node keeps their state even though
-    /// the guest has no descriptors for them yet. `handles` replaces the previous guest's set, whose state is
-    /// dropped if unused.
+    /// the guest has no descriptors for them yet.
+    ///
+    /// Only the newest guest's handles are protected in this way. Handles from the previous call are
+    /// forgotten if no guest has them open.
     pub fn set_inherited(&self, handles: Vec<u64>) {
         let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
         previous
@@ -346,8 +349,8 @@ impl Handles {
             .for_each(|handle| self.forget_if_unused(handle));
     }
 
-    /// Drops the node's state for the socket, pipe or file `handle` at home, unless a guest has that handle
-    /// open or is about to inherit it.
+    /// Drops the node's state for an unused socket, pipe or file at home. Does nothing if a guest has
+    /// `handle` open or is about to inherit it.
     pub(super) fn forget_if_unused(&self, handle: u64) {
         let inherited = lock(&self.inherited);
         if !inherited.contains(&handle) && self.get(handle).is_some_and(|known| known.opens == 0) {
@@ -420,8 +423,11 @@ impl Handles {
         });
     }
 
-    /// Records whether the node (`lent` is true) or home serves a guest's mailbox socket. The cached poll
-    /// events are discarded. When home takes over, processes waiting on the socket must therefore poll again.
+    /// Records which side answers calls on a guest's mailbox socket. `lent` is true for the node and false
+    /// for home.
+    ///
+    /// Also discards the socket's cached poll events. When home takes over, waiting processes must therefore
+    /// poll again.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }

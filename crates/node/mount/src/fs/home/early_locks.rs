@@ -29,15 +29,17 @@ use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};
 use crate::session::{self, Shared};
 
-/// How long home holds a speculative `flock` on a new file, if the creating program is not known to lock such
-/// files. Leaves time for the program to be delayed by scheduling or a page fault.
+/// The timeout of a speculative `flock` when the program's locking behaviour is unknown. Home locks a new
+/// file in advance if the creating program is likely to lock it. The timeout allows for scheduling delays and
+/// page faults before the program's own `flock`.
 const WAIT_GUESSED: Duration = Duration::from_millis(50);
 
 /// How long home holds a speculative `flock` on a new file, if the creating program has locked such a file
 /// before.
 const WAIT_KNOWN: Duration = Duration::from_secs(1);
 
-/// Interval between checks for expiry of the `flock` locks that home takes speculatively on new files.
+/// Interval between checks for expired speculative locks. Home takes such an `flock` on a new file, expecting
+/// the creating guest to request it soon.
 const PERIOD: Duration = Duration::from_millis(10);
 
 /// Maximum number of remembered predictions of whether a program will `flock` a file that it creates. The
@@ -93,15 +95,16 @@ struct Unused {
     locked: Option<Instant>,
 }
 
-/// An `flock` that home took speculatively on a new file, and that must be released because the program did
-/// not request it.
+/// A speculative `flock` that must be released. Home locked a new file in advance, but the creating program
+/// did not request the lock.
 #[derive(Debug, PartialEq, Eq)]
 struct UnclaimedLock {
     handle: u64,
     node: u64,
 }
 
-/// The effect of a request on the `flock` that home took speculatively when it created the file.
+/// What to do about a speculative `flock` when a guest first uses a new file. Home takes such a lock when it
+/// creates the file, if the guest is expected to request one.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
     /// The request needs no special handling: home took no `flock` in advance on the file, or the request
@@ -169,8 +172,8 @@ impl Table {
         }
     }
 
-    /// Removes and returns the speculative `flock` locks on new files that the creating programs have not
-    /// requested in time.
+    /// Removes and returns the expired speculative `flock` locks. Home took them on new files, but the
+    /// creating programs did not request them in time.
     fn overdue(&mut self, now: Instant) -> Vec<(PendingCreate, UnclaimedLock)> {
         let overdue = self
             .unused
@@ -203,8 +206,8 @@ impl EarlyLocks {
         result
     }
 
-    /// Flags a create request so that home takes an `flock` on the new file right away, if the calling
-    /// program is predicted to request one next.
+    /// Predicts whether a guest will `flock` the file that it is creating. If so, flags the FUSE `CREATE`
+    /// request, so that home locks the new file right away.
     pub fn ask(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingCreate> {
         let (_, pid) = shared.guests.find_inner(request.header.pid)?;
         let program = shared.guests.lock().process(pid)?.program;
@@ -288,8 +291,8 @@ impl EarlyLocks {
     }
 }
 
-/// Periodically releases the speculative `flock` locks on new files that guests have not requested in time.
-/// Returns once no speculative lock remains.
+/// Periodically releases expired speculative locks, until no speculative lock remains. Home takes such an
+/// `flock` on a new file, expecting the creating guest to request it soon.
 fn watch(shared: &Shared) {
     loop {
         std::thread::sleep(PERIOD);
@@ -299,8 +302,8 @@ fn watch(shared: &Shared) {
     }
 }
 
-/// Releases the speculative `flock` locks on new files that guests have not requested in time. Returns true
-/// if no speculative lock remains.
+/// Releases the expired speculative `flock` locks. Home took them on new files, but the creating guests did
+/// not request them in time. Returns true if no speculative lock remains.
 fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     // Block request processing so that no lock request races with the release.
     let _reading = lock(&shared.files.reading);
@@ -315,8 +318,8 @@ fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     is_over
 }
 
-/// Asks home to release the `flock` that it took speculatively on a new file, without waiting. Home does so
-/// before any later request.
+/// Asks home to release a speculative `flock` on a new file. Does not wait, because home releases the lock
+/// before executing any later request.
 fn unlock(shared: &Shared, of: &RequestHeader, unasked: &UnclaimedLock) {
     let unique = shared.files.coherent.new_request_id();
     let header = RequestHeader {

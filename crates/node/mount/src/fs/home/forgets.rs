@@ -19,8 +19,8 @@ fn counted(shared: &Shared, node: u64) -> Option<u64> {
     }
 }
 
-/// Handles FUSE `FORGET` and `BATCH_FORGET`: drops the node's state for the inodes, and asks home to decrease
-/// the lookup counts of those in its tree.
+/// Handles FUSE `FORGET` and `BATCH_FORGET`. Drops the node's state for the inodes. For inodes in home's file
+/// tree, also asks home to decrease the lookup counts.
 pub fn forget(shared: &Shared, request: &Request<'_>) {
     let mut forgets = Vec::new();
     if request.opcode == Opcode::Forget {

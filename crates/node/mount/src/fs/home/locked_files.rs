@@ -14,9 +14,8 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// The base file offset that marks a FUSE `GETLK` request as a probe. The sandbox's init tests for a lock on
-/// a descriptor just to show the FUSE server that descriptor's file handle. Each probe adds its own ID to
-/// this offset.
+/// The lock offset that marks a FUSE `GETLK` request as a dummy. The sandbox's init tests for a lock at this
+/// offset just to show the FUSE server a descriptor's file handle. Each test adds its own ID to the offset.
 pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.

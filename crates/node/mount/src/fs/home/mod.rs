@@ -175,9 +175,11 @@ impl Home {
         }
     }
 
-    /// Records the file handle in home's reply to a FUSE open or create, and sets the reply's flags that
-    /// control the kernel's caching. If home will not report changes to the file, selects direct I/O, because
-    /// revalidating cached pages would cost as much as reading them.
+    /// Processes home's reply to a FUSE open or create. Records the file handle, and sets the flags that tell
+    /// the kernel what to cache.
+    ///
+    /// If home will not report changes to the file, direct I/O is selected. Revalidating cached pages would
+    /// cost as much as reading them again.
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
@@ -234,7 +236,8 @@ impl Home {
         !lock(&self.locked).is_empty()
     }
 
-    /// Returns whether the home user is root, and may thus do what the node's kernel denies inside a sandbox.
+    /// Returns whether the user at home is root. Root may perform operations at home that the node's kernel
+    /// denies inside a sandbox.
     pub fn is_privileged(&self) -> bool {
         self.privileged
     }
@@ -244,8 +247,8 @@ impl Home {
         self.owners.as_ref()
     }
 
-    /// Returns what the node must remember about a FUSE request in order to process home's reply, or `None`
-    /// if the reply needs no special handling.
+    /// Returns the context needed to process home's reply to a FUSE request. Returns `None` if the reply
+    /// needs no special handling.
     fn reply_context(&self, shared: &Shared, request: &mut Request<'_>) -> Option<PendingRequest> {
         let inner = request.header.pid;
         match request.opcode {
@@ -617,9 +620,11 @@ impl Home {
         )))
     }
 
-    /// Handles a FUSE `WRITE` to a file that guests may have memory-mapped. If the kernel is writing back
-    /// partly modified pages, sends home only the modified bytes, without waiting, and returns the reply for
-    /// the kernel. Otherwise returns `None`, and the caller must forward the write.
+    /// Handles a FUSE `WRITE` to a file that guests may have memory-mapped.
+    ///
+    /// When the kernel writes back partly modified pages, only the modified bytes are sent home. The function
+    /// then returns the reply for the kernel without waiting. For any other write it returns `None`, and the
+    /// caller must forward the request.
     fn write_stored(&self, shared: &Arc<Shared>, request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
         let record: WriteRequest = request.record()?;
         let bytes = request.to_vec();

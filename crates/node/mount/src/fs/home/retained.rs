@@ -36,12 +36,12 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::Shared;
 
-/// The share of the node's temporary file system to keep free, as a divisor. With less than
-/// 1/`RESERVED_SHARE` free, guests' temporary files are stored at home instead.
+/// The divisor for the free space to reserve in the node's temporary file system. If less than
+/// 1/`RESERVED_SHARE` of that file system is free, guests' temporary files are stored at home instead.
 const RESERVED_SHARE: u64 = 20;
 
-/// Maximum time to wait for home to confirm that it has stored a temporary file copied from the node, once
-/// all the data is queued for sending.
+/// Maximum time to wait for home to confirm storing a temporary file from the node. The wait starts once all
+/// of the file's data is queued for sending.
 const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Debug)]
@@ -55,8 +55,8 @@ struct Retained {
     /// The mutex is held while the file's data is sent, so that older data never follows newer. The thread
     /// that delivers home's replies does not take this mutex.
     is_mirrored: Mutex<bool>,
-    /// The number of lookups of this temporary file that the kernel has dropped with `FUSE_FORGET`. Home is
-    /// not told while the node stores the file's data, so that the inode ID stays valid.
+    /// The `FUSE_FORGET` count withheld from home for this temporary file. The inode ID must stay valid at
+    /// home for as long as the node stores the file's data.
     lookups: AtomicU64,
 }
 
@@ -151,8 +151,9 @@ impl RetainedFiles {
         })
     }
 
-    /// Sends a FUSE request to home. If the request writes to a temporary file whose data is kept on the
-    /// node, stores the data there and normally sends the request without it.
+    /// Sends a FUSE request to home, keeping temporary file data on the node. Some temporary files are stored
+    /// on the node. A write to one goes into the node's copy, and home normally gets the request without the
+    /// data.
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
@@ -284,8 +285,10 @@ impl RetainedFiles {
         false
     }
 
-    /// Delays the `FUSE_FORGET` of a file whose data is stored on the node, and asks home whether the file
-    /// still exists. Returns false for other files.
+    /// Withholds a `FUSE_FORGET` from home if the file's data is stored on the node. Returns false for other
+    /// files.
+    ///
+    /// Also asks home for the file's link count, so that the node can free the data of a deleted file.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
         let mut state = lock(&self.state);
         let Some(file) = state.files.get(&forget.node) else {
@@ -302,8 +305,8 @@ impl RetainedFiles {
         true
     }
 
-    /// Frees the node's copy of a private temporary file's data, and sends home the `FUSE_FORGET` that was
-    /// delayed while the copy existed.
+    /// Frees the node's copy of a temporary file's data. Also sends home the file's `FUSE_FORGET`, which was
+    /// withheld to keep the inode ID valid while the copy existed.
     fn release(&self, shared: &Shared, node: u64) {
         let Some(file) = lock(&self.state).files.remove(&node) else {
             return;
@@ -314,8 +317,11 @@ impl RetainedFiles {
         }));
     }
 
-    /// Copies the data of a temporary file stored on the node to home, which writes it before handling any
-    /// later message. Returns a channel for the resulting errno or 0, or `None` if home already has the data.
+    /// Copies a temporary file's data from the node to home. Home writes the data before handling any later
+    /// message.
+    ///
+    /// Returns a channel that receives 0 on success, or an errno. Returns `None` if the file is not stored on
+    /// the node.
     pub fn spill(&self, shared: &Shared, node: u64) -> Option<Receiver<i32>> {
         let (file, (done, result)) = (self.get(node)?, channel());
         let header = own_header(shared, Opcode::Write, node);
@@ -356,8 +362,8 @@ impl RetainedFiles {
         Some(result)
     }
 
-    /// Sends home the data of all private temporary files stored on this node, so that a migrating guest can
-    /// still read them.
+    /// Copies all temporary files stored on this node to home. Called before a guest migrates away, so that
+    /// it can still read them. Until the returned guard is dropped, new temporary files are stored at home.
     pub fn begin_departure(&self, shared: &Shared) -> io::Result<Departure<'_>> {
         let mut state = lock(&self.state);
         state.departures += 1;

@@ -29,8 +29,8 @@ pub fn is_compiler(name: &[u8]) -> bool {
     ) && parts.all(|version| version.iter().all(u8::is_ascii_digit))
 }
 
-/// The guests that opened files with `NO_FLUSH`, by FUSE file handle. Each guest is identified by the header
-/// of its `OPEN` request. Its record locks must be released on the file's last close.
+/// The `OPEN` request header of each file opened with `NO_FLUSH`, by FUSE file handle. The header identifies
+/// the guest whose record locks must be released on the file's last close.
 pub(super) type UnflushedFiles = Mutex<HashMap<u64, RequestHeader>>;
 
 impl Home {

@@ -1,11 +1,13 @@
-//! The FUSE driver for `/proc` entries that depend on the caller or on where a process runs.
+//! Serves the `/proc` entries that depend on the reader or on a process's location.
 //!
-//! `/proc` comes from home, including other processes' entries and the machine's identity. A guest's
-//! directory is its deputy's, which has the right parent, file names and mounts. Entries about memory,
-//! threads and descriptors come from the node's kernel: they are symbolic links into the sandbox's own
-//! procfs, mounted in the hidden directory, so that `fd/3` and `exe` are real magic links. `stat` and
-//! `status` combine both sources (`merge`). Init mounts the node's CPU and memory files over home's
-//! ([`NODE_FACTS`]).
+//! Guests see home's `/proc`, including other processes and the machine's identity. A guest's `/proc/PID` is
+//! therefore the deputy's directory, which shows the right parent, file names and mounts.
+//!
+//! Only the node's kernel knows the guest's memory, threads and descriptors. The FUSE server presents those
+//! entries as symlinks into the sandbox's own procfs, which is mounted under `/.afield`. As a result, `fd/3`
+//! and `exe` are real magic links. `stat` and `status` combine fields from both machines (see `merge`).
+//!
+//! The sandbox's init mounts the node's CPU and memory files ([`NODE_FACTS`]) over home's.
 
 mod links;
 mod merge;
@@ -67,20 +69,23 @@ const NODE_ENTRIES: [&str; 32] = [
     "wchan",
 ];
 
-/// Number of `/proc/PID` symlinks for which the node's procfs supplies the `readlink` result. They are `exe`
-/// and `root`, the first entries of `NODE_ENTRIES`.
+/// Number of leading `NODE_ENTRIES` for which the node, not home, answers `readlink`. These entries are
+/// `/proc/PID/exe` and `/proc/PID/root`.
 const LINKS: usize = 2;
 
-/// Number of entries at the start of `NODE_ENTRIES` that are symlinks in a real procfs. The others are
-/// symlinks only in afield's implementation of `/proc/PID`.
+/// Number of leading `NODE_ENTRIES` that are symlinks in Linux's own procfs: `exe`, `root` and `cwd`. The
+/// remaining entries are normally files or directories, although afield serves them as symlinks.
 const NATIVE_LINKS: usize = 3;
 
 /// Inode ID of `/proc/self`.
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The offset added to an index into [`NODE_ENTRIES`] when building a `/proc` symlink's inode ID. The sum
-/// goes in the upper half of the ID, where 1 and 2 already denote `/proc/self` and `/proc/thread-self`.
+/// The code that identifies the first of the [`NODE_ENTRIES`] in an inode ID. Later entries get consecutive
+/// codes.
+///
+/// The upper half of a `/proc` symlink's inode ID holds a code for the symlink's name. Codes 1 and 2 denote
+/// `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
 /// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status` or `limits`. The node fetches the
@@ -91,8 +96,8 @@ const MERGED_BYTES_MAX: u32 = 16 << 10;
 /// affected entries show the deputy's data instead of the guest's.
 const KNOWN_MAX: usize = 1 << 16;
 
-/// Maximum number of open `stat`, `status` and `limits` files whose text is cached. On overflow, later reads
-/// regenerate the text.
+/// Maximum number of open `/proc/PID` files with cached text. Only `stat`, `status` and `limits` are cached.
+/// If the cache overflows, later reads regenerate the text.
 const TEXTS_MAX: usize = 4096;
 
 /// The part of the FUSE server that serves `/proc/self` and guests' `/proc/PID` entries.
@@ -102,8 +107,8 @@ pub struct Proc {
     root: AtomicU64,
     /// Guests' `/proc/PID` directories and their `stat`, `status` and `limits` files, by home's inode ID.
     known: Mutex<HashMap<u64, ProcInode>>,
-    /// The text of each open `stat`, `status` or `limits` file, by home's file handle, so that later reads
-    /// are consistent with the first.
+    /// The cached text of open `/proc/PID/stat`, `status` and `limits` files, by home's file handle. The
+    /// cache keeps the text consistent when a guest reads a file in several parts.
     texts: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
@@ -116,7 +121,8 @@ enum ProcInode {
     File(u32, Merged),
 }
 
-/// The `/proc` file or directory named by a FUSE lookup, remembered until home replies with its inode ID.
+/// The target of a pending FUSE lookup in `/proc`. When home replies with an inode ID, this value tells the
+/// node which file or directory the ID denotes.
 #[derive(Debug, Clone, Copy)]
 pub struct ProcLookup(Target);
 
@@ -134,7 +140,7 @@ pub struct MergedRead {
     /// The text of the guest's `/proc/PID` file as read from the node's kernel, or `None` if the guest has
     /// exited.
     node_text: Option<String>,
-    /// The `/proc/PID` file being read describes the reading process itself.
+    /// Whether the guest is reading a file in its own `/proc/PID` directory.
     own: bool,
     offset: u64,
     size: u32,
@@ -151,8 +157,8 @@ impl MergedRead {
     }
 }
 
-/// How to serve a read of a guest's `/proc/PID/stat`, `status` or `limits`: by asking home, or from cached
-/// text.
+/// The source of the data for a read of `/proc/PID/stat`, `status` or `limits`. The node either asks home or
+/// uses text cached by an earlier read.
 #[derive(Debug)]
 pub enum Read {
     /// The deputy's `/proc/PID` file must be fetched from home and merged with the guest's.
@@ -244,7 +250,7 @@ impl Proc {
         }
     }
 
-    /// Returns the guest's pid if an inode is its `/proc/PID` directory.
+    /// If inode `node` is a guest's `/proc/PID` directory, returns that guest's pid.
     fn process_of(&self, shared: &Shared, node: u64) -> Option<u32> {
         match lock(&self.known).get(&node) {
             Some(&ProcInode::Directory(pid)) => (shared.guests.process(pid) == Some(true)).then_some(pid),
@@ -426,11 +432,11 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Returns the path pointer that thread `tid` passed to `lstat` or a similar call. Only calls that do not
-/// follow a final symlink qualify; others yield `None`.
+/// If thread `tid` is in an `lstat`-like call, returns the path argument's address. Such calls do not follow
+/// a symlink in the last path component.
 ///
-/// `readlink` qualifies unless `is_link` is set. Set it for `/proc/PID/exe` and `root`, whose `readlink` the
-/// node's FUSE server answers itself.
+/// If `is_link` is true, returns `None` for `readlink`. Pass true for `/proc/PID/exe` and `/proc/PID/root`,
+/// because the node answers `readlink` on them without asking home.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;
@@ -512,9 +518,11 @@ fn look_up_unfollowed(
     }));
 }
 
-/// Serves a FUSE `READLINK` of one of afield's `/proc` symlinks. If the kernel is resolving a path, the
-/// target leads into the node's procfs. If the guest called `readlink`, it gets the same result as without
-/// afield.
+/// Serves a FUSE `READLINK` on a `/proc` symlink that afield provides, such as `/proc/PID/exe`.
+///
+/// The kernel sends this request both to follow a link and for `readlink`. In the first case, a link under
+/// `/proc/PID` points into the node's procfs. In the second, the guest gets the target that it would see
+/// without afield.
 fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result<Outcome, i32> {
     let (tid, own) = shared.guests.find_inner(inner).ok_or(libc::ENOENT)?;
     let hidden = format!("/{HIDDEN_DIRECTORY}/{}", super::handles::HIDDEN_PROC);

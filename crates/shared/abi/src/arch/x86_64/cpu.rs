@@ -95,8 +95,8 @@ const FEATURES: &[(&str, CpuidWord, u32)] = &[
 /// and `lzcnt` execute as `bsf` and `bsr`.
 const SILENT: &[&str] = &["bmi1", "abm"];
 
-/// Features that glibc's string functions and dynamic linker use, so that a process moved to a CPU without
-/// them would get `SIGILL` at once.
+/// The CPU features that glibc's string functions and dynamic linker use. A process would get `SIGILL`
+/// immediately after migrating to a CPU without them.
 const PERVASIVE: &[&str] = &[
     "ssse3", "sse4_1", "sse4_2", "xsave", "avx", "avx2", "bmi2", "avx512f", "avx512bw", "avx512vl",
 ];
@@ -208,8 +208,8 @@ pub struct Cpu {
     pub signature: u32,
 }
 
-/// A CPU difference that makes migration unsafe, because afield cannot recover from it by catching `SIGILL`
-/// and migrating again.
+/// A difference between two CPUs that makes migration unsafe. afield recovers from most CPU differences by
+/// catching `SIGILL` and migrating the process again, but not from these.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Hazard {
     /// The target CPU lacks these essential features. Either nearly every program uses them, or their absence
@@ -249,8 +249,9 @@ impl Cpu {
         }
     }
 
-    /// Returns the reason, if any, why a program that started on this CPU is unsafe to move to `target`.
-    /// `hidden` holds the CPU features that its libraries were configured not to use.
+    /// Returns why migrating a program from this CPU to `target` is unsafe, or `None`. `self` must be the CPU
+    /// on which the program started. `hidden` holds the CPU features that the program's libraries were
+    /// configured not to use.
     pub fn hazard(&self, hidden: Features, target: &Self) -> Option<Hazard> {
         let visible = self.features - hidden;
         let missing = (visible - target.features) & (Features::named(SILENT) | Features::named(PERVASIVE));

@@ -1,11 +1,13 @@
 //! Machine code that adds an offset to the CPU-time clocks of a moved process.
 
-/// Number of bytes from the start of the table of clock offsets to [`CPU_CLOCK_CODE`], which reads it.
+/// How many bytes before [`CPU_CLOCK_CODE`] its table of clock offsets must start. The code finds the table
+/// by `rip`-relative addressing.
 pub const CPU_CLOCK_TABLE_DISTANCE: u64 = 0x97a;
 
-/// A `clock_gettime` for CPU-time clocks. For other clocks, execution continues after its last byte.
+/// Machine code that implements `clock_gettime` for a migrated process's CPU-time clocks. It adds the time
+/// used on earlier machines. For other clocks, it falls through to the code that follows it in memory.
 ///
-/// A checkpoint may contain a thread that is stopped in this code, so the instructions must never change.
+/// The instructions must never change, because a checkpoint may contain a thread that is stopped in them.
 #[rustfmt::skip]
 pub const CPU_CLOCK_CODE: [u8; 134] = [
     // Is it a CPU-time clock?

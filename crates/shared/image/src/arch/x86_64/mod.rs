@@ -189,8 +189,10 @@ pub fn find_call_instruction(code: &[u8]) -> Option<usize> {
     code.windows(2).position(|bytes| bytes == [0x0f, 0x05])
 }
 
-/// The vDSO functions that read kernel data, each with its equivalent system call. `clock_gettime` must be
-/// first, because [`CPU_CLOCK_CODE`] falls through into the first trampoline.
+/// The vDSO functions that read kernel data, each with its equivalent system call.
+///
+/// Migration redirects each function through a trampoline, and lays out the trampolines in this order.
+/// `clock_gettime` must be first, because [`CPU_CLOCK_CODE`] falls through into the first trampoline.
 pub const VDSO_CALLS: [(&str, i64); 6] = [
     ("clock_gettime", libc::SYS_clock_gettime),
     ("clock_getres", libc::SYS_clock_getres),
@@ -228,7 +230,8 @@ pub fn trampoline(address: u64, target: Option<u64>, number: i64) -> Vec<u8> {
     .concat()
 }
 
-/// Guesses the number of the system call at the end of `code` from the last constant loaded into `eax`.
+/// Guesses a system call's number from `code`, the machine code leading up to the call. The guess is the last
+/// plausible constant loaded into `eax`.
 pub fn number_of_call(code: &[u8]) -> Option<i64> {
     /// Opcode of `mov $number, %eax`.
     const LOAD: u8 = 0xb8;

@@ -4,12 +4,12 @@
 
 use super::{RESTART, Registers};
 
-/// Size in bytes of the machine code built by [`rescue_code`], which returns a thread to its program after an
-/// injected system call.
+/// Size in bytes of the machine code that [`rescue_code`] builds. That code resumes a thread's program if the
+/// tracer dies during an injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Offset of the injected code's entry point for temporary threads that the tracer creates. Such a thread has
-/// no program to return to, so the code makes one system call and then exits the thread.
+/// Offset at which a temporary thread enters the code for injected system calls. The tracer creates such
+/// threads, so they have no program to resume. If the tracer dies, the thread exits after its system call.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [
@@ -32,9 +32,10 @@ const ENTRIES: [u8; 59] = [
     0x0f, 0x05, // syscall
 ];
 
-/// Returns the offset of the entry point in [`rescue_code`] for injecting system call `number`. `clone` and
-/// `userfaultfd` have their own entry points. If the tracer dies, these make the new thread exit or close the
-/// new descriptor.
+/// Returns the offset at which to enter [`rescue_code`] to inject system call `number`.
+///
+/// Two calls have their own entry points, which clean up if the tracer dies. After `clone`, the new thread
+/// exits. After `userfaultfd`, the new descriptor is closed.
 pub fn rescue_entry(number: i64) -> u64 {
     match number {
         libc::SYS_clone => 9,

@@ -2,8 +2,8 @@
 
 use zerocopy::IntoBytes;
 
-/// Machine code that makes one system call per record in a list, then hits a breakpoint. `rbx` points to the
-/// first record and `r12` past the last.
+/// Machine code that runs a batch of system calls, then hits a breakpoint. It reads the calls from an array
+/// that starts at `rbx` and ends at `r12`.
 pub const STUB: [u8; 45] = [
     0x4c, 0x39, 0xe3, // 0: cmp %r12, %rbx
     0x74, 0x27, // je 44

@@ -62,7 +62,7 @@ struct Connection {
     closed: [bool; 2],
     delay_us: u64,
     capacity: usize,
-    /// Each end's unfinished handshake, and the bytes received of its next message.
+    /// The state of each end's session handshake, or `None` once that handshake is over.
     handshakes: [Option<Handshake>; 2],
     partial_messages: [Vec<u8>; 2],
     /// The handshake deadline.

@@ -15,8 +15,8 @@ use super::EPOLL;
 /// is needed because the process tree can change during the walk.
 const DEPTH_MAX: usize = 256;
 
-/// The pipes and epoll instances held by processes other than the migrating one. Scanning for them prolongs
-/// the migration's downtime, so it is done on first use.
+/// The pipes and epoll instances held by processes other than the migrating one. They are found by scanning
+/// `/proc`. The scan prolongs the migration's downtime, so it runs only when first needed.
 pub(super) struct Holders {
     pid: u32,
     /// Numbers of the agent's own duplicates of the migrating process's descriptors. They are ignored when
@@ -29,9 +29,9 @@ pub(super) struct Holders {
 struct Scan {
     pipes: HashSet<Vec<u8>>,
     epolls: Vec<(Other, u32)>,
-    /// Whether the scan of `/proc` may have missed a user of the process's pipes. This happens if the
-    /// descriptors of the migrating process's parent or of a descendant are unreadable. Every pipe then
-    /// counts as shared.
+    /// Whether the scan of `/proc` may have missed other users of the migrating process's pipes. Set if the
+    /// scan cannot read the descriptors of that process's parent or descendants. Every pipe then counts as
+    /// shared.
     is_incomplete: bool,
 }
 

@@ -10,9 +10,9 @@ use std::time::Instant;
 
 use super::tree::NEW_DURATION;
 
-/// Number of initial file creations for which a process must always wait for home. These creations reveal
-/// other processes that compete for the same names. Programs that create only a few files also avoid the risk
-/// of delayed errors.
+/// Number of files that a process must create synchronously before it may create any asynchronously. Waiting
+/// for home at first reveals other processes that compete for the same names. It also spares programs that
+/// create few files the risk of delayed errors.
 const SYNCHRONOUS_CREATIONS: u32 = 8;
 /// The minimum `Creator::score` at which a process counts as an archive extractor. Such a process need not
 /// wait for home in `mkdir`, `symlink` or an `O_EXCL` open.
@@ -31,12 +31,14 @@ pub(super) enum Deferrable {
     /// The process may create files with `O_WRONLY | O_TRUNC` without waiting for home. Without `O_EXCL`,
     /// such an open succeeds even if the file already exists.
     Overwrites,
-    /// The process need not wait for home in the calls that an archive extractor makes: `mkdir`, `symlink`,
-    /// write-only `O_EXCL` opens, attribute changes and `copy_file_range`. Includes the `Overwrites` level.
+    /// The process may make an archive extractor's typical calls without waiting for home. These are `mkdir`,
+    /// `symlink`, write-only `O_EXCL` opens, attribute changes and `copy_file_range`. Everything allowed by
+    /// `Overwrites` is allowed too.
     Unpacking,
-    /// The process need not wait for home even when it creates a file with `O_RDWR`. If it then maps the
-    /// file, `/proc/PID/maps` shows a placeholder instead of home's inode number. Includes the `Unpacking`
-    /// level.
+    /// The process may also create files with `O_RDWR | O_TRUNC` without waiting for home. Everything allowed
+    /// by `Unpacking` is allowed too.
+    ///
+    /// If the process maps such a file, `/proc/PID/maps` shows a placeholder instead of home's inode number.
     Everything,
 }
 

@@ -108,8 +108,9 @@ impl Creations {
         }
     }
 
-    /// Removes an inode from the table of newly created files when home reports that another process has
-    /// changed it. Later FUSE requests on that inode therefore wait for home's reply.
+    /// Removes an inode from the table of newly created files. Called when home reports that another process
+    /// has changed the inode. The node can no longer predict replies about it, so later FUSE requests wait
+    /// for home.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         self.tree.changed(change);
     }
@@ -121,8 +122,9 @@ impl Creations {
     }
 }
 
-/// Returns whether the node can still predict file creation in a directory after a `SETATTR`. It can if the
-/// mode is unchanged. A new mode must give the owner `rwx`, and have no set-ID or sticky bit.
+/// Returns whether a FUSE `SETATTR` keeps file creation in a directory predictable. This is true if the
+/// request does not set the mode. It is also true if the new mode gives the owner `rwx` and has no set-ID or
+/// sticky bit.
 fn keeps_access(set: &SetAttributesRequest) -> bool {
     set.valid & set_flag::MODE == 0 || set.mode & 0o7700 == 0o700
 }
@@ -135,13 +137,13 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Starts accepting prefetched FUSE replies about inode `node` again. They are rejected while a guest's
-    /// changes to the inode may not have reached home. Does nothing if the inode was modified after logical
-    /// time `changes`.
+    /// Starts accepting prefetched FUSE replies about inode `node` again. They were rejected while a guest's
+    /// changes to the inode were on their way to home. Does nothing if the inode was modified again after
+    /// logical time `changes`.
     ///
-    /// Call only after home has answered a request sent at time `changes`. That answer proves that home has
-    /// executed all earlier asynchronous changes. It must not have overtaken a cache invalidation, because
-    /// stale prefetched replies may be queued behind the invalidation.
+    /// Call only after home has answered a request sent at time `changes`, which proves that home has
+    /// executed all earlier changes. Do not call if that answer overtook a cache invalidation. Stale
+    /// prefetched replies may still be queued behind the invalidation.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -151,9 +153,9 @@ impl State {
         }
     }
 
-    /// Replaces predicted file attributes with the real ones from home's reply. This applies if the node
-    /// answered FUSE request `unique` without waiting for home. `passing` is true if the reply has overtaken
-    /// an unfinished cache invalidation.
+    /// Handles home's reply to a FUSE request that the node has already answered. The file attributes that
+    /// the node predicted are replaced with the real ones in `all`. `passing` is true if the reply has
+    /// overtaken an unfinished cache invalidation.
     ///
     /// Failures and other unexpected results need no handling here, because home reports them as cache
     /// invalidations.

@@ -97,8 +97,8 @@ struct Deferral<'a> {
     /// The header to put on this FUSE request when it is sent to home.
     header: RequestHeader,
     now: Instant,
-    /// Inode references and file handles that home must be told to release. They belonged to cache entries
-    /// invalidated by this FUSE request. Home is told after the caches are unlocked.
+    /// The inode references and file handles to release at home once the caches are unlocked. They belonged
+    /// to cache entries that this FUSE request invalidated.
     resources: Vec<HomeResource>,
     handles: Vec<HandleToClose>,
 }

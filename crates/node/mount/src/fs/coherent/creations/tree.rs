@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::Attributes;
 use afield_link::invalidation::Change;
 
-/// How long the node may acknowledge creations in a directory itself after home has reported ample free space
-/// there.
+/// Duration of a lease to create files in a directory without waiting for home. The lease is renewed whenever
+/// home reports ample free space there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long a newly created inode still counts as new after its lease expires. The lease is home's permission
-/// to create directory entries without waiting.
+/// How long the record of a newly created inode stays usable after `lease_until`. That is the time until
+/// which guests may create entries in a new directory without waiting for home.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum total number of inodes and names in the table of newly created files and directories. The table is
 /// cleared on overflow.
@@ -73,7 +73,8 @@ impl NewTree {
         );
     }
 
-    /// Records that a guest is creating, replacing or removing a name.
+    /// Records that a guest is creating, replacing or removing `name` in a newly created directory. `node` is
+    /// the entry's new inode ID, if known.
     pub(super) fn set_name(&mut self, directory: u64, name: &[u8], node: Option<u64>) {
         self.limit();
         if let Some(inode) = self.inodes.get_mut(&directory) {

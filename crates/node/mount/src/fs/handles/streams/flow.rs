@@ -41,8 +41,8 @@ pub(super) struct State {
     /// The cached `struct stat` of an output pipe or terminal that the job inherited from home. Empty if home
     /// has not sent one.
     pub(super) status: Vec<u8>,
-    /// The ID of the last request sent to home for this socket or pipe. Data and state that home sent before
-    /// it saw that request are stale.
+    /// The ID of the last request sent to home for this socket or pipe. Each update from home names the last
+    /// request that home has seen. If the IDs differ, the update is stale.
     pub(super) last: u64,
     pub(super) ahead: ReadaheadBuffer,
     /// The node's own descriptor for the socket, if home is on the same machine. The node then reads from the
@@ -59,19 +59,20 @@ pub(super) struct State {
     /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
     /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of consecutive attempts to switch this socket to direct writes. A node on home's machine may
-    /// write to the socket itself, but only after home has processed all earlier messages. Each attempt sends
-    /// one write through home and waits for the reply.
+    /// Number of writes made synchronous since the last complete direct write to this socket.
+    ///
+    /// A node on home's machine may write to the socket directly, but only after home has processed all
+    /// earlier messages. The reply to a synchronous write through home confirms that.
     pub(super) sync_writes: u32,
-    /// The total flow-control cost of all asynchronous writes to this socket, pipe or file. A write costs the
-    /// bytes of buffer space that it needs at home. If the total would exceed `limit`, the write must wait
+    /// The total flow-control credit consumed by asynchronous writes to this socket, pipe or file. Credit is
+    /// measured in bytes of buffer space at home. A write that would take the total above `limit` must wait
     /// for home.
     pub(super) spent: u64,
     pub(super) limit: u64,
     /// Guests' reads that wait for data that home is already sending for this socket or pipe.
     pub(super) parked: Vec<Parked>,
-    /// An errno that home's kernel reports only once, saved from a call that returned a short count instead.
-    /// The next read or write fails with it.
+    /// The errno with which the next read or write must fail. An earlier call hit this error, but returned a
+    /// short count instead. Home's kernel will not report the error again.
     pub(super) failed: Option<i32>,
 }
 
@@ -123,8 +124,8 @@ impl ReadaheadBuffer {
         self.pieces = VecDeque::new();
     }
 
-    /// Returns whether `bytes` more bytes fit in this read-ahead buffer, within both its own limit and the
-    /// limit for all such buffers together.
+    /// Returns whether this read-ahead buffer can take `bytes` more bytes. Both the per-buffer limit and the
+    /// total limit for all buffers apply.
     pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.length + bytes <= WINDOW_BYTES && self.all.load(Ordering::Relaxed) + bytes <= AHEAD_BYTES_MAX
     }
@@ -161,8 +162,8 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait for read-ahead data from home. A read larger than
-    /// `LOW_WATER_BYTES` never should, because home may not send that much until a guest consumes some.
+    /// Returns whether a read of `size` bytes should wait for read-ahead data from home. Always false above
+    /// `LOW_WATER_BYTES`, because home might not send that much until a guest has consumed some data.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
