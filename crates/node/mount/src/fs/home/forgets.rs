@@ -43,20 +43,15 @@ pub fn forget(shared: &Shared, request: &Request<'_>) {
         return;
     }
     shared.files.proc.forget(forgets.iter().map(|forget| forget.node));
-    if let Some(contents) = &shared.files.contents {
-        for forget in &forgets {
-            if !shared.files.coherent.is_referenced(forget.node) {
-                contents.forget(forget.node);
-            }
-        }
-    }
+    // A `FORGET` may drop only some of an inode's references.
+    for forget in forgets
+        .iter()
+        .filter(|forget| !shared.files.coherent.is_referenced(forget.node))
     {
-        let mut locked = lock(&shared.files.home.locked);
-        if !locked.is_empty() {
-            for forget in &forgets {
-                locked.remove(&forget.node);
-            }
+        if let Some(contents) = &shared.files.contents {
+            contents.forget(forget.node);
         }
+        lock(&shared.files.home.locked).remove(&forget.node);
     }
     forgets.retain(|forget| !shared.files.home.retained.withholds(shared, forget));
     send_forgets(shared, &forgets);
