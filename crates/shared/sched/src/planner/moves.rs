@@ -89,9 +89,11 @@ impl Planner {
         });
         let node = NodeId(usable.min()?.2);
         let before = std::mem::replace(&mut followed.site, Site::Node(node));
-        let (share, memory) = (followed.share, followed.memory);
+        let (share, memory) = (std::mem::replace(&mut followed.share, 1000), followed.memory);
         self.machine(before).release(share, memory);
-        self.machine(Site::Node(node)).taken += share;
+        let machine = self.machine(Site::Node(node));
+        machine.taken += 1000;
+        machine.recent_memory += memory;
         Some(node)
     }
 
