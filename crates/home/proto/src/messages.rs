@@ -21,7 +21,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the agent's local protocol.
-pub const PROTOCOL: u32 = 25;
+pub const PROTOCOL: u32 = 26;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
