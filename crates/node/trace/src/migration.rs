@@ -11,7 +11,7 @@ use tracing::debug;
 
 use super::limits::has_no_guest_filters;
 use super::quiesce::has_ended;
-use super::{Resume, Thread, Tracer, siginfo};
+use super::{Death, Resume, Thread, Tracer, siginfo};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -103,6 +103,10 @@ impl Tracer {
         })?;
         self.priorities.withdraw(&mut image, &process.priorities);
         self.add_earlier_usage(process, &ids, &mut image);
+        if process.death == Death::Home {
+            // Continuing the CPU-time clocks would add a mapping to the core dump.
+            image.cpu_time_ns = 0;
+        }
         let is_for_it = |signal: &Signal| {
             !signal.0.first_chunk().is_some_and(siginfo::is_from_outside)
                 || self.handle.siginfos.has(pid, signal.number())

@@ -72,9 +72,10 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
 fn needs_origin_page(image: &Image) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.
-    let is_possible = !image.threads.iter().any(denies_new_code)
+    let continues_clocks = image.cpu_time_ns > 0
+        && !image.threads.iter().any(denies_new_code)
         && crate::origin::vdso_entry(&mut image.memory.auxiliary.clone()).is_some();
-    image.origin.page.is_none() && (is_possible || image.origin.cpu != crate::arch::local_cpu())
+    image.origin.page.is_none() && (continues_clocks || image.origin.cpu != crate::arch::local_cpu())
 }
 
 pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> Result<Layout, Error> {
