@@ -1,5 +1,6 @@
-//! Benchmarks a mailbox call between programs on two nodes that are close to each other but far from home.
-//! The baselines are a TCP ping-pong between two processes and the same call routed through home.
+//! Benchmarks a request and reply between two nodes, sent through an afield mailbox (message queue). The
+//! nodes are close to each other but far from home. The baselines are a TCP ping-pong between two processes
+//! and the same exchange routed through home.
 
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
@@ -109,7 +110,7 @@ pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure>
     Ok(())
 }
 
-/// A connection to a mailbox.
+/// A socket connected to one of afield's mailboxes (message queues).
 struct Connection {
     socket: OwnedFd,
     /// Edge-triggered epoll instance for the socket, or `None` if the program blocks in `recv`.
@@ -153,8 +154,8 @@ impl Connection {
     }
 }
 
-/// Runs one side of the mailbox request-reply benchmark. With the role `serve`, echoes requests. Otherwise
-/// sends requests and prints their initial and steady-state latencies.
+/// Runs one side of the request-reply benchmark for mailboxes (message queues). With the role `serve`, echoes
+/// requests. Otherwise sends requests and prints their initial and steady-state latencies.
 pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
     let connection = Connection::new(&directory.join(role), polls)?;
     if role == "serve" {

@@ -149,7 +149,7 @@ impl Cluster {
         &self.directory
     }
 
-    /// Returns the runtime directory of the cluster's home agent.
+    /// Returns the socket directory of home's daemon in this benchmark cluster.
     pub fn runtime(&self) -> RuntimeDir {
         RuntimeDir::at(self.directory.join("home/run"))
     }

@@ -1,4 +1,4 @@
-//! Per-stage latency breakdown of a null RPC over the agent's link to a node.
+//! Measures the latency of each stage of a null RPC between home and a node.
 
 use std::io::{self, Write};
 

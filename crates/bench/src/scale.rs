@@ -1,7 +1,7 @@
-//! `afield bench scale`: what hundreds of nodes and a thousand guests cost the agent.
+//! `afield bench scale`: measures home's daemon with hundreds of nodes and a thousand guests.
 //!
-//! Every node is a real daemon in its own network namespace. The nodes share the host's CPUs, so the agent's
-//! resources are meaningful, but the durations mostly measure the host.
+//! Every node is a real daemon in its own network namespace. The figures for the resource usage of home's
+//! daemon are meaningful. The durations mostly measure the host, because all nodes share its CPUs.
 
 use std::collections::HashSet;
 use std::fs;
@@ -17,10 +17,10 @@ use crate::{Bench, Failure};
 
 const ROUNDS: [usize; 2] = [20, 200];
 
-/// The duration of the phases in which the agent's background work is measured.
+/// Duration of each steady-state benchmark phase. These phases measure the background work of home's daemon.
 const STEADY_TIME: Duration = Duration::from_secs(3);
 
-/// Number of files that each guest looks up. The agent tracks them separately for each node.
+/// Number of files that each guest looks up. Home tracks these files separately for each node.
 const FILES: usize = 128;
 
 /// The cgroup quota of each simulated node, in CPUs. Without a quota, a node would count the work of the
@@ -36,7 +36,8 @@ const GUEST: &str =
 const HEAD: &str =
     "nodes  phase        wall  agent CPU  of a CPU     memory  threads  descriptors  guests  on nodes";
 
-/// The agent's CPU time during one phase, and its state afterwards.
+/// The resource usage of home's daemon in one benchmark phase. CPU time covers the whole phase; memory usage
+/// and counts are sampled at its end.
 #[derive(Debug, Serialize)]
 struct Figure {
     nodes: usize,

@@ -47,28 +47,28 @@ pub use mailbox::{Delivery, Mailbox, Message, SendOptions};
 pub use names::{Service, Wanted};
 pub use token::{TokenLock, keep};
 
-/// An error from a lock, mailbox or service name request to home's daemon.
+/// An error from an operation on a lock, mailbox (message queue) or service name.
 #[derive(Debug, Error)]
 pub enum Error {
-    /// No agent is listening on the socket.
+    /// No afield daemon is listening on the socket at `path`.
     #[error("no agent is running ({}): start one with `afield agent start`", path.display())]
     NoAgent {
-        /// Path of the agent's socket.
+        /// Path of the socket on which the afield daemon should be listening.
         path: PathBuf,
     },
-    /// The agent exited or the connection was closed.
+    /// The afield daemon exited, or the connection to it was closed.
     #[error("the connection to the agent has ended")]
     Closed,
     /// An I/O or protocol error occurred on the connection.
     #[error("agent: {0}")]
     Io(#[from] io::Error),
-    /// The agent refused the request, for the given reason.
+    /// The afield daemon refused the client's request, for the given reason.
     #[error("{0}")]
     Refused(String),
     /// The caller's timeout expired, for example while waiting for a lock.
     #[error("timed out")]
     TimedOut,
-    /// The mailbox is full.
+    /// The destination mailbox (message queue) is full.
     #[error("the mailbox is full")]
     Full,
     /// No receiver was waiting, and the sender had asked not to queue the message.
@@ -98,7 +98,7 @@ impl From<Errno> for Error {
     }
 }
 
-/// A message received from the agent.
+/// A protocol message from the afield daemon to this client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reply {
     line: String,
@@ -119,8 +119,8 @@ impl Reply {
     }
 }
 
-/// Returns the directory of the agent's sockets, which is normally `AFIELD_RUNTIME_DIR` or
-/// `$XDG_RUNTIME_DIR/afield`. See [`runtime`] for the other cases.
+/// Returns the directory that holds the afield daemon's sockets. This is normally `AFIELD_RUNTIME_DIR` or
+/// `$XDG_RUNTIME_DIR/afield`; see [`runtime`] for the other cases.
 pub fn runtime_directory() -> PathBuf {
     runtime::select().0
 }
@@ -134,12 +134,12 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Connects to this user's agent.
+    /// Connects to this user's afield daemon at home.
     pub fn connect() -> Result<Self, Error> {
         Self::connect_in(&runtime_directory())
     }
 
-    /// Connects to the agent whose runtime directory is `directory`.
+    /// Connects to the afield daemon whose sockets are in `directory`.
     pub fn connect_in(directory: &Path) -> Result<Self, Error> {
         let path = directory.join("hub.sock");
         let address = SocketAddrUnix::new(&path)?;
@@ -157,7 +157,7 @@ impl Hub {
         Ok(Self::over(socket))
     }
 
-    /// Wraps a `SOCK_SEQPACKET` socket that is already connected to an agent.
+    /// Wraps a `SOCK_SEQPACKET` socket that is already connected to an afield daemon.
     pub fn over(socket: OwnedFd) -> Self {
         Self {
             socket,
@@ -188,7 +188,7 @@ impl Hub {
         }
     }
 
-    /// Waits for the next message from the agent. An `error` message is returned as `Error::Refused`.
+    /// Waits for the next message from the afield daemon. An `error` message is returned as `Error::Refused`.
     pub fn receive(&mut self) -> Result<Reply, Error> {
         loop {
             let count = match rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::empty()) {

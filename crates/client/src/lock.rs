@@ -1,4 +1,4 @@
-//! Named locks granted by a single agent.
+//! Named locks granted by a single afield daemon.
 
 use std::time::Duration;
 
@@ -78,8 +78,8 @@ impl Lock {
         self.token
     }
 
-    /// Blocks until the lock is lost, because this machine was unreachable for longer than the lease or the
-    /// agent exited.
+    /// Blocks until the lock is lost. That happens if the lock server exits, or if this machine is
+    /// unreachable until the lock's lease expires.
     pub fn wait_until_lost(&mut self) -> Error {
         match self.hub.receive() {
             Ok(_) => Error::Refused(format!("{} was revoked: this machine was cut off", self.name)),

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use crate::{Error, Hub, LineWriter, Reply, seconds, unexpected};
 
-/// Selects the acknowledgement that a sender waits for after sending a message to a mailbox.
+/// Selects which acknowledgement a sender waits for after sending to a mailbox (message queue).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Delivery {
     /// The sender waits for no acknowledgement, so the message may be lost.
     Unacknowledged,
-    /// The sender waits until the message has been stored in the mailbox.
+    /// The sender waits until its message has been stored in the destination queue.
     #[default]
     Kept,
     /// The sender waits until the message has reached a receiver.
@@ -27,7 +27,7 @@ pub struct SendOptions {
     pub wait: Option<Duration>,
 }
 
-/// A handle for sending to and receiving from a mailbox.
+/// A handle for sending to and receiving from a mailbox (message queue).
 #[derive(Debug)]
 pub struct Mailbox {
     hub: Hub,
@@ -36,7 +36,7 @@ pub struct Mailbox {
     held: Option<u64>,
 }
 
-/// A message received from a mailbox.
+/// A message received from a mailbox (a named message queue).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message {
     /// The message payload.
@@ -50,7 +50,8 @@ pub struct Message {
 }
 
 impl Hub {
-    /// Turns this connection into a handle for the mailbox `name`. Mailboxes are created on first use.
+    /// Turns this connection into a handle for the mailbox (message queue) `name`. The queue is created on
+    /// first use.
     pub fn mailbox(self, name: &str) -> Mailbox {
         Mailbox {
             hub: self,

@@ -20,7 +20,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Parses a service from a protocol line sent by the agent.
+    /// Parses a service's registration from one line of the registry's reply.
     pub fn from_line(line: Line<'_>) -> Self {
         let text = |key| line.value(key).unwrap_or_default().into_owned();
         Self {

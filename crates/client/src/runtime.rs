@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 /// of an ssh control socket takes 38.
 const PATH_BYTES_MAX: usize = 107 - 38;
 
-/// Returns the directory of the agent's sockets, and the reason if `XDG_RUNTIME_DIR` is set but unusable.
+/// Returns the directory that holds the afield daemon's sockets. If `XDG_RUNTIME_DIR` is set but unusable,
+/// also returns the reason.
 pub fn select() -> (PathBuf, Option<String>) {
     let set = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
     if let Some(path) = set("AFIELD_RUNTIME_DIR") {
@@ -36,7 +37,8 @@ pub fn select() -> (PathBuf, Option<String>) {
     }
 }
 
-/// Returns whether `directory` is private to the user, and an agent or a node daemon runs in it.
+/// Returns whether `directory` is private to the user and used by a running afield daemon. Both home's daemon
+/// and a node daemon count.
 fn is_in_use(directory: &Path, uid: u32) -> bool {
     let is_private = |found: fs::Metadata| found.is_dir() && found.uid() == uid && found.mode() & 0o077 == 0;
     let is_live = |entry: fs::DirEntry| match entry.file_name().to_str().unwrap_or_default() {

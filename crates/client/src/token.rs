@@ -87,8 +87,8 @@ impl TokenLock {
     }
 }
 
-/// Returns the mailbox name for local requests about the distributed lock `name`. A thread in home's daemon
-/// caches the lock and reads this mailbox.
+/// Returns the name of the mailbox (message queue) for requesting the distributed lock `name` locally. A
+/// thread in home's daemon caches the lock and reads this queue.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }

@@ -1,4 +1,4 @@
-//! The per-test fixture: directories, environment, network, agent and node.
+//! The per-test fixture: directories, environment, network, and afield's daemons at home and on the node.
 
 use std::ffi::OsString;
 use std::fs;
@@ -28,10 +28,10 @@ const RELAY_PORT: u16 = 7701;
 const LINK_GRACE: &str = "2";
 /// Uid of the unprivileged test user, which needs no entry in `/etc/passwd`.
 const USER: u32 = 64123;
-/// Timeout for the agent or a node to start or stop.
+/// Timeout for starting or stopping an afield daemon, at home or on a node.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A command to run in an [`Arena`].
+/// A command to run in a test's fixture, the [`Arena`].
 #[derive(Clone, Debug)]
 pub struct Job {
     pub arguments: Vec<OsString>,
@@ -51,7 +51,7 @@ impl Job {
     }
 }
 
-/// The directories, environment, network, agent and node of one test. All are cleaned up on drop.
+/// One test's fixture: its directories, environment, network and afield daemons. All are cleaned up on drop.
 pub struct Arena {
     base: PathBuf,
     mode: Mode,
@@ -134,7 +134,7 @@ impl Arena {
         self.base.join("work")
     }
 
-    /// The directory that holds the agent's sockets.
+    /// Returns the directory that holds the sockets of afield's daemon at home.
     pub fn runtime(&self) -> PathBuf {
         self.base.join("run")
     }
@@ -225,7 +225,7 @@ impl Arena {
         }
     }
 
-    /// Hides CPU features from the agent and the node that are started afterwards.
+    /// Hides CPU features from afield at home and on the node. Affects only daemons started after this call.
     pub fn mask_cpu_features(&mut self, at_home: &'static str, on_node: &'static str) {
         self.masked_features = Some((at_home, on_node));
     }
@@ -460,7 +460,8 @@ impl Arena {
         self.run(&job).expect_exit(0);
     }
 
-    /// Stops the agent and nodes, and panics with their logs if the test left anything behind.
+    /// Stops afield's daemons at home and on the nodes. Panics with their logs if the test left anything
+    /// behind.
     #[track_caller]
     pub fn expect_clean(&mut self) {
         let report = self.finish();
@@ -630,7 +631,7 @@ impl Arena {
         report
     }
 
-    /// Returns this test's agent process, if it is running.
+    /// Returns this test's `afield agent` process, the daemon at home, if it is running.
     pub fn agent(&self) -> Option<Process> {
         let is_agent = |process: &Process| process.is_afield() && process.command_line.contains(" agent");
         self.watch.all().into_iter().find(is_agent)
@@ -722,7 +723,7 @@ impl Arena {
         report
     }
 
-    /// Returns the last lines of the agent's and node's logs, for a failure report.
+    /// Returns the last lines of home's and the node's logs, for a failure report.
     pub(crate) fn logs(&self) -> String {
         let mut text = String::new();
         for folder in ["run", "node-run"] {

@@ -1,4 +1,5 @@
-//! Finds the processes that a test has started, through `/proc`, an environment marker and session IDs.
+//! Finds a test's processes by scanning `/proc`. They are recognized by an environment variable or by their
+//! POSIX session ID.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -89,8 +90,8 @@ static SUITE_STARTED: LazyLock<u64> = LazyLock::new(|| {
 });
 
 impl Process {
-    /// Returns whether this process is in `ancestor`'s process tree or session. Checking only the session
-    /// would miss a node daemon's children, which call `setsid`.
+    /// Returns whether this process is in `ancestor`'s process tree or POSIX session. Checking only the
+    /// session would miss a node daemon's children, which call `setsid`.
     pub fn is_below(&self, ancestor: i32) -> bool {
         let mut pid = self.pid;
         while pid > 1 && pid != ancestor {
@@ -148,7 +149,8 @@ impl Process {
         self.inner_pid == Some(1)
     }
 
-    /// Returns whether this is an afield process outside a sandbox: a deputy, agent, node daemon or session.
+    /// Returns whether this process runs the `afield` executable outside the guests' sandbox. This covers
+    /// deputies, the daemons at home and on a node, and the node's process for each home.
     pub fn is_afield(&self) -> bool {
         self.inner_pid.is_none() && self.executable.file_name().is_some_and(|name| name == "afield")
     }
@@ -292,7 +294,7 @@ impl Owner {
 #[derive(Clone, Debug)]
 pub struct Watch {
     marker: Vec<u8>,
-    /// Session IDs of the jobs that have not been waited for.
+    /// The POSIX session IDs of the jobs that the test has not yet waited for.
     sessions: Arc<Mutex<Vec<i32>>>,
 }
 

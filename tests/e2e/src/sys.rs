@@ -21,8 +21,8 @@ pub(crate) struct ChildSetup {
 
 const CLOSE_RANGE_CLOEXEC: libc::c_uint = 4;
 
-/// Makes a command start in its own session, with nothing inherited but descriptors 0 to 2, default signals,
-/// umask 022 and no core dumps.
+/// Makes a command start in a clean state, in its own session (`setsid`). It gets only descriptors 0 to 2,
+/// default signal handling, umask 022 and no core dumps.
 pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
     let surroundings = surroundings.clone();
     let enter = move || {

@@ -133,7 +133,7 @@ impl Terminal {
         rows.nth(row.into()).unwrap_or_default()
     }
 
-    /// Waits until a process in the terminal's session is blocked reading from it.
+    /// Waits until a process in the terminal's POSIX session blocks reading from the terminal.
     #[track_caller]
     pub fn until_reading(&self) {
         let session = self.pid();

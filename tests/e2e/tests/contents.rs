@@ -1,4 +1,5 @@
-//! The node's on-disk content cache: later sessions need not fetch files again, and never read wrong data.
+//! Tests the node's on-disk cache of file contents. When a home connects again later, the node need not fetch
+//! files again, and guests never read wrong data.
 
 use std::fs;
 use std::io::Read as _;
@@ -60,7 +61,8 @@ fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
     arena.expect_clean();
 }
 
-/// Reads the test file in a new session and returns the number of bytes sent to the node.
+/// Reads the test file in a guest, over a new connection to the node. Returns the number of bytes that home
+/// sent to the node.
 #[track_caller]
 fn read(arena: &Arena, sum: &str) -> u64 {
     read_as(arena, sum, &[])
@@ -119,7 +121,8 @@ fn pieces_in(folder: &Path) -> Vec<PathBuf> {
     files
 }
 
-/// Waits for the node's sessions to exit, after which the cache no longer changes.
+/// Waits for the node daemon's children, one per connected home, to exit. After that, the node's disk cache
+/// no longer changes.
 #[track_caller]
 fn settled(arena: &Arena) {
     let node = arena.node_pid();
@@ -148,8 +151,8 @@ fn ahead(arena: &mut Arena, sum: &str) {
     job.wait();
 }
 
-/// A second session reads a file from the node's on-disk cache instead of from home, even after the node
-/// restarts.
+/// A later job reads a file from the node's disk cache instead of from home. This holds over a new
+/// connection, and even after the node restarts.
 fn warm(arena: &mut Arena, sum: &str) {
     arena.start_node();
     let cold = read(arena, sum);

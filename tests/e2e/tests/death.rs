@@ -30,8 +30,8 @@ enum Part {
     Agent,
     Node,
     Session,
-    /// The node's `afield-stage` process, which tears down the guests' sandbox after the node's session
-    /// process has died.
+    /// The node's `afield-stage` process. It tears down the guests' sandbox after the process that traces the
+    /// guests has died.
     Stage,
 }
 
@@ -99,7 +99,7 @@ fn start_during_teardown(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A job reports that its node is gone when the node's session process is killed. The deputy must print this
+/// A job reports that its node is gone when the node process serving it is killed. The deputy must print this
 /// message even if it first sees its own children exit.
 fn node_loss_message(mode: Mode) {
     let mut arena = Arena::new(mode);
@@ -120,7 +120,7 @@ fn node_loss_message(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The node's session process can be killed while it is blocked invalidating a cached file. To provoke this,
+/// The node process serving a home can be killed while blocked invalidating a cached file. To provoke this,
 /// home keeps writing to a file that guests are reading.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));

@@ -128,8 +128,8 @@ reader, writer = os.pipe()
 print(os.readlink(f"/proc/self/fd/{reader}") == os.readlink(f"/dev/fd/{writer}") == f"pipe:[{os.fstat(reader).st_ino}]")
 '; rm -f link fds broken"#;
 
-/// A script in which guests change process groups, sessions and resource limits. The node may cache these
-/// attributes, so the guests query them twice after each change.
+/// A script in which guests change process groups, POSIX sessions and resource limits. The node may cache
+/// these attributes, so the guests query them twice after each change.
 const CHANGED_BY_GUESTS: &str = r#"import os, pty, resource
 def opened(path):
     try: os.close(os.open(path, os.O_RDWR)); return "opened"

@@ -178,7 +178,8 @@ fn no_leak(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Counts the descriptors and threads of the agent and node, once all guests have exited.
+/// Waits for all guests to exit, then counts afield's descriptors and threads. Covers the processes at home
+/// and on the node.
 fn count(arena: &Arena) -> [(&'static str, usize); 2] {
     let left = arena.watch().until_none(BOUND, Process::is_guest);
     assert!(left.is_empty(), "{left:?}");

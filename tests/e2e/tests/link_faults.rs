@@ -243,8 +243,8 @@ fn grace_over(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A job fails promptly when its node's daemon restarts. The new daemon refuses to resume the session, so
-/// home does not wait for the reconnection timeout.
+/// A job fails promptly when its node's daemon restarts. The new daemon rejects home's attempt to reconnect,
+/// so home does not wait for the reconnection timeout.
 fn refused_after(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.set_grace("60");

@@ -1,4 +1,5 @@
-//! Guests and sessions are killed when their home's agent is gone.
+//! Tests that a node cleans up when afield's daemon at home is gone. That home's guests, and the node process
+//! serving them, must be killed.
 
 use std::io::Write as _;
 use std::time::{Duration, Instant};
@@ -29,9 +30,9 @@ fn session_of(arena: &Arena, job: i32) -> Process {
     }
 }
 
-/// After home's agent daemon restarts, its first job makes the node remove the old session. The test first
-/// sends `SIGSTOP` to the node's session process, which would otherwise notice the old agent's death by
-/// itself.
+/// After home's daemon restarts, the node kills the process that served the old daemon. The first new job
+/// triggers this. The test stops that process with `SIGSTOP` beforehand, so that it cannot notice the old
+/// daemon's death by itself.
 fn reincarnation(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

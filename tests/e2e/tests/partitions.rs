@@ -145,7 +145,7 @@ fn waiter(arena: &Arena, arguments: [&str; 2]) -> Running {
     running
 }
 
-/// Home and the node both end their session when a partition outlasts the reconnection timeout. This releases
+/// Home and the node both give up when a network partition outlasts the reconnection timeout. This releases
 /// the guest's file locks. The next lock holder must see all of the guest's writes; none may arrive later.
 fn lasts(mode: Mode) {
     let mut arena = Arena::new(mode);

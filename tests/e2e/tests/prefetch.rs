@@ -51,8 +51,8 @@ const PROGRAMS: &[(&[&str], u64, u64)] = &[
     (&["sh", "-c", "exec true"], 15, 3),
 ];
 
-/// Runs a program in a new session. Returns its cache misses plus revalidations, and the `afield explain`
-/// report.
+/// Runs a program as a guest, over a new connection to the node. Returns the sum of its file cache misses and
+/// revalidations, and the `afield explain` report.
 #[track_caller]
 fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {

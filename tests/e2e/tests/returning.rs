@@ -70,7 +70,7 @@ fn configure(mode: Mode) {
 }
 
 /// A latency-bound job migrates home even under Yama's `ptrace_scope=1`. That setting lets only ancestors
-/// trace a process, so afield runs the job as a child of its supervisor process.
+/// trace a process, so the job runs as the child of an afield process.
 fn traced_by_ancestors(mode: Mode) {
     come_home(mode, &[ANCESTORS_TRACE]);
 }

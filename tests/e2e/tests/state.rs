@@ -1,9 +1,9 @@
 //! Tests migration of each kind of process state listed in `docs/state.md`: to a node, between nodes and back
-//! home. A probe, a test function in `programs/state_AREA.c`, sets up one kind of state and prints it after
-//! the move.
+//! home. Each test function in `programs/state_AREA.c` sets up one kind of state and prints it after the
+//! move.
 //!
-//! The move must succeed or be refused as documented, and in both cases the probe must print what it prints
-//! natively. `AFIELD_E2E_ROWS=A,B` selects the probes whose names contain one of these words.
+//! The move must succeed or be refused as documented, and in both cases the function must print what it
+//! prints natively. `AFIELD_E2E_ROWS=A,B` selects the functions whose names contain one of these words.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

@@ -123,9 +123,9 @@ cmp native remote
     );
 }
 
-/// Tracing the agent must not make a guest's program run at home too.
+/// Tracing home's afield daemon must not make a guest's program run at home too.
 ///
-/// To write-protect a guest's executable, the agent executes the file in a child that it keeps stopped with
+/// To write-protect a guest's executable, the daemon executes the file in a child that it keeps stopped with
 /// ptrace. If `strace -f` is already tracing that child, the ptrace call fails. The child must then not
 /// execute the file, because nothing would stop it.
 #[test]
@@ -194,8 +194,8 @@ there ./cc1 a b
     );
 }
 
-/// The node's session process does not leak memory for finished jobs. Each job inherits 100 open files, so
-/// that a leak is measurable after a few jobs.
+/// The node process that serves a home does not leak memory for finished jobs. Each job inherits 100 open
+/// files, so that a leak is measurable after a few jobs.
 #[test]
 fn finished_jobs_do_not_grow_the_session() {
     check(

@@ -6,9 +6,9 @@ use crate::restricted::{LOCAL_IPC, check, check_as};
 
 /// Defines the shell function `spread SCRIPT`, which runs a script as a `--spread` job.
 ///
-/// The script runs at home, but only once the node is ready. The job waits by running the probe `./remote`
-/// until one run is placed on the node. The probe recognizes the node by the absence of afield's runtime
-/// directory.
+/// The script runs at home, but only once the node is ready. The job waits by running `./remote`, a copy of
+/// dash, until one run is placed on the node. That program recognizes the node by the absence of afield's
+/// runtime directory.
 const SPREAD: &str = r#"
 cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep
 spread() {

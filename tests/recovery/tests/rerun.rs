@@ -16,7 +16,7 @@ const PRELUDE: &str = "pause() { echo $$ > paused; until [ -e go ]; do sleep 0.0
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Fault {
     KillSession,
-    /// Stops the node's session process, so that the node is silent.
+    /// Sends `SIGSTOP` to the node process that serves home, so that the node stops responding.
     Silence,
     KillAgent,
 }
@@ -67,7 +67,7 @@ fn signal(pid: i32, signal: Signal) {
     let _ = kill_process(Pid::from_raw(pid).unwrap(), signal);
 }
 
-/// Finds a guest that satisfies `is_wanted`. Returns the pid of the node's session process that hosts the
+/// Finds a guest that satisfies `is_wanted`. Returns the pid of the node's afield process that traces the
 /// guest.
 fn session_with(arena: &Arena, is_wanted: impl Fn(&Process) -> bool) -> Option<i32> {
     // The guests of a killed session outlive it briefly, so the first match may have no session.
@@ -96,8 +96,9 @@ fn thread_states(pid: i32) -> String {
         .collect()
 }
 
-/// Injects `fault` by signalling the agent or the node's session process, whose pid is `session`. Returns
-/// `Some(session)` if the signal was `SIGSTOP`, so that the caller can resume the process later.
+/// Injects `fault` by signalling home's daemon or the node process that serves home. `session` is the pid of
+/// the latter. Returns `Some(session)` if the signal was `SIGSTOP`, so that the caller can resume the process
+/// later.
 fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     match fault {
         Fault::KillSession => signal(session, Signal::KILL),
@@ -130,7 +131,7 @@ fn install(arena: &Arena, program: &str) {
 }
 
 /// Waits until the test program has paused on a node. Returns the pids of the program and of the node's
-/// session process that hosts it.
+/// afield process that traces it.
 fn until_paused(arena: &Arena) -> (i32, i32) {
     let pid = until("the program", || read(arena, "paused").trim().parse().ok());
     (

@@ -125,7 +125,7 @@ fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     }
 }
 
-/// Makes all running agents read their configuration again.
+/// Makes each of the user's afield daemons at home reload its configuration.
 pub fn reload(settings: &Settings) -> Result<u8, Failure> {
     let runtime = settings.runtime();
     agents::collect(&runtime, |agent| client::manage(agent, Management::Reload))?;
@@ -136,7 +136,7 @@ pub fn reload(settings: &Settings) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Stops the agent. Also succeeds if none is running.
+/// Stops the afield daemon at home. Also succeeds if the daemon is not running.
 pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     match client::stop(&settings.runtime(), force)? {
         Stopped::None | Stopped::Ended => Ok(0),
@@ -157,7 +157,7 @@ pub fn stop(settings: &Settings, force: bool) -> Result<u8, Failure> {
     }
 }
 
-/// Prints the status of all of the user's agents.
+/// Prints the status of each of the user's afield daemons at home.
 pub fn status(settings: &Settings, as_json: bool) -> Result<u8, Failure> {
     let all = agents::collect(&settings.runtime(), client::status)?;
     let text: String = match (all.split_first(), as_json) {

@@ -48,7 +48,7 @@ fn file_stem(name: &str) -> String {
 
 /// Redirects a command to a process that was restored from a checkpoint. The user may name either that
 /// process or the `afield restore` that waits for it. Sets `pid` to the restored process's own pid, and makes
-/// `options` select the agent that serves the process. Changes nothing for other processes.
+/// `options` select the afield daemon for that process. Changes nothing for other processes.
 ///
 /// If the restored process has its own namespaces, this forks and returns only in a child inside them.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {

@@ -17,7 +17,7 @@ use crate::cli::WaitOptions;
 use crate::config::{Options, Settings, Target};
 use crate::failure::{Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 
-/// Exit status for a timeout, a full mailbox, or a missing receiver or service.
+/// Exit status for a timeout, a full mailbox (message queue), or a missing receiver or service.
 pub const EXIT_UNAVAILABLE: u8 = 1;
 
 impl From<Error> for Failure {
@@ -37,8 +37,8 @@ impl From<Error> for Failure {
     }
 }
 
-/// Selects the server to which a command sends its lock, mailbox and service name requests: either home's
-/// daemon, or a node shared by several homes.
+/// Selects a command's server for locks, mailboxes (message queues) and service names. The server is either
+/// home's daemon or a node shared by several homes.
 #[derive(Debug)]
 pub struct Authority<'a> {
     /// The command-line options.
@@ -47,12 +47,14 @@ pub struct Authority<'a> {
 }
 
 impl<'a> Authority<'a> {
-    /// Selects the lock and mailbox server on `node`, or home's own if `node` is `None`.
+    /// Selects `node` as the server for locks, mailboxes (message queues) and service names. `None` selects
+    /// home's daemon.
     pub fn new(options: &'a Options, node: Option<String>) -> Self {
         Self { options, node }
     }
 
-    /// Connects to the coordination server, starting home's agent if needed.
+    /// Connects to the selected server for locks, message queues and service names. If that server is home's
+    /// daemon, starts the daemon if needed.
     pub fn connect(&self) -> Result<Hub, Failure> {
         match &self.node {
             Some(node) => connect_at(self.options, node),
@@ -60,8 +62,8 @@ impl<'a> Authority<'a> {
         }
     }
 
-    /// Connects to the selected server for locks, mailboxes and service names. Returns `None` if that server
-    /// is home's daemon and the daemon is not running.
+    /// Connects to the selected server for locks, mailboxes (message queues) and service names. Returns
+    /// `None` if that server is home's daemon and the daemon is not running.
     pub fn connect_if_running(&self) -> Result<Option<Hub>, Failure> {
         match &self.node {
             Some(node) => connect_at(self.options, node).map(Some),
@@ -70,7 +72,7 @@ impl<'a> Authority<'a> {
     }
 }
 
-/// A node that serves locks, mailboxes and service names to several homes.
+/// A node that serves locks, mailboxes (message queues) and service names to several home machines.
 struct HubNode {
     name: String,
     address: String,
@@ -136,7 +138,7 @@ pub fn token_lock_request(
     Ok((here, line.finish()))
 }
 
-/// Connects to the lock and mailbox servers of the named nodes, in parallel.
+/// Connects in parallel to the named nodes' servers for locks and mailboxes (message queues).
 pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<Hub, Error>>, Failure> {
     let identity = Identity::load_or_make(&Settings::load(options)?.key())?;
     let nodes = find_all(options, names)?;
@@ -157,7 +159,7 @@ pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<
     }))
 }
 
-/// Connects to the lock and mailbox server in home's daemon, starting the daemon if needed.
+/// Connects to home's daemon to use its locks and mailboxes (message queues). Starts the daemon if needed.
 pub fn connect(options: &Options) -> Result<Hub, Failure> {
     let settings = Settings::load(options)?;
     // All mount namespaces share the locks of the agent in the runtime directory itself.
@@ -175,7 +177,8 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
     })
 }
 
-/// Connects to the lock and mailbox server in home's daemon. Returns `None` if the daemon is not running.
+/// Connects to home's daemon to use its locks and mailboxes (message queues). Returns `None` if the daemon is
+/// not running.
 pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
     let settings = Settings::load(options)?;
     match Hub::connect_in(settings.runtime().path()) {

@@ -1,4 +1,4 @@
-//! The `afield log` command, which merges the event logs of all of the user's agents.
+//! The `afield log` command. It merges the event logs of the user's afield daemons at home.
 
 use std::collections::{HashMap, VecDeque};
 use std::io::{self, Write};
@@ -17,13 +17,13 @@ use crate::cli::Log;
 use crate::config::{Options, Settings};
 use crate::failure::{Failure, error_text};
 
-/// Interval at which `--follow` looks for new events and new agents.
+/// Interval at which `afield log --follow` polls for new events and newly started daemons.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The column headings of the log.
 const HEADER: &str = "  TIME UTC      EVENT       PID DETAILS\n";
 
-/// An entry of an agent's event log.
+/// An entry in the event log of an afield daemon at home.
 #[derive(Debug, Clone, Default)]
 pub struct Event {
     /// The event's Lamport timestamp, which orders it within one daemon's log.

@@ -105,8 +105,8 @@ pub fn listen(
 }
 
 /// Keeps a node's lock server running while the returned file is open. `afield node --share` starts this
-/// server, which also serves mailboxes and names. The file holds a shared `flock`; the server exits when the
-/// last such `flock` is released, even by `SIGKILL`.
+/// server, which also serves mailboxes (message queues) and service names. The file holds a shared `flock`;
+/// the server exits when the last such `flock` is released, even by `SIGKILL`.
 fn own_hub(hub: &RuntimeDir) -> Result<File, Failure> {
     hub.prepare()?;
     let path = hub.owners_lock();

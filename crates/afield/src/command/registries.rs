@@ -15,7 +15,8 @@ use crate::failure::Failure;
 /// Interval between attempts to register with an unreachable node.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The service registries to use: home's agent, or a set of nodes.
+/// The servers on which a command registers or looks up service names. These are either home's daemon or a
+/// set of nodes.
 #[derive(Debug)]
 pub struct Registries<'a> {
     /// The command-line options.

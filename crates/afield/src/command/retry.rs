@@ -1,4 +1,5 @@
-//! `afield run --retry`: chooses where a job runs again after its node or the agent was lost.
+//! Chooses where `afield run --retry` restarts a job. A restart is needed when the job's node or home's
+//! daemon fails.
 
 use std::io::{self, Write};
 use std::time::{Duration, Instant};

@@ -102,8 +102,8 @@ pub(super) fn size(environment: Environment<'_>, name: &'static str) -> Result<O
         .map_err(|message| ConfigError::Value { name, message })
 }
 
-/// Validates the time that a session waits for a reconnection, if an environment variable set it. Values from
-/// the configuration file are validated during parsing.
+/// Validates the timeout for reconnecting to a node, if an environment variable set it. Values from the
+/// configuration file are validated during parsing.
 pub(super) fn grace(setting: Setting<u64>) -> Result<Setting<u64>, ConfigError> {
     match setting.source {
         Source::Environment(name) if !(1..=GRACE_SECONDS_MAX).contains(&setting.value) => {

@@ -288,8 +288,8 @@ pub fn log_filter(text: &str) -> Result<Targets, String> {
         .map_err(|error: tracing_subscriber::filter::ParseError| format!("`{text}` is not a filter: {error}"))
 }
 
-/// Returns the error message for an out-of-range `grace_seconds`, the time that a session waits for a
-/// reconnection.
+/// Returns the error message for an out-of-range `grace_seconds`. That setting is the timeout for
+/// reconnecting to a node.
 pub fn grace_message(seconds: u64) -> String {
     format!("{seconds} seconds is out of range (1 to {GRACE_SECONDS_MAX})")
 }

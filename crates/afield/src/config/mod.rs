@@ -37,7 +37,7 @@ pub const RESERVED_NAMES: [&str; 2] = ["embedded", "home"];
 /// Maximum number of threads at home that read and serve one node's requests.
 pub const READERS_MAX: u64 = 64;
 
-/// Default time that a session waits for a reconnection, long enough for a laptop closed over lunch.
+/// Default timeout for reconnecting to a node. It is long enough for a laptop to stay suspended over lunch.
 const GRACE_SECONDS_DEFAULT: u64 = 3600;
 
 /// Whether nodes cache home's files and their metadata by default.
@@ -50,7 +50,7 @@ const AHEAD_ANSWERS_MAX_DEFAULT: u64 = 1024;
 /// Default limit on the bytes of FUSE replies prefetched to a node per program.
 const AHEAD_BYTES_MAX_DEFAULT: u64 = 1 << 20;
 
-/// Maximum configurable time that a session waits for a reconnection.
+/// Maximum configurable timeout for reconnecting to a node.
 pub const GRACE_SECONDS_MAX: u64 = 86_400;
 
 /// Default size limit of a node's on-disk cache of homes' files.
@@ -177,9 +177,9 @@ pub struct Settings {
     pub verbose: Setting<bool>,
     /// The daemons' log filter.
     pub log: Setting<String>,
-    /// The directory with the sockets through which jobs reach the agent.
+    /// The directory that holds the sockets of home's daemon. Jobs connect to the daemon there.
     pub runtime_dir: Setting<PathBuf>,
-    /// Seconds without a job after which the agent exits.
+    /// Idle timeout of home's daemon. The daemon exits after this many seconds without a job.
     pub idle_seconds_max: Setting<u64>,
     /// Number of threads at home that read and serve each node's requests.
     pub readers: Setting<u64>,

@@ -81,7 +81,7 @@ fn is_same_node(one: &Place, other: &Place) -> bool {
 
 impl Settings {
     /// Loads the configuration as seen by a process with the given `environment` (`NAME=value` entries).
-    /// `agent` holds the agent's command-line options, of which only the runtime directory is used.
+    /// `agent` holds the command-line options of home's daemon; only their runtime directory is used.
     pub fn of_environment(environment: &[Vec<u8>], agent: &Options) -> Result<Self, ConfigError> {
         let options = Options {
             runtime_dir: agent.runtime_dir.clone(),

@@ -1,5 +1,5 @@
-//! The checks of `afield doctor`. Each probe runs in its own child process, so it may change process state
-//! freely.
+//! The system checks of `afield doctor`. Each check runs in its own child process, so it may change process
+//! state freely.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -27,10 +27,11 @@ use crate::sys::{fuse, namespaces, notify, process, trace};
 pub const USER_NAMESPACE: &str = "user namespace";
 const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// Minimum hard `RLIMIT_NOFILE` for a busy agent or node.
+/// Minimum hard `RLIMIT_NOFILE` for a busy afield daemon, at home or on a node.
 const OPEN_FILES_MIN: u64 = 4096;
 
-/// Mount point that probes use in their private mount namespace. It exists on every system.
+/// Mount point for the test mounts of `afield doctor`. The directory exists on every system, and the mounts
+/// are made in a private mount namespace.
 const MOUNT_POINT: &std::ffi::CStr = c"/tmp";
 
 type Verdict = Result<String, String>;

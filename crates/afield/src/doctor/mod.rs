@@ -39,10 +39,10 @@ pub struct Check {
     name: &'static str,
     /// Tests the feature, returning details on success and the reason on failure.
     probe: Box<dyn FnOnce() -> Result<String, String>>,
-    /// The kinds of system restriction that can make this feature's probe fail, most specific first.
+    /// The kinds of system restriction that can make this check fail, most specific first.
     causes: &'static [Prevents],
-    /// The fallback advice for a failed probe. It is shown if this machine has none of the restrictions
-    /// listed in `causes`.
+    /// The fallback advice for the user when this check fails. It is shown if this machine has none of the
+    /// restrictions listed in `causes`.
     remedy: String,
 }
 

@@ -1,4 +1,4 @@
-//! Process primitives: exec, fork, signals, and running probes in a child.
+//! Process primitives: exec, fork, signals, and running a function in a child process.
 
 use std::ffi::{CString, OsString};
 use std::fs::File;

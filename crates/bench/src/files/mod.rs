@@ -159,8 +159,8 @@ impl<'a> Files<'a> {
         prepared.map_err(Failure::workload_command)
     }
 
-    /// Ends home's session with the node and, if the benchmark started that node, clears its on-disk file
-    /// cache.
+    /// Stops home's daemon, so that the next run starts with cold caches. If the benchmark started the node,
+    /// also clears the node's on-disk file cache.
     fn clear_caches(&self, name: Name) -> Result<(), Failure> {
         run(self.command(&["agent", "stop"])?)?;
         if let Some(far) = self.far {

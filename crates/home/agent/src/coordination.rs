@@ -1,4 +1,5 @@
-//! Gives the service for locks, mailboxes and names ([`afield_hub`]) access to the agent and its sessions.
+//! Integrates the server for locks, mailboxes (message queues) and service names ([`afield_hub`]) into home's
+//! daemon. The server gets access to the daemon's state and its connections to nodes.
 
 use std::path::Path;
 use std::sync::Arc;

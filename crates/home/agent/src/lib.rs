@@ -76,21 +76,21 @@ use session::confinement::Confinement;
 use session::{Embedded, Session, SessionError, event_loop};
 pub use views::Grants;
 
-/// Configuration of the agent.
+/// Configuration of the afield daemon at home.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The runtime directory in which clients find the agent.
+    /// The directory in which home's daemon creates its listening sockets.
     pub runtime: RuntimeDir,
-    /// Time without a job after which the agent exits; zero disables the timeout.
+    /// How long home's daemon keeps running without a job. Zero disables this timeout.
     pub idle: Duration,
     /// Arguments that make this executable run as a node on the home machine. An example is `["node",
-    /// "--embedded-fd"]`. The agent appends the descriptor number of the node's socket to home.
+    /// "--embedded-fd"]`. Home's daemon appends the descriptor number of the node's socket to home.
     pub node_arguments: Vec<OsString>,
     /// Number of threads that read and serve a node's requests, per connection.
     pub readers: usize,
     /// Path of this home's key, which is generated on first use.
     pub key: PathBuf,
-    /// How long a session waits for a reconnect after losing its connection.
+    /// Timeout for re-establishing a lost connection to a node.
     pub grace: Duration,
     /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
@@ -116,16 +116,16 @@ pub struct Options {
 /// Interval between checks for a removed runtime directory and a changed configuration.
 const REACHABLE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Minimum open file limit that the agent needs.
+/// Minimum `RLIMIT_NOFILE` that home's daemon needs to start.
 const FILES_MIN: u64 = 256;
 
-/// An error that prevents the agent from starting or continuing.
+/// An error that prevents home's daemon from starting or continuing.
 #[derive(Debug, Error)]
 pub enum AgentError {
     /// The runtime directory is unusable.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// Another agent is already running for this user.
+    /// Another instance of home's daemon is already using the given runtime directory.
     #[error("an agent is already running in {0}")]
     Running(String),
     /// The inherited open file limit is too low and cannot be raised.
@@ -143,7 +143,7 @@ pub enum AgentError {
     },
 }
 
-/// A message to the agent's main thread.
+/// A message to the main thread of home's daemon.
 enum Event {
     /// Wakes the main thread so that it starts checking for unused node connections. Sent after opening a
     /// connection with isolation settings, such as `--hide` or `restrict = true`. The main thread
@@ -154,18 +154,19 @@ enum Event {
     StartNode(OwnedFd, Sender<io::Result<u32>>),
     /// Starts ssh or another command that logs in to a node, and replies with its pid and connection.
     StartLogin(Box<Login>, Sender<io::Result<(u32, Bootstrap)>>),
-    /// A session with a node has ended. Carries the node's pid if it runs as a child of this daemon.
+    /// A connection to a node has ended. Carries the node's pid if the node runs as a child process of home's
+    /// daemon.
     SessionOver(Option<u32>),
     /// Terminates the login command with this pid.
     EndLogin(u32),
-    /// Shuts down the agent.
+    /// Shuts down home's daemon.
     Stop,
 }
 
-/// Holds the session with one node.
+/// Holds home's connection to one node, once that connection is established.
 #[derive(Default)]
 struct Slot {
-    /// Held while the session is being established.
+    /// Held while connecting to the node, so that other threads wait for the result.
     connecting: Mutex<()>,
     session: Mutex<Option<Arc<Session>>>,
 }
@@ -180,7 +181,7 @@ impl Slot {
 /// for each combination of sandbox and isolation settings. Each entry's lock is held while connecting.
 type Slots = Mutex<HashMap<(Place, u32), Arc<Slot>>>;
 
-/// The agent's global state.
+/// The global state of the agent, afield's per-user daemon at home.
 struct Agent {
     /// The configuration at startup. Values that can be reloaded are read from `configuration` instead.
     options: Options,
@@ -196,13 +197,14 @@ struct Agent {
     logins: Logins,
     events: Sender<Event>,
     state: Mutex<AgentState>,
-    /// Tracks the files that nodes cache. Created for the first session; `None` if caching is unavailable.
+    /// Tracks the files that nodes cache. Created when home first connects to a node; `None` if caching is
+    /// unavailable.
     coherence: OnceLock<Option<Arc<Coherence>>>,
     pending_sessions: Arc<PendingSessions>,
     /// Queue of process events for the event log.
     journal: Arc<Journal>,
-    /// Usage counters for this daemon's locks, mailboxes and service names. The daemon does not count as idle
-    /// while any of these are in use.
+    /// Usage counters for this daemon's locks, mailboxes (message queues) and service names. The daemon does
+    /// not count as idle while any of these are in use.
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
@@ -217,15 +219,15 @@ struct Agent {
     schedules: migration::checkpoint::periodic::Schedules,
 }
 
-/// The mutable state of home's daemon. It covers clients, starting jobs, `--spread` supervisors and the time
-/// of last use.
+/// The mutable state of home's daemon. It covers clients, starting jobs, the processes that schedule
+/// `--spread` jobs, and the time of last use.
 #[derive(Default)]
 struct AgentState {
     /// Number of clients being served.
     clients: usize,
     /// Number of jobs being started.
     starting: usize,
-    /// The last time the agent was in use, in milliseconds since the Unix epoch.
+    /// The last time home's daemon was in use, in milliseconds since the Unix epoch.
     used_ms: u64,
     /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
     /// starts.
@@ -234,14 +236,14 @@ struct AgentState {
     /// process that chooses a machine at each `execve`. These supervisors cannot be found by searching a
     /// process's ancestors. The key is the process's pid and [start time](afield_home_sys::proc::start_time).
     supervised: HashMap<(u32, u64), u32>,
-    /// Connections of the clients that asked the agent to stop. They are held open so that EOF signals the
-    /// agent's exit.
+    /// Connections of the clients that asked home's daemon to stop. The connections stay open, so that each
+    /// client sees EOF when the daemon exits.
     stop_clients: Vec<UnixStream>,
 }
 
-/// Runs the agent until it is stopped or reaches its idle timeout. The calling process should be
+/// Runs home's daemon until it is stopped or reaches its idle timeout. The calling process should be
 /// single-threaded; its standard descriptors may be anything. Returns after an orderly shutdown, with the
-/// socket removed. `reload` is called periodically to pick up changed options.
+/// listening socket removed. `reload` is called periodically to pick up changed options.
 pub fn serve(options: Options, reload: Loader) -> Result<(), AgentError> {
     let failed = |source| AgentError::Io {
         what: "the agent's thread".to_owned(),
@@ -383,7 +385,7 @@ fn serve_here(options: Options, reload: Loader) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Spawns a thread that shuts down the agent when a signal in `set` arrives.
+/// Spawns a thread that shuts down home's daemon when a signal in `set` arrives.
 fn watch_signals(set: signals::Set, events: Sender<Event>) -> io::Result<()> {
     let descriptor = signals::descriptor(set)?;
     spawn("signals", move || {
@@ -462,7 +464,8 @@ impl Agent {
         (nodes, presence)
     }
 
-    /// Recreates the runtime directory and socket if they were removed, so that clients still find the agent.
+    /// Recreates the daemon's runtime directory and listening socket if they were removed. Otherwise new
+    /// clients could not connect.
     fn restore_socket(self: &Arc<Self>, presence: &mut RuntimeLock) {
         let listener = match presence.restore() {
             Ok(Some(listener)) => listener,
@@ -474,7 +477,8 @@ impl Agent {
         let _ = spawn("clients", move || acceptor.accept(&listener));
     }
 
-    /// Saves the programs' file access history for the next agent.
+    /// Saves the record of which files each program has accessed. Home's daemon uses this record for
+    /// prefetching after a restart.
     fn save_access_history(&self) {
         let mut kept = lock(&self.saved_history_count);
         match afield_export::files::prefetch::save_traces(&self.options.access_history, *kept) {
@@ -724,8 +728,8 @@ impl Agent {
     }
 }
 
-/// Kills and reaps a child of the agent. The child is either a login command such as ssh, or a node process
-/// on the home machine. Killing a node process also destroys its sandbox.
+/// Kills and reaps a child of home's daemon. The child is either a login command such as ssh, or a node
+/// process on the home machine. Killing a node process also destroys its sandbox.
 fn end_node(node: &mut Child) {
     let _ = node.kill();
     let _ = node.wait();

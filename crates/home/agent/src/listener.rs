@@ -1,4 +1,5 @@
-//! Serves the agent's clients. Each connection has a thread until its request is answered or handed off.
+//! Serves the local clients of home's daemon. Each connection has a thread until its request is answered or
+//! handed off.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -35,11 +36,11 @@ const CLIENT_TIME_MAX: Duration = Duration::from_secs(10);
 /// Maximum number of clients served concurrently. Others wait to be accepted.
 const CLIENTS_MAX: usize = 256;
 
-/// Maximum time that a request to stop the agent waits for processes that are already exiting.
+/// Maximum time that home's daemon, when asked to stop, waits for exiting guests to finish.
 const LEAVING_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum time that `afield agent stop` waits for the daemon's clients to release their resources. A
-/// program's locks, service registrations and mailbox messages are released shortly after it exits.
+/// program's locks, service registrations and queued messages are released shortly after it exits.
 const HOLDINGS_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum number of null RPCs in one latency measurement, so that the results fit in one frame.
@@ -73,8 +74,9 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread to serve a local client of the agent. If the client came through the private socket of
-    /// a sandboxed `--spread` job, `jailer` is the connection to that job's supervisor process.
+    /// Spawns a thread to serve a local client of home's daemon. `jailer` is set if the client used the
+    /// private socket of a sandboxed `--spread` job. It is the connection to the process that schedules that
+    /// job.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {
@@ -331,8 +333,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Counts the locks, service registrations and mailbox messages held by home's daemon. First waits
-    /// briefly for the count to reach zero, since their owners may have just exited.
+    /// Counts the locks, service registrations and queued messages held by home's daemon. First waits briefly
+    /// for the count to reach zero, since their owners may have just exited.
     fn await_holdings(&self) -> usize {
         let deadline = Instant::now() + HOLDINGS_TIME_MAX;
         loop {
@@ -344,7 +346,7 @@ impl Agent {
         }
     }
 
-    /// Returns the number of guests that keep the agent from stopping. If all guests are already exiting,
+    /// Returns the number of guests that keep home's daemon from stopping. If all guests are already exiting,
     /// first waits a limited time for them to finish.
     fn await_leaving(&self) -> u32 {
         let deadline = Instant::now() + LEAVING_TIME_MAX;

@@ -12,10 +12,11 @@ use rustix::fs::{FlockOperation, flock};
 use crate::session::{Session, SessionError};
 use crate::{Agent, Event, Options};
 
-/// A function that reads the agent's configuration, or describes the mistake in it.
+/// A function that loads the configuration of home's daemon. Returns an error message if the configuration is
+/// invalid.
 pub type Loader = Box<dyn Fn() -> Result<Options, String> + Send + Sync>;
 
-/// The agent's most recent valid configuration.
+/// The most recent valid configuration of home's daemon.
 pub(crate) struct Configuration {
     load: Loader,
     current: Mutex<Arc<Options>>,
@@ -100,8 +101,9 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread that stops this agent once no node daemon uses it. `afield node --share` runs an agent
-    /// as its lock and mailbox server. In any other agent, this does nothing.
+    /// Spawns a thread that stops this daemon once no node daemon uses it. This applies only if `afield node
+    /// --share` started this daemon to serve locks and mailboxes (message queues). Otherwise the call does
+    /// nothing.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

@@ -74,7 +74,8 @@ impl JobRecovery {
     }
 }
 
-/// A session's state for undoing the file changes of lost guests, and for rejecting their late requests.
+/// Home's state for recovering from the loss of one node's guests. It is used to undo their file changes and
+/// to reject their late requests.
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
@@ -122,8 +123,8 @@ impl Recovery {
     }
 }
 
-/// Returns whether `job` could continue elsewhere if the node of `session` failed now. The job would either
-/// restart or resume from a checkpoint.
+/// Returns whether `job` could continue elsewhere if its node failed now. The job would either restart or
+/// resume from a checkpoint. `session` is the connection to that node.
 pub(crate) fn is_recoverable(session: &Session, job: &Job) -> bool {
     let has_first_deputy = || {
         let agent = session.agent.get().and_then(Weak::upgrade);
@@ -140,7 +141,7 @@ pub(crate) fn is_recoverable(session: &Session, job: &Job) -> bool {
         && has_first_deputy()
 }
 
-/// Returns the jobs that have processes on a session's node.
+/// Returns the jobs that have guests on a node, given the connection to that node.
 fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
     let deputies = session.all_deputies().into_iter();
     let jobs: HashMap<_, _> = deputies
@@ -261,8 +262,8 @@ fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     deputies
 }
 
-/// Notifies `deputies` that their guests are lost. The deputies must already be unregistered from `session`.
-/// If the node reconnects, it is asked to kill those guests.
+/// Notifies `deputies` that their guests are lost. The deputies must already be unregistered from `session`,
+/// the connection to their node. If the node reconnects, it is asked to kill those guests.
 fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
     for deputy in deputies {
         // If the message does not fit into the socket, the deputy sees the end of the channel instead.

@@ -90,9 +90,9 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns the configured access limits of the node at `place`, if any. Both the agent's configuration
-    /// and the client's are read; if both set limits, the client's apply. The client's `environment` locates
-    /// its configuration, which is skipped if `environment` is empty.
+    /// Returns the configured access limits of the node at `place`, if any. Home's daemon reads its own
+    /// configuration and the requesting client's; if both set limits, the client's apply. The client's
+    /// `environment` locates its configuration, which is skipped if `environment` is empty.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;

@@ -11,7 +11,8 @@ use zerocopy::FromBytes;
 
 use crate::processes::{Job, Recipients};
 
-/// The remote procedures that a restricted node may call. They affect only the node's own guests and session.
+/// The remote procedures that an untrusted node may call at home. They affect only that node's own guests and
+/// its connection to home.
 const PROCEDURES: &str = "fork forked unfork exec name title exit stop crashes needs_cpu unsupported refused deserted \
     notice vacate evict farewell released ping descriptors ignores reap opened";
 
@@ -80,8 +81,8 @@ pub fn allows_procedure(name: &str) -> bool {
     PROCEDURES.split(' ').any(|allowed| allowed == name)
 }
 
-/// What the agent does with a guest's request after the access check has passed. The request is a system call
-/// or an operation on a descriptor.
+/// What home's daemon does with a guest's request after the access check has passed. The request is a system
+/// call or an operation on a descriptor.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Forward the guest's system call or descriptor operation to its deputy.

@@ -91,8 +91,8 @@ impl Deputy {
         }
     }
 
-    /// Offers the job's inherited files to the agent for read-ahead and write buffering. Connections, pipes
-    /// and writable files qualify.
+    /// Offers the job's inherited files to home's daemon for read-ahead and write buffering. Connections,
+    /// pipes and writable files qualify.
     pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
@@ -107,7 +107,7 @@ impl Deputy {
         }
     }
 
-    /// Offers the connected socket `file` to the agent for read-ahead. TCP sockets qualify. UNIX stream
+    /// Offers the connected socket `file` to home's daemon for read-ahead. TCP sockets qualify. UNIX stream
     /// sockets qualify only with `own`, which means that the guest created the socket. Call before the guest
     /// learns of the connection.
     pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {

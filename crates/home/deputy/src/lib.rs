@@ -106,15 +106,15 @@ pub struct RootJob {
 #[derive(Debug)]
 pub struct Deputy {
     pid: u32,
-    /// The socket connected to the agent.
+    /// The deputy's socket to home's daemon, which relays messages to and from the node.
     channel: OwnedFd,
     /// A lock held while sending frames to home's daemon. It keeps frames from interleaving, and keeps a
     /// system call's reply from overtaking a signal that the deputy has already dequeued.
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that tells the agent to expect signals or epoll events from this deputy. The deputy
-    /// increments the counter before dequeuing such events. The agent then keeps newer events from reaching
+    /// An eventfd that tells home's daemon to expect signals or epoll events from this deputy. The deputy
+    /// increments the counter before dequeuing such events. The daemon then keeps newer events from reaching
     /// the guest first.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
@@ -140,15 +140,15 @@ pub struct Deputy {
     retained: rerun::initial::RetainedFiles,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
-    /// The agent's runtime directory. The deputy dumps core there, so that its dump cannot overwrite the
-    /// guest's.
+    /// The runtime directory of home's daemon. The deputy dumps core there, so that its dump cannot overwrite
+    /// the guest's.
     dump_directory: Arc<PathBuf>,
 }
 
 /// The inputs for constructing a deputy.
 #[derive(Debug)]
 pub struct DeputyConfig {
-    /// The socket connected to the agent.
+    /// The deputy's socket to home's daemon, which relays messages to and from the node.
     pub channel: OwnedFd,
     /// The open files that the guest inherits from home.
     pub handles: Handles,
@@ -246,7 +246,8 @@ impl Deputy {
         })
     }
 
-    /// Forwards pending signals to the agent. The caller must hold `send_lock`.
+    /// Sends the deputy's pending signals to home's daemon, for delivery to the guest. The caller must hold
+    /// `send_lock`.
     fn forward_signals(&self) -> Result<(), ChannelError> {
         if !self.signals.has_pending() {
             return Ok(());
@@ -264,9 +265,9 @@ impl Deputy {
         })
     }
 
-    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to the agent. Notifies the
-    /// agent before and after. In between, the agent holds back newer events, so that the guest receives all
-    /// events in order.
+    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. Notifies
+    /// the daemon before and after. In between, the daemon holds back newer events, so that the guest
+    /// receives all events in order.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

@@ -1,4 +1,4 @@
-//! The state of a deputy that has lost its guest, because the node or the agent is gone.
+//! The state of a deputy that has lost its guest. This happens when the node or home's daemon is gone.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use crate::Deputy;
 /// Maximum time to wait for the lost guest's interrupted calls to return.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A job's first deputy, after the node or the agent has failed. The deputy still has its pid, parent and
-/// open files, so the job can be restarted in the same process. All signals are blocked.
+/// The deputy of a job's first process, after the node or home's daemon has failed. The deputy still has its
+/// pid, parent and open files, so the job can be restarted in the same process. All signals are blocked.
 #[derive(Debug)]
 pub struct Loss {
     pub(crate) deputy: Arc<Deputy>,
-    /// The message that tells the user whether the node or the agent was lost.
+    /// The message that tells the user why the guest was lost. Either the node or home's daemon has failed.
     pub(crate) why: String,
 }
 

@@ -66,8 +66,8 @@ impl MainLoop {
         }
     }
 
-    /// Runs the main loop until the guest terminates, which also terminates this process.
-    /// Returns only in the deputy of a job's first process, if its node or the agent is lost.
+    /// Runs the deputy's main loop until the guest terminates, which also terminates this process. Returns
+    /// only in the deputy of a job's first process, if its node or home's daemon is lost.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
         loop {
             match self.step(&deputy) {
@@ -386,7 +386,7 @@ impl Deputy {
         process::die(status)
     }
 
-    /// Stops the deputy with the guest's stop signal, and notifies the agent when it continues.
+    /// Stops the deputy with the guest's stop signal. Once the deputy continues, it notifies home's daemon.
     fn stop(&self, signal: u32) {
         let stops = [libc::SIGSTOP, libc::SIGTSTP, libc::SIGTTIN, libc::SIGTTOU];
         if let Some(&signal) = stops.iter().find(|&&stop| stop as u32 == signal) {

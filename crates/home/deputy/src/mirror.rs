@@ -1,11 +1,11 @@
 //! Mirrors the guest's descriptor table in the deputy, so that tools such as `lsof` and `fuser` see the
 //! guest's open files under the guest's numbers.
 //!
-//! Files in home's tree are opened by the agent; the deputy only holds `O_PATH` placeholders for them. A
-//! placeholder holds no lock, releases none when closed, does not block execution or writing, does not count
-//! as a reader or writer, and generates no events. Files in the handle table are really open in the deputy.
-//! They are moved to the guest's number rather than duplicated, so that no extra descriptor keeps them open.
-//! The guest's duplicates of them get placeholders.
+//! Home's daemon opens the files in home's file system; the deputy only holds `O_PATH` placeholders for them.
+//! A placeholder holds no lock, releases none when closed, does not block execution or writing, does not
+//! count as a reader or writer, and generates no events. Files whose I/O the deputy performs are really open
+//! in the deputy. They are moved to the guest's number rather than duplicated, so that no extra descriptor
+//! keeps them open. The guest's duplicates of them get placeholders.
 //!
 //! The mirror lags the guest by about a second and is purely informational. If a number is already in use,
 //! the file appears under a different one.
@@ -37,10 +37,10 @@ pub struct Mirror {
     /// descriptor number. The deputy uses the same number if it is free.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
     /// The guest's descriptor numbers that `lsof` does not show yet. To show each file, the deputy must ask
-    /// the agent for an `O_PATH` descriptor.
+    /// home's daemon for an `O_PATH` descriptor.
     missing: BTreeSet<u32>,
-    /// The guest's file for which the deputy awaits an `O_PATH` descriptor from the agent. The number is the
-    /// guest's descriptor number. The deputy needs the descriptor so that `lsof` shows the file.
+    /// The guest's file for which the deputy awaits an `O_PATH` descriptor from home's daemon. The number is
+    /// the guest's descriptor number. The deputy needs the descriptor so that `lsof` shows the file.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
@@ -76,9 +76,9 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Handles the agent's reply to a request for an `O_PATH` descriptor of a guest's file. The deputy keeps
-    /// the descriptor, `way`, so that `lsof` shows the file. `way` is dropped if no longer needed, as when
-    /// the guest has closed the file meanwhile. The next file is then requested.
+    /// Accepts `way`, an `O_PATH` descriptor that the deputy requested from home's daemon. The deputy keeps
+    /// it so that `lsof` shows the guest's file. `way` is dropped if no longer needed, as when the guest has
+    /// closed the file meanwhile. The next file is then requested.
     pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)

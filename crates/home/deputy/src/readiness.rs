@@ -200,7 +200,7 @@ impl Readiness {
     }
 
     /// Returns whether the deputy reports poll events on the file `handle` without being asked. This applies
-    /// to files that a guest opened, except those that the agent polls.
+    /// to files that a guest opened, except those that home's daemon polls.
     fn is_pushed(&self, handle: u64) -> bool {
         handle & NODE_HANDLE != 0 && !lock(&self.delegated).contains(&handle)
     }

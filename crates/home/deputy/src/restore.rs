@@ -1,9 +1,10 @@
 //! Migration of a guest to home: its deputy turns back into the program, in the same process.
 //!
-//! The agent already has the guest's complete image, and sends the list of its open files ([`RestoreSpec`]).
-//! The deputy opens those it lacks and replies; up to here it can still continue as a deputy. On commit, it
-//! moves each file to the program's descriptor number and executes the program. The agent, which traces it
-//! from then on, replaces the new address space with the guest's memory (`agent::migration`).
+//! Home's daemon already has the guest's complete image, and sends the list of its open files
+//! ([`RestoreSpec`]). The deputy opens those it lacks and replies; up to here it can still continue as a
+//! deputy. On commit, it moves each file to the program's descriptor number and executes the program. The
+//! daemon, which traces the deputy from then on, replaces the new address space with the guest's memory
+//! (`agent::migration`).
 //!
 //! That step is irreversible, so a child process tries it first. If the kernel refuses anything in this
 //! trial, the guest stays on its node.
@@ -356,8 +357,8 @@ impl PreparedExec {
     /// Sets up the descriptors of a guest that is migrating home, and executes its program. Returns the errno
     /// on failure.
     ///
-    /// A trial process tests this step before the deputy runs it. The trial process passes its socket to the
-    /// agent as `own`, to keep the socket open until the exec. The deputy passes `None`.
+    /// A trial process tests this step before the deputy runs it. The trial process sets `own` to its
+    /// connection to home's daemon, to keep that socket open until the exec. The deputy passes `None`.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);

@@ -15,7 +15,7 @@ use crate::loss::Loss;
 impl Loss {
     /// Re-executes afield in this deputy to restore the job's last periodic checkpoint. The guest's files
     /// stay open across the exec. Returns without restoring if there is no checkpoint, or if the user has
-    /// stopped the agent.
+    /// stopped home's daemon.
     pub(crate) fn resume_from_checkpoint(&self) {
         let deputy = &self.deputy;
         let runtime = RuntimeDir::at(&**deputy.dump_directory);

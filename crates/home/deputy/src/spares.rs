@@ -1,14 +1,14 @@
 //! Spares: deputies that are pre-forked before their guests exist.
 //!
 //! Home's kernel chooses a child's pid, so a fork on a distant node would cost a round trip. For a guest that
-//! forks often, the agent asks its deputy to create the next child's deputy in advance
-//! ([`ToDeputy::Prepare`]). A spare has a forked copy of its parent's memory, sockets to the agent and its
-//! parent, its own process group, and a command line that identifies it. It can create spares of its own for
-//! its future guest's children.
+//! forks often, home's daemon asks the guest's deputy to create the next child's deputy in advance
+//! ([`ToDeputy::Prepare`]). A spare has a forked copy of its parent's memory, sockets to its parent and to
+//! the daemon, its own process group, and a command line that identifies it. It can create spares of its own
+//! for its future guest's children.
 //!
 //! When the guest forks, the parent's deputy sends the spare the state that a child inherits at that moment,
 //! so earlier changes need no tracking. The ordering matches a real fork: the parent's deputy moves the child
-//! into its process group, forwards its own pending signals, and then notifies the agent
+//! into its process group, forwards its own pending signals, and then notifies the daemon
 //! ([`FromDeputy::Activated`]). Every signal to the group thus reaches the child through either home's kernel
 //! or the node.
 //!
@@ -77,7 +77,7 @@ struct Inheritance {
 enum SpareFork {
     Parent {
         pid: u32,
-        /// The agent's end of the pre-forked deputy's channel.
+        /// A socket connected to the pre-forked deputy, to be passed to home's daemon.
         channel: OwnedFd,
         /// The parent's end of the socket to the pre-forked deputy.
         socket: OwnedFd,
@@ -87,7 +87,7 @@ enum SpareFork {
 
 /// The state of a pre-forked deputy that has no guest yet, held in its own process.
 struct IdleSpare {
-    /// The socket connected to the agent.
+    /// The pre-forked deputy's socket to home's daemon.
     channel: OwnedFd,
     incoming: Incoming,
     /// The socket connected to the parent deputy.
@@ -101,7 +101,7 @@ struct IdleSpare {
 }
 
 /// Forks a deputy for a future child of the guest. The new deputy closes all descriptors except three:
-/// `/proc`, a socket to the agent, and a socket to the parent deputy.
+/// `/proc`, a socket to home's daemon, and a socket to the parent deputy.
 fn fork_spare() -> Result<SpareFork, i32> {
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
@@ -214,7 +214,7 @@ impl IdleSpare {
     }
 
     /// Makes this idle pre-forked deputy pre-fork a child of its own. The child will be needed if this
-    /// deputy's future guest forks. Answers the agent's request `id` with the child's pid.
+    /// deputy's future guest forks. Answers request `id` from home's daemon with the child's pid.
     fn prepare(&mut self, id: u64) -> Result<(), ChannelError> {
         match fork_spare() {
             Ok(SpareFork::Parent { pid, channel, socket }) => {
@@ -267,7 +267,7 @@ fn at_number(file: OwnedFd, number: RawFd) -> OwnedFd {
 }
 
 impl Deputy {
-    /// Pre-forks a deputy for a future child and reports it to the agent.
+    /// Pre-forks a deputy for a future child of the guest. Reports the new deputy's pid to home's daemon.
     pub(crate) fn prepare(&self, lead: &mut MainLoop, id: u64) -> Next {
         self.await_starting();
         let sending = lock(&self.send_lock);

@@ -1,7 +1,7 @@
-//! Identifies home and each run of its agent to nodes.
+//! Lets nodes identify a home machine and detect restarts of its afield daemon.
 //!
-//! Each start of the agent increments a counter, the epoch. When a node sees a higher epoch, it terminates
-//! whatever earlier agents left behind.
+//! Each start of the daemon increments a counter, the epoch. When a node sees a higher epoch, it terminates
+//! whatever earlier runs of the daemon left behind.
 //!
 //! Home has a random id, which is valid for one runtime directory until the next reboot. After a reboot,
 //! nodes see a different home, and the old guests end with their connection. A machine crash therefore cannot
@@ -32,9 +32,9 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// Increments the count of agent starts (the epoch), and assigns the result to this agent. Nodes
-    /// recognize a restarted agent by its higher epoch. The count is stored in the runtime `directory`, and
-    /// lasts until the next reboot.
+    /// Assigns this process the next epoch, a count of the starts of home's daemon. Nodes recognize a
+    /// restarted daemon by its higher epoch. The count is stored in the runtime `directory`, and lasts until
+    /// the next reboot.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
         // A process keeps its first incarnation.
@@ -54,9 +54,9 @@ impl Incarnation {
         Self::begin_in(directory, fs::read_to_string(BOOT)?.trim())
     }
 
-    /// Increments the count of agent starts (the epoch) stored in `directory`. `boot` is the kernel's current
-    /// boot id. After a reboot, or if the stored count is unusable, counting restarts at 1 and home gets a
-    /// new random id.
+    /// Increments the epoch stored in `directory`, which counts the starts of home's daemon. `boot` is the
+    /// kernel's current boot id. After a reboot, or if the stored count is unusable, counting restarts at 1
+    /// and home gets a new random id.
     fn begin_in(directory: &Path, boot: &str) -> io::Result<Self> {
         let path = directory.join(FILE);
         let last = fs::read_to_string(&path).ok();

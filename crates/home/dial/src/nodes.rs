@@ -70,7 +70,7 @@ pub enum NodeError {
     /// The embedded node, which runs on the home machine, could not be started.
     #[error("cannot start the embedded node: {0}")]
     Embedded(io::Error),
-    /// The agent is shutting down.
+    /// Home's daemon is shutting down.
     #[error("the agent is shutting down")]
     ShuttingDown,
     /// This home's key could not be loaded or created.
@@ -120,7 +120,7 @@ pub enum NodeError {
     /// The embedded node, which runs on the home machine, exited before completing the handshake.
     #[error("the embedded node ended before it was ready (the agent's log may say why: {log})")]
     EmbeddedEnded {
-        /// Path of the agent's log.
+        /// Path of the log file of home's daemon.
         log: String,
     },
     /// The node uses a different protocol version.
@@ -137,7 +137,7 @@ pub enum NodeError {
         /// The node's afield version, formatted for the message; empty if unknown.
         version: String,
     },
-    /// The node rejected the session.
+    /// The node rejected home's connection.
     #[error("node {node} refuses: {why}")]
     Refused {
         /// The node's name as the user gave it.
@@ -203,7 +203,8 @@ struct Dialer {
 }
 
 impl Dialer {
-    /// Opens an authenticated, encrypted connection for a session. Also returns the peer's key.
+    /// Opens an authenticated, encrypted connection to the node, and also returns the node's key fingerprint.
+    /// `session` identifies an interrupted connection to resume, or has the default value for a new one.
     fn connect(
         &self,
         session: SessionId,
@@ -249,9 +250,9 @@ impl Dialer {
         Ok((stream, peer))
     }
 
-    /// Opens a new connection to the node to resume `session`. `refused_since` records when consecutive
-    /// attempts began failing with `ECONNREFUSED`. If the refusals last too long, the node is considered
-    /// gone.
+    /// Reconnects to the node to resume the interrupted connection with the id `session`. `refused_since`
+    /// records when consecutive attempts began failing with `ECONNREFUSED`. If the refusals last too long,
+    /// the node is considered gone.
     fn reconnect(
         &self,
         session: SessionId,
@@ -307,8 +308,8 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> C
 }
 
 /// Connects to a node daemon, authenticating as `identity`. A lost connection may be re-established within
-/// `grace`. Hold the returned guard until the session is set up, so that a shutdown of home's daemon can
-/// close the connection meanwhile.
+/// `grace`. Hold the returned guard until the connection is fully set up, so that a shutdown of home's daemon
+/// can close the connection meanwhile.
 pub fn connect(
     reach: Connector,
     name: &str,
@@ -379,7 +380,8 @@ pub fn connect_to_hub(
     Ok(ours)
 }
 
-/// Fetches the key of the node listening at `address`, without starting a session.
+/// Fetches the key fingerprint of the node listening at `address`. Disconnects right after the cryptographic
+/// handshake.
 pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     let way = Dialer {
         name: address.to_owned(),
@@ -450,18 +452,18 @@ fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
 pub struct EmbeddedLink {
     pub ours: UnixStream,
     pub theirs: OwnedFd,
-    /// Memory shared between the agent and a node on the home machine.
+    /// Memory shared between home's daemon and a node that runs on the home machine.
     pub area: Option<OwnedFd>,
     /// Home's end of a socket for passing descriptors to a node on the same machine. It lets that node use
     /// guests' connected sockets directly.
     pub fd_channel: FdChannel,
 }
 
-/// Creates the socket pair between the agent and a node on the same machine.
+/// Creates the socket pair between home's daemon and a node on the same machine.
 ///
 /// Also sends the node two descriptors, each attached to one byte: a memfd to share, then a socket for
-/// passing further descriptors. Creating the memfd fails under an `RLIMIT_FSIZE` that the agent cannot raise.
-/// All data then goes through the socket pair.
+/// passing further descriptors. Creating the memfd fails under an `RLIMIT_FSIZE` that the daemon cannot
+/// raise. All data then goes through the socket pair.
 pub fn embedded_link() -> io::Result<EmbeddedLink> {
     let (ours, theirs) = UnixStream::pair()?;
     let area = match Area::create() {

@@ -9,27 +9,27 @@ use std::time::Instant;
 
 use afield_link::carrier::Carrier;
 
-/// All sessions being established with remote nodes.
+/// The connections to remote nodes that home is still setting up.
 #[derive(Debug, Default)]
 pub struct PendingSessions {
     state: Mutex<State>,
-    /// Signalled when a pending session is established or fails.
+    /// Signalled when the setup of a connection to a node completes or fails.
     finished: Condvar,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// The agent is shutting down, so no new sessions may start.
+    /// Whether home's daemon is shutting down. If so, no new connections to nodes may be set up.
     closed: bool,
-    /// Maps the number of each session being set up to its connection to the node, or to `None` until that
-    /// connection exists.
+    /// The connections to nodes that are being set up, by attempt number. An entry is `None` until its
+    /// transport is established.
     links: HashMap<u64, Option<Carrier>>,
     last: u64,
 }
 
 impl PendingSessions {
-    /// Registers a session as being set up until the returned guard is dropped. Returns `None` if the agent
-    /// is shutting down.
+    /// Registers an attempt to connect to a node, until the returned guard is dropped. Returns `None` if
+    /// home's daemon is shutting down.
     pub fn begin(self: &Arc<Self>) -> Option<PendingSession> {
         let mut state = self.lock();
         if state.closed {
@@ -44,8 +44,8 @@ impl PendingSessions {
         })
     }
 
-    /// Rejects new sessions and closes pending ones. Waits for them to end and, where possible, for their
-    /// nodes to be notified.
+    /// Aborts all attempts to connect to nodes, and rejects new ones. Waits for the attempts to end and,
+    /// where possible, for their nodes to be notified.
     pub fn end(&self, deadline: Instant) {
         let links: Vec<Carrier> = {
             let mut state = self.lock();
@@ -66,7 +66,7 @@ impl PendingSessions {
     }
 }
 
-/// Guard for a session that is being established.
+/// A guard held while home sets up a connection to a node. It lets home's daemon abort the setup at shutdown.
 #[derive(Debug)]
 pub struct PendingSession {
     all: Arc<PendingSessions>,

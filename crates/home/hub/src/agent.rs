@@ -1,5 +1,4 @@
-//! Traits through which the lock and mailbox service accesses home's per-user daemon and its connections to
-//! nodes.
+//! Traits that give the lock and message-queue service access to home's afield daemon and to nodes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use crate::Journal;
 /// The interface through which the lock and message service accesses home's per-user daemon, in which it
 /// runs.
 pub trait Agent: Send + Sync {
-    /// Returns the directory in which the lock and mailbox service creates its Unix sockets.
+    /// Returns the directory in which the lock and message-queue service creates its Unix sockets.
     fn runtime(&self) -> &Path;
     /// Returns the path of the private key with which home authenticates to nodes.
     fn key_file(&self) -> &Path;
@@ -22,7 +21,7 @@ pub trait Agent: Send + Sync {
 
 /// Home's connection to one node.
 pub trait Session: Send + Sync {
-    /// Returns a number that no other session of this process has.
+    /// Returns the ID of this connection to a node. The ID is unique within this process.
     fn number(&self) -> u64;
     /// Returns the node's name.
     fn name(&self) -> &str;

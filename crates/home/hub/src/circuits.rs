@@ -1,19 +1,22 @@
-//! Circuits: mailboxes whose messages temporarily bypass home ([`afield_coordination::circuits`]).
+//! Lets the messages of a mailbox (a named message queue) temporarily bypass home. Such a direct path is
+//! called a *circuit* ([`afield_coordination::circuits`]).
 //!
 //! The mailbox must be used by exactly two guests, either on one node or on two nodes with a direct
-//! connection ([`routes`](super::peer_routes)). The *front* client writes messages and the *back* client reads them.
+//! connection ([`routes`](super::peer_routes)). The *front* client writes messages and the *back* client
+//! reads them.
 //!
 //! After a few messages, home delegates ("lends") both clients' connections to their nodes. The writer's is
 //! delegated first. The reader's follows once no message is in flight and the reader has acknowledged
-//! everything it has read. Meanwhile the hub sees an idle writer and a reader waiting for a message.
+//! everything it has read. Meanwhile home's mailbox state machine sees an idle writer and a reader waiting
+//! for a message.
 //!
 //! Requests from a third client, and the disconnection of the writer or reader, are deferred until both nodes
 //! have returned the connections. Unread messages are then delivered as if they had arrived on the writer's
 //! connection.
 //!
-//! Home waits for an unreachable node for as long as its session lasts, but for the reader's node no longer
-//! than a receiver's lease. It then closes the reader's connection, because it cannot know which messages
-//! were read.
+//! Home waits for an unreachable node until it abandons the connection to that node. For the reader's node,
+//! the wait is also limited to the duration of a receiver's lease. Home then closes the reader's connection,
+//! because it cannot know which messages were read.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -38,28 +41,29 @@ use super::client::{Client, Role};
 use super::mail_sockets::file_of;
 use super::peer_routes::PeerRoutes;
 
-/// Number of messages that home relays before a mailbox first switches to direct node-to-node delivery.
+/// Number of messages that home relays between two guests before first trying direct node-to-node delivery.
 ///
-/// If home has to resume relaying, the next switch waits until the total of relayed messages has doubled.
+/// If home has to resume relaying, the next attempt waits until the total of relayed messages has doubled.
 /// That backoff is skipped if the sender or receiver has migrated.
 pub(super) const MESSAGES_MIN: u64 = 4;
 
-/// Timeout for a step in switching a mailbox to direct node-to-node delivery. Home first waits until no
-/// message is in flight, then for the receiver's node to confirm. Each wait may last this long.
+/// Timeout for a step in switching a mailbox (message queue) to direct node-to-node delivery. Home first
+/// waits until no message is in flight, then for the receiver's node to confirm. Each wait may last this
+/// long.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of barrier messages queued for one node. Nodes send each other barriers through home, so
 /// that their direct messages cannot overtake earlier traffic through home.
 const MARKS_MAX: usize = 4096;
 
-/// A node's report to home about the direct delivery of mailbox messages. It concerns either a guest's
-/// mailbox connection or a node-to-node connection.
+/// A node's report to home about delivering guests' messages directly, bypassing home. The report concerns
+/// either a guest's connection to a mailbox (message queue) or a node-to-node connection.
 #[derive(Debug)]
 pub struct CircuitMessage {
-    /// The ID of home's session with the node that sent this report.
+    /// The ID of home's connection to the node that sent this report.
     pub session: u64,
     /// The ID of the connection on which the node is reporting. Depending on `event`, this is a node-to-node
-    /// connection or a guest's connection to a mailbox.
+    /// connection or a guest's connection to a mailbox (a named message queue).
     ///
     /// For the `Circuit` with number `n`, the sending guest's connection has ID `2 * n` and the receiving
     /// guest's has `2 * n + 1`.
@@ -69,17 +73,17 @@ pub struct CircuitMessage {
 
 #[derive(Debug)]
 pub enum CircuitEvent {
-    /// The node has taken over a guest's connection to a mailbox. Home receives no more messages on that
-    /// connection.
+    /// The node has taken over a guest's connection to one of home's mailboxes (message queues). Home
+    /// receives no more messages on that connection.
     Lent,
-    /// The node asks home to resume serving a guest's mailbox connection. The node had taken it over to
-    /// deliver messages directly, but can no longer do so.
+    /// The node asks home to resume serving a guest's connection to a mailbox (message queue). The node took
+    /// the connection over to deliver messages directly, but can no longer do so.
     RecallRequested,
-    /// A guest has read a message of this many bytes from a mailbox, without the message passing through
-    /// home.
+    /// A guest has read a message that another guest sent directly, bypassing home. Holds the message's
+    /// length in bytes.
     MessageRead(u32),
-    /// The node has stopped serving a guest's mailbox connection, so that home can resume. Carries the
-    /// connection's state as an encoded [`EndpointState`].
+    /// The node has handed a guest's message-queue connection back to home, ending direct delivery. Carries
+    /// the connection's state as an encoded [`EndpointState`].
     Returned(Vec<u8>),
     /// The node asks home to forward this barrier number to another node. Barriers keep direct node-to-node
     /// messages from overtaking traffic through home: the receiving node holds later messages until the
@@ -94,15 +98,15 @@ pub enum CircuitEvent {
 /// A deferred call that sends a message to a node.
 type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 
-/// Outgoing messages for one session. A dedicated thread sends them, so that a congested link does not delay
-/// other nodes.
+/// A queue of home's outgoing messages to one node. A dedicated thread sends them, so that a congested
+/// connection does not delay other nodes.
 struct SendQueue {
     session: Weak<dyn Session>,
     queue: Sender<NodeCall>,
     /// Number of barrier messages queued for this node, at most `MARKS_MAX`. Barriers keep direct
     /// node-to-node messages from overtaking traffic through home.
     ///
-    /// Other queued messages need no limit, since there are only a few per mailbox.
+    /// Other queued messages need no limit, since there are only a few per pair of communicating guests.
     marks: Arc<AtomicUsize>,
 }
 
@@ -135,21 +139,21 @@ fn send(session: &Weak<dyn Session>, order: NodeCall) {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Home has asked the sending guest's node to take over that guest's connection to the mailbox. The node
-    /// has not confirmed yet.
+    /// Home has asked the sending guest's node to take over that guest's message-queue connection. This is
+    /// the first step in letting messages bypass home. The node has not confirmed yet.
     Beginning,
-    /// The sender is ready for direct node-to-node delivery, but the receiver is not yet. The sender's node
-    /// has been serving its mailbox connection since the given time. Once no message is in flight, home asks
-    /// the receiver's node to do the same.
+    /// The sending guest is ready for direct node-to-node message delivery, but the receiving guest is not.
+    /// Holds the time at which the sender's node took over the sender's connection from home. Once no message
+    /// is in flight, home asks the receiver's node to do the same.
     Front(Instant),
-    /// Home has asked the receiver's node to take over the receiver's mailbox connection. The node has not
-    /// confirmed yet. Holds the time of the request.
+    /// Home has asked the receiving guest's node to take over that guest's message-queue connection. Once the
+    /// node confirms, messages bypass home. Holds the time at which home asked.
     Back(Instant),
-    /// The mailbox's messages bypass home. The sender's and the receiver's connections are now both served by
-    /// their nodes.
+    /// Messages pass directly from the sending guest to the receiving guest, bypassing home. Each guest's
+    /// node has taken over that guest's connection to the mailbox (message queue).
     Both,
-    /// Direct node-to-node delivery is ending. Home has asked the nodes to hand back both guests' mailbox
-    /// connections. Holds the time of the request.
+    /// Direct node-to-node delivery of two guests' messages is ending. Home has asked the nodes to hand back
+    /// the guests' message-queue connections. Holds the time at which home asked.
     Ending(Instant),
 }
 
@@ -169,26 +173,26 @@ struct Circuit {
     /// The ID of the direct connection between the sending guest's node and the receiving guest's node; 0 if
     /// both guests run on the same node.
     route: u64,
-    /// The two guests' connections to the mailbox, the sender's first. Home hands each connection over to
-    /// that guest's node.
+    /// The sending and the receiving guest's connections to a mailbox (message queue), in that order. Home
+    /// hands each connection over to the guest's node, so that messages can bypass home.
     ends: [LentEndpoint; 2],
 }
 
-/// The mailboxes whose messages the nodes currently deliver directly, bypassing home.
+/// The mailboxes (named message queues) whose messages the nodes currently deliver directly, bypassing home.
 #[derive(Default)]
 pub(super) struct Circuits {
     routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
-    /// IDs of the clients that are waiting for a mailbox's direct delivery to end. While nodes deliver the
-    /// messages themselves, home defers requests and disconnects that concern the mailbox.
+    /// IDs of the clients that are waiting for home to regain control of a mailbox (message queue). While
+    /// nodes deliver a queue's messages directly, home defers the requests and disconnects for that queue.
     waiting: HashSet<u64>,
     send_queues: RefCell<Vec<SendQueue>>,
 }
 
 impl Circuits {
-    /// Calls `add` with the queue of messages waiting to be sent to the node of `session`. Creates the queue
-    /// if necessary.
+    /// Calls `add` with home's queue of outgoing messages to a node. `session` is the connection to that
+    /// node. Creates the queue if necessary.
     fn with_send_queue(&self, session: &Weak<dyn Session>, add: impl FnOnce(&SendQueue)) {
         let mut all = self.send_queues.borrow_mut();
         all.retain(|orders| orders.session.strong_count() > 0);
@@ -208,7 +212,8 @@ impl Circuits {
         self.with_send_queue(session, |orders| orders.add(Box::new(order)));
     }
 
-    /// Forwards barrier number `mark` from another node to the node of `session`.
+    /// Forwards barrier number `mark` from one node to another. `session` is home's connection to the
+    /// receiving node.
     ///
     /// Barriers keep direct node-to-node messages from overtaking traffic through home: the receiving node
     /// delays those messages until the barrier arrives. If too many barriers are queued, this one is dropped
@@ -227,14 +232,14 @@ impl Circuits {
         });
     }
 
-    /// Returns true if `mailbox` uses direct node-to-node delivery, bypassing home. Also true while such
-    /// delivery is being set up or ended.
+    /// Returns true if the message queue named `mailbox` uses direct node-to-node delivery, bypassing home.
+    /// Also true while such delivery is being set up or ended.
     fn has(&self, mailbox: &str) -> bool {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Asks the nodes to stop direct delivery for each mailbox that `is_it` selects, so that the messages
-    /// pass through home again. Returns `false` if `is_it` selects none.
+    /// Asks the nodes to stop direct delivery for each mailbox (message queue) that `is_it` selects. The
+    /// messages will then pass through home again. Returns `false` if `is_it` selects none.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -255,8 +260,9 @@ impl Circuits {
         is_any
     }
 
-    /// Returns true if the client's request `line` must wait. Home cannot handle a request for a mailbox
-    /// while nodes deliver its messages directly. In that case, this also asks the nodes to stop.
+    /// Returns true if the client's request `line` must wait. Home cannot handle a request for a mailbox (a
+    /// named message queue) while nodes deliver that queue's messages directly. In that case, this also asks
+    /// the nodes to stop.
     pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -282,15 +288,15 @@ impl Circuits {
         waits
     }
 
-    /// If a node has taken over the connection between `client` and a mailbox, asks the node to hand the
-    /// connection back to home and returns `true`.
+    /// Asks the nodes to stop delivering the messages of `client` directly, so that home relays them again.
+    /// Returns `false` if the client does not use direct delivery.
     pub fn recall_of(&mut self, client: u64) -> bool {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Returns `true` if closing a disconnected client's mailbox connection must wait. A node may have taken
-    /// the connection over to deliver messages directly. In that case, this also asks the node to hand it
-    /// back.
+    /// Returns `true` if closing a disconnected client's message-queue connection must wait. A node may have
+    /// taken the connection over to deliver messages directly. In that case, this also asks the node to hand
+    /// the connection back to home.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -301,9 +307,9 @@ impl Circuits {
 }
 
 impl Service {
-    /// Switches a mailbox to direct node-to-node delivery, if it qualifies. Its only clients must be one
-    /// sending and one receiving guest, and they must have exchanged enough messages. `back` is the client ID
-    /// of the receiver, which has just read a message.
+    /// Starts switching a mailbox (a named message queue) to direct node-to-node delivery, if possible. The
+    /// mailbox's only clients must be one sending and one receiving guest, and they must have exchanged
+    /// enough messages. `back` is the client ID of the receiver, which has just read a message.
     pub(super) fn lend(&mut self, back: u64) -> Option<()> {
         let client = self.clients.get_mut(&back)?;
         let is_due = client.messages >= client.messages_min;
@@ -374,8 +380,8 @@ impl Service {
         Some(())
     }
 
-    /// Asks a node to serve a guest's mailbox connection, so that messages can bypass home. `index` is 0 for
-    /// the sending guest and 1 for the receiving guest.
+    /// Asks a node to serve a guest's message-queue connection, so that messages can bypass home. `index` is
+    /// 0 for the sending guest and 1 for the receiving guest.
     fn lend_endpoint(&self, circuit: &Circuit, index: usize) {
         let lent = &circuit.ends[index];
         let Some(client) = self.clients.get(&lent.client) else {
@@ -393,8 +399,8 @@ impl Service {
         });
     }
 
-    /// Handles a node's report about the direct delivery of mailbox messages. The report concerns either a
-    /// guest's mailbox connection or a node-to-node connection.
+    /// Handles a node's report about delivering guests' messages directly, bypassing home. The report
+    /// concerns either a guest's connection to a mailbox (message queue) or a node-to-node connection.
     pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.routes;
         let text = match message.event {
@@ -414,8 +420,8 @@ impl Service {
         }
     }
 
-    /// Handles a node's report about a guest's mailbox connection. Nodes take such connections over from home
-    /// in order to deliver messages directly.
+    /// Handles a node's report about a guest's connection to a mailbox (message queue). Nodes take such
+    /// connections over from home in order to deliver messages directly.
     fn handle_endpoint_message(&mut self, now: Now, message: CircuitMessage) {
         let index = (message.end % 2) as usize;
         let is_its = |lent: &LentEndpoint| {
@@ -455,7 +461,7 @@ impl Service {
         }
     }
 
-    /// Advances each mailbox's switch to or from direct node-to-node delivery. During setup, hands the
+    /// Advances each message queue's switch to or from direct node-to-node delivery. During setup, hands the
     /// receiver's connection to its node, or gives up after a timeout. During teardown, resumes relaying at
     /// home once the nodes have handed both connections back.
     pub(super) fn advance_circuits(&mut self, now: Now) {
@@ -497,7 +503,7 @@ impl Service {
     }
 
     /// Returns the time until [`advance_circuits`](Self::advance_circuits) must handle a timeout. Timeouts
-    /// apply while a mailbox switches to or from direct node-to-node delivery.
+    /// apply while a mailbox (a named message queue) switches to or from direct node-to-node delivery.
     pub(super) fn circuits_due(&self) -> Option<Duration> {
         let due = |circuit: &Circuit| match circuit.stage {
             Stage::Front(since) | Stage::Back(since) => Some(since + SETUP_TIMEOUT),
@@ -511,7 +517,8 @@ impl Service {
         all.min().map(|left| left + Duration::from_millis(1))
     }
 
-    /// Ends the nodes' direct delivery of a mailbox's messages, so that they pass through home again.
+    /// Resumes relaying two guests' messages through home, after their nodes have stopped delivering them
+    /// directly.
     fn take_back(&mut self, now: Now, circuit: &Circuit) {
         let [front, back] = [0, 1].map(|index: usize| &circuit.ends[index]);
         let settled = settle(circuit.is_call, front.returned.as_ref(), back.returned.as_ref());

@@ -1,4 +1,4 @@
-//! A program's socket connection to home's service for locks, mailboxes and service names.
+//! A program's socket connection to home's service for locks, mailboxes (message queues) and service names.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -20,22 +20,23 @@ const PENDING_BYTES_MAX: usize = 16 << 20;
 /// Requested socket send buffer size. The kernel may be configured to grant less.
 const SEND_BUFFER_BYTES: usize = 2 << 20;
 
-/// The kind of socket that a lock or mailbox client connected to, which determines how its packets are
-/// interpreted.
+/// The kind of socket through which a client connected to home's lock and message-queue service. The kind
+/// determines how the client's packets are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The client is connected to the main socket, where each packet is a request such as `lock` or `send`
-    /// rather than a bare mailbox message.
+    /// The client sends explicit requests, such as `lock` or `send`. It is connected to `hub.sock`, the main
+    /// socket of home's lock and message-queue service.
     Protocol,
-    /// Each packet that the client writes is added to a mailbox as one message.
+    /// The client sends messages to a mailbox (a named message queue). Each packet that the client writes is
+    /// one message.
     Sender,
-    /// Each packet that the client writes is sent to a mailbox, and the client gets the receiver's reply to
-    /// it.
+    /// The client sends messages to a mailbox (a named message queue) and gets the receiver's replies. Each
+    /// packet that the client writes is one message.
     Caller,
-    /// The client receives messages from a mailbox. A message counts as acknowledged once the client has read
-    /// it from the socket.
+    /// The client receives messages from a mailbox (a named message queue). A message counts as acknowledged
+    /// once the client has read it from the socket.
     Receiver,
-    /// The client receives messages from a mailbox, and writes a reply to each.
+    /// The client receives messages from a mailbox (a named message queue), and writes a reply to each.
     Server,
 }
 
@@ -52,7 +53,7 @@ pub(super) enum ReplyOutcome {
     /// socket.
     ResumeReading,
     /// Home must close the client's connection. Either the client is not reading, or its socket cannot carry
-    /// this reply: a mailbox socket, for example, has no way to report errors.
+    /// this reply. For example, a socket that carries only message bodies has no way to report errors.
     Close,
 }
 
@@ -63,25 +64,26 @@ pub(super) struct Client {
     /// Pid of the process that connected.
     pub pid: u32,
     pub role: Role,
-    /// The mailbox whose socket the client connected to, if any.
+    /// The name of the mailbox (message queue) whose socket the client connected to, if any.
     pub mailbox: Option<Arc<str>>,
-    /// Number of mailbox messages that home has relayed from or to this client.
+    /// Number of inter-process messages that home has relayed from or to this client.
     pub messages: u64,
-    /// The threshold for switching this client's mailbox to direct node-to-node delivery. Home attempts the
-    /// switch when `messages` reaches this value.
+    /// The value of `messages` at which home next tries to set up direct node-to-node delivery. Until then,
+    /// home relays this client's messages.
     pub messages_min: u64,
-    /// Home's session with the node that most recently took over this client's connection to a mailbox.
+    /// The node that last delivered this client's messages directly, identified by home's connection to the
+    /// node.
     pub lent_to: Option<Weak<dyn Session>>,
-    /// True if this client's next mailbox message is a duplicate and must not be sent. The client's node
-    /// delivered that message directly, before home resumed relaying.
+    /// True if the next message for this client is a duplicate and must not be delivered. The client's node
+    /// already delivered that message directly, before home resumed relaying.
     pub skip_next: bool,
-    /// A request from this client that home cannot handle yet. Nodes are delivering the target mailbox's
-    /// messages directly, and must stop first.
+    /// A request from this client that home cannot handle yet. The request concerns a mailbox (message queue)
+    /// that nodes are serving directly, so they must first hand the queue back.
     postponed: Option<(String, Vec<u8>)>,
-    /// Undelivered mailbox messages from this client, left over from direct node-to-node delivery. The nodes
-    /// have returned them, and home must now deliver them.
+    /// Messages from this client that were still undelivered when direct node-to-node delivery ended. The
+    /// nodes have returned them, and home must now deliver them.
     packets: VecDeque<Vec<u8>>,
-    /// The session of the node where the client runs, if it is a guest.
+    /// Home's connection to the client's node, if the client is a guest.
     pub session: Option<Weak<dyn Session>>,
     /// True if this client of the lock and message service is a guest whose node is currently unreachable.
     pub is_unreachable: bool,
@@ -89,12 +91,11 @@ pub(super) struct Client {
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// True while this client's latest mailbox message is outstanding. A plain message is outstanding until
-    /// the mailbox accepts it, and a call until it is answered. Meanwhile, home reads no further messages
-    /// from the client.
+    /// True while the last message that this client sent to a mailbox (message queue) is outstanding. A
+    /// one-way message is outstanding until the queue accepts it, and a call until the receiver replies.
+    /// Meanwhile, home reads no further messages from the client.
     is_sending: bool,
-    /// The ID of the message that home has delivered to this client from a mailbox, until the client
-    /// acknowledges it.
+    /// The ID of the message that home has delivered to this client, while the acknowledgement is pending.
     unacknowledged: Option<u64>,
     /// The client disconnected without reading the message delivered to it.
     left_unread: bool,
@@ -126,14 +127,14 @@ impl Client {
         }
     }
 
-    /// Returns the request implied by connecting: `receive` for a client that reads from a mailbox socket,
-    /// otherwise `None`.
+    /// Returns the request that this client makes implicitly by connecting. That is `receive` if the client
+    /// connected to read from a mailbox (message queue), and otherwise `None`.
     pub fn first_request(&self) -> Option<&'static str> {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this client has migrated since it last used direct node-to-node delivery. `session`
-    /// identifies the client's current node.
+    /// Returns true if this client has migrated since it last used direct node-to-node message delivery.
+    /// `session` is home's connection to the client's current node.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -199,8 +200,8 @@ impl Client {
         Ok(None)
     }
 
-    /// Converts a packet that a client wrote to a mailbox's socket into a `send` request, or into a `call`
-    /// request if the client expects a reply.
+    /// Converts a client's packet into a request to add the packet to a mailbox (message queue). The request
+    /// is `call` if the client expects a reply, and otherwise `send`.
     fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
         self.is_sending = true;
         self.messages += 1;
@@ -219,7 +220,7 @@ impl Client {
         !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
     }
 
-    /// Resumes serving this client's mailbox connection at home, after direct node-to-node delivery ends.
+    /// Resumes relaying this client's messages through home, after direct node-to-node delivery ends.
     /// `written` holds the client's undelivered messages, which are queued. `answers` holds the replies that
     /// the client has not read, which are sent to it.
     pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
@@ -230,8 +231,8 @@ impl Client {
         }
     }
 
-    /// Returns a `done` request that acknowledges a disconnected receiver's last mailbox message. Returns
-    /// `None` unless the receiver has read a message that is still unacknowledged.
+    /// Returns a `done` request that acknowledges a message on behalf of this disconnected client. Returns
+    /// `None` unless the client is a receiver that has read a still unacknowledged message.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .unacknowledged
@@ -239,8 +240,8 @@ impl Client {
         Some(format!("done number={number}"))
     }
 
-    /// Sends the client a reply from the lock and mailbox state machine, translated for the kind of socket
-    /// that it connected to.
+    /// Sends this client a reply from home's lock and message-queue service. The reply's format depends on
+    /// the kind of socket that the client connected to.
     pub fn answer(&mut self, line: &str, body: Option<Arc<Vec<u8>>>) -> ReplyOutcome {
         let body = body.as_deref().map_or(&[][..], Vec::as_slice);
         let sent = match (self.role, Line::new(line).verb()) {
@@ -385,7 +386,7 @@ mod tests {
         assert_eq!(buffer[..count], [2]);
     }
 
-    /// A mailbox message stays unacknowledged if its receiver disconnects without reading it. Other receivers
+    /// A queued message stays unacknowledged if its receiver disconnects without reading it. Other receivers
     /// can then get the message. This must hold even if home sees the hangup while `close` is still in
     /// progress.
     #[test]

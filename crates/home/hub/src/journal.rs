@@ -1,5 +1,5 @@
-//! The input queue of the thread that serves locks and mailboxes: process events for the event log, and
-//! nodes' messages about mailboxes that bypass home.
+//! The input queue of the thread that runs home's lock and message-queue service. It carries process events
+//! for the event log, and nodes' reports about guests' messages that bypass home.
 
 use std::collections::HashMap;
 use std::io;
@@ -15,20 +15,21 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Per-node queue length at which home drops further read receipts for mailbox messages. Receipts are only
-/// logged, and the limit keeps one node from crowding out others.
+/// Number of queued reports from one node at which home drops its further read receipts. A receipt says that
+/// one guest has read another's message. Receipts are only logged, and the limit keeps one node from crowding
+/// out others.
 ///
 /// A node's other reports control direct node-to-node delivery, and have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
-/// A log event or a node's report, queued for the thread at home that serves locks and mailboxes.
+/// A log event or a node's report, queued for home's lock and message-queue thread.
 #[derive(Debug)]
 pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
     Event(Kind, u32, String),
-    /// A node's report about the direct delivery of mailbox messages. It concerns either a guest's mailbox
-    /// connection or a node-to-node connection.
+    /// A node's report about delivering guests' messages directly, bypassing home. The report concerns either
+    /// a guest's connection to a mailbox (message queue) or a node-to-node connection.
     Circuit(CircuitMessage),
 }
 
@@ -38,12 +39,12 @@ pub(super) enum JournalEntry {
 struct Queue {
     entries: Vec<JournalEntry>,
     events: usize,
-    /// Number of messages from each node that are in the queue, by session number.
+    /// Number of queued messages from each node. The key is the ID of home's connection to the node.
     messages: HashMap<u64, usize>,
 }
 
-/// The input queue of the thread that serves locks and mailboxes, with an eventfd that is readable while the
-/// queue is not empty.
+/// The input queue of the thread that runs home's lock and message-queue service. Includes an eventfd that is
+/// readable while the queue is not empty.
 #[derive(Debug)]
 pub struct Journal {
     queue: Mutex<Queue>,
@@ -68,8 +69,8 @@ impl Journal {
         }
     }
 
-    /// Queues a node's message for the thread that serves locks and mailboxes. Drops it if too many from that
-    /// node are already queued.
+    /// Queues a node's report for the thread that runs home's lock and message-queue service. Drops the
+    /// report if too many from that node are already queued.
     pub fn push_message(&self, message: CircuitMessage) {
         let most = match message.event {
             CircuitEvent::MessageRead(_) => PASSED_MAX,

@@ -1,13 +1,12 @@
-//! The coordination service: locks, mailboxes and names for this home's programs, wherever they run.
+//! Provides locks, mailboxes (named message queues) and service names to home's programs, wherever they run.
 //!
-//! Clients connect to sockets in the agent's runtime directory: either `hub.sock`, which speaks the hub
-//! protocol, or the sockets of an opened mailbox (`mail_sockets`), where each packet is a message. One
-//! thread owns all connections and the hub, the state machine that makes all decisions
-//! ([`afield_coordination::hub`]).
+//! Clients connect to Unix sockets in the runtime directory of home's afield daemon. `hub.sock` accepts text
+//! requests. An opened mailbox also has its own sockets (`mail_sockets`), where each packet is a message. One
+//! thread owns all connections and the state machine that makes all decisions ([`afield_coordination::hub`]).
 //!
-//! A guest's connection is held by its deputy, so it survives migration and stays open while the node is
-//! unreachable. Once a second, the thread therefore checks which clients are guests whose link is down, and
-//! reports them to the hub.
+//! A guest's connection is held by its deputy, so the connection survives migration and stays open while the
+//! node is unreachable. Once a second, the thread therefore checks which clients are guests on unreachable
+//! nodes, and reports them to the state machine.
 
 mod agent;
 mod cached_locks;
@@ -47,12 +46,13 @@ use journal::JournalEntry;
 use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
 
-/// Name of the main coordination socket in the agent's runtime directory.
+/// File name of the main socket of home's lock and message-queue service. The socket is in afield's runtime
+/// directory.
 const SOCKET: &str = "hub.sock";
 
-/// Name of the file that reveals an unclean exit of the agent. The agent creates the file at startup and
-/// removes it on exit. A leftover file means that programs may still hold locks granted by the previous
-/// agent.
+/// Name of the file that reveals an unclean exit of home's afield daemon. The daemon creates the file at
+/// startup and removes it on exit. A leftover file means that programs may still hold locks granted by the
+/// previous daemon.
 const MARKER_FILE: &str = "hub.open";
 
 /// Maximum number of concurrent connections to home's lock and message service.
@@ -70,23 +70,24 @@ const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// The epoll token of the lock and mailbox service's main listening socket. The token `JOURNAL` stands for
-/// the service's input queue. All other tokens identify client connections or mailbox sockets.
+/// The epoll token of the lock and message-queue service's main listening socket. The token `JOURNAL` stands
+/// for the service's input queue. All other tokens identify client connections or the listening sockets of
+/// individual mailboxes (message queues).
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
 
-/// The current use of locks, mailboxes and service names, published for other threads.
+/// The current usage of home's lock and message-queue service, published for other threads.
 #[derive(Debug, Default)]
 pub struct CoordinationUsage {
-    /// True while the lock and mailbox service has clients or stored messages, so that home's daemon does not
-    /// count as idle.
+    /// True while the lock and message-queue service has clients or stored messages. Home's afield daemon
+    /// does not count as idle during that time.
     pub in_use: AtomicBool,
     /// Total number of held locks, published services and stored messages.
     pub count: AtomicUsize,
 }
 
-/// State of the thread at home that provides locks, mailboxes and service names to programs.
+/// State of the thread at home that provides locks, mailboxes (message queues) and service names to programs.
 pub struct Service {
     agent: Weak<dyn Agent>,
     hub: Hub,
@@ -99,13 +100,13 @@ pub struct Service {
     cached_locks: CachedLocks,
     clients: HashMap<u64, Client>,
     /// The guests that may not change home's files because a lock that they held has expired. Maps each pid
-    /// to the node session that enforces this.
+    /// to the node connection on which home refuses that guest's changes.
     fenced: HashMap<u32, Weak<dyn Session>>,
     /// IDs of the clients to read from without waiting for an epoll event. Home stopped reading from their
     /// sockets earlier, so unread requests may remain.
     ready_clients: Vec<u64>,
     circuits: Circuits,
-    /// Clients that have just read a mailbox message.
+    /// IDs of the clients that have just read a message from one of home's mailboxes (message queues).
     received: Vec<u64>,
     /// Receive buffer for one packet.
     buffer: Vec<u8>,
@@ -117,8 +118,8 @@ pub struct Service {
     last_checked: Instant,
 }
 
-/// Removes the lock and mailbox sockets when home's daemon exits. Also removes `MARKER_FILE`, which the next
-/// daemon would take as evidence of a crash.
+/// Removes the sockets of the lock and message-queue service when home's afield daemon exits. Also removes
+/// `MARKER_FILE`, which the next daemon would take as evidence of a crash.
 pub fn remove_sockets(runtime: &Path) {
     let _ = std::fs::remove_file(runtime.join(SOCKET));
     let _ = std::fs::remove_dir_all(runtime.join(mail_sockets::DIRECTORY));
@@ -287,7 +288,8 @@ impl Service {
             .min()
     }
 
-    /// Accepts pending connections on a mailbox's socket, or on the main socket if `listener` is `None`.
+    /// Accepts pending connections to home's lock and message-queue service. `listener` is the epoll token of
+    /// one queue's socket, or `None` for the service's main socket.
     fn accept(&mut self, listener: Option<u64>) -> io::Result<()> {
         loop {
             let socket = match listener.map(|number| self.mail.listener(number)) {
@@ -384,8 +386,8 @@ impl Service {
         }
     }
 
-    /// Performs any I/O that a client's lock or mailbox request `line` needs. Examples are reserving fencing
-    /// tokens on disk and creating a mailbox's sockets.
+    /// Performs any I/O that a client's lock or message-queue request `line` needs. Examples are reserving
+    /// fencing tokens on disk and creating a queue's sockets.
     ///
     /// Returns the reply if this completes or fails the request. On `None`, the caller must pass the request
     /// to the state machine in `self.hub`.
@@ -409,7 +411,8 @@ impl Service {
         }
     }
 
-    /// Starts granting locks once the lock holders of a previous, crashed agent have had time to exit.
+    /// Starts granting locks once the grace period after a crash of home's afield daemon has ended. The delay
+    /// gives the previous lock holders time to exit.
     fn open_locks(&mut self, now: Now) {
         if self.closed_until.is_some_and(|until| until <= Instant::now()) {
             self.closed_until = None;
@@ -455,7 +458,7 @@ impl Service {
         }
     }
 
-    /// Sends clients the replies that the lock and mailbox state machine has queued.
+    /// Sends clients the pending replies to their lock and message-queue requests.
     fn send_replies(&mut self, now: Now) {
         if self.closed_until.is_none() && self.hub.lacks_tokens() {
             self.add_tokens(now);
@@ -489,7 +492,8 @@ impl Service {
         }
     }
 
-    /// Reports to the lock and mailbox state machine which guests have become unreachable or reachable again.
+    /// Tells the lock and message-queue state machine which guests have become unreachable or reachable
+    /// again.
     fn check_reachability(&mut self, now: Now) {
         let Some(agent) = self.agent.upgrade() else {
             return;

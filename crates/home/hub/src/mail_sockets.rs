@@ -20,13 +20,15 @@ use rustix::event::epoll;
 use super::client::Role;
 use super::listen;
 
-/// Subdirectory of the agent's runtime directory that holds the mailbox sockets.
+/// Name of the directory for the sockets of mailboxes (named message queues). It is inside afield's runtime
+/// directory.
 pub(super) const DIRECTORY: &str = "mail";
 
-/// Maximum number of mailboxes that have sockets.
+/// Maximum number of mailboxes (named message queues) that can have their own Unix sockets.
 const OPEN_MAX: usize = 256;
 
-/// File name and client role of each socket of a mailbox.
+/// The Unix sockets of a mailbox (a named message queue). Each entry gives a socket's file name and the role
+/// of that socket's clients.
 pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("send", Role::Sender),
     ("receive", Role::Receiver),
@@ -34,13 +36,13 @@ pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("serve", Role::Server),
 ];
 
-/// Returns the name of the mailbox socket for clients with this role.
+/// Returns the file name of the socket through which clients with `role` use a mailbox (message queue).
 pub(super) fn file_of(role: Role) -> &'static str {
     let found = SOCKETS.into_iter().find(|(_, other)| *other == role);
     found.map_or("", |(file, _)| file)
 }
 
-/// The listening sockets of all mailboxes, by epoll token.
+/// The listening sockets of all mailboxes (named message queues), by epoll token.
 #[derive(Debug)]
 pub(super) struct MailSockets {
     directory: PathBuf,
@@ -48,7 +50,8 @@ pub(super) struct MailSockets {
 }
 
 impl MailSockets {
-    /// Starts with no mailbox sockets, and removes those that a previous agent left under `runtime`.
+    /// Creates an empty table of message-queue sockets. Removes any such sockets that a previous afield
+    /// daemon left under `runtime`.
     pub fn new(runtime: &Path) -> Self {
         let directory = runtime.join(DIRECTORY);
         let _ = fs::remove_dir_all(&directory);
@@ -58,18 +61,20 @@ impl MailSockets {
         }
     }
 
-    /// Returns whether an epoll token belongs to a mailbox's listening socket.
+    /// Returns whether an epoll token belongs to a listening socket of a mailbox (a named message queue).
     pub fn is_listener(&self, number: u64) -> bool {
         self.listeners.contains_key(&number)
     }
 
-    /// Returns the listening socket, mailbox name and client role for an epoll token.
+    /// Looks up a message queue's listening socket by epoll token. Also returns the queue's name and the role
+    /// of the socket's clients.
     pub fn listener(&self, number: u64) -> Option<(&OwnedFd, Arc<str>, Role)> {
         let (socket, mailbox, role) = self.listeners.get(&number)?;
         Some((socket, Arc::clone(mailbox), *role))
     }
 
-    /// Creates a mailbox's sockets unless they exist, and returns their directory.
+    /// Creates the Unix sockets of the mailbox (message queue) `name`, unless they exist. Returns their
+    /// directory.
     pub fn open(&mut self, name: &str, first_number: u64, epoll: &OwnedFd) -> Result<PathBuf, String> {
         if name.contains('/') || name.starts_with('.') {
             return Err(format!(

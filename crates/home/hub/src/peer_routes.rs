@@ -40,8 +40,8 @@ pub(super) struct PeerRoutes {
 }
 
 impl PeerRoutes {
-    /// Returns the ID of the direct connection between two sessions' nodes. The ID is 0 if both arguments are
-    /// the same session.
+    /// Returns the ID of the direct connection between two nodes. The arguments are home's own connections to
+    /// those nodes. The ID is 0 if both arguments are the same.
     ///
     /// Returns `None` if the nodes are not connected. Home then starts connecting them in the background,
     /// unless that failed recently.
@@ -86,11 +86,11 @@ impl PeerRoutes {
         None
     }
 
-    /// Looks up the node-to-node connection with ID `number`. Returns the connection, both nodes' names, and
-    /// home's session with the peer node.
+    /// Looks up the node-to-node connection `number`, as seen from one of its two nodes. `session` is the ID
+    /// of home's connection to that node.
     ///
-    /// `session` identifies the node whose peer is wanted. Returns `None` if that node is not an end of the
-    /// connection.
+    /// Returns the node-to-node connection, both nodes' names, and home's connection to the other node.
+    /// Returns `None` if `session` identifies neither node.
     fn find(
         &mut self,
         number: u64,
@@ -131,7 +131,8 @@ impl PeerRoutes {
         is_first.then(|| format!("{one} and {other} lost their direct connection"))
     }
 
-    /// Returns the session at the other end of a node-to-node connection.
+    /// Returns home's connection to the node at the far end of node-to-node connection `number`. `session` is
+    /// the ID of home's connection to the node at the near end.
     pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<dyn Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }

@@ -1,7 +1,8 @@
-//! Fencing tokens that are never reused, even after a crash of the agent or the machine.
+//! Allocates fencing tokens for locks. A token is never reused, even after home's afield daemon or the
+//! machine crashes.
 //!
-//! A file records the high-water mark, and agents reserve tokens in batches. Several machines may share the
-//! file.
+//! A file records the high-water mark, and each daemon reserves tokens in batches. Several machines may share
+//! the file.
 
 use std::fs;
 use std::io;

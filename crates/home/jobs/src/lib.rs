@@ -1,6 +1,6 @@
 //! Decides when jobs run: the [`JobQueue`] starts and preempts them, and the [`Freezer`] pauses them.
 //!
-//! Both run inside home's daemon, the agent, and reach nodes only through [`Cluster`].
+//! Both run inside home's afield daemon, and reach nodes only through [`Cluster`].
 //!
 //! # Lock order
 //!
@@ -30,7 +30,8 @@ pub struct Guest {
     pub is_running: bool,
 }
 
-/// The agent's access to nodes and to the processes on them. Errors are messages for the user.
+/// The interface through which job scheduling accesses nodes and their processes. Home's afield daemon
+/// implements it. Errors are messages for the user.
 pub trait Cluster: Send + Sync {
     /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;

@@ -1,8 +1,8 @@
 //! Records the files that a job uses as JSON lines: `--audit`.
 //!
-//! An audited job has its own sessions, which start with no cached names or open files and get no prefetched
-//! replies. The first lookup and the first open of each file therefore reach home, even if the data then comes
-//! from the node's content cache.
+//! An audited job has its own connections to nodes, which start with no cached names or open files and get no
+//! prefetched replies. The first lookup and the first open of each file therefore reach home, even if the
+//! data then comes from the node's content cache.
 //!
 //! Reads and writes are recorded before the guest gets its reply. Every open starts with a lookup, so lookups
 //! are held back until their process exits, and dropped if the file is used meanwhile.

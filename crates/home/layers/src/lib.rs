@@ -32,8 +32,8 @@ pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
 }
 
 /// Returns the stateful file-system layers for a job with the settings `view`. These may be auditing, a
-/// private `/tmp`, encryption and copy-on-write. Sessions with the same settings share the layers, so that a
-/// job can use several nodes.
+/// private `/tmp`, encryption and copy-on-write. Calls with the same settings share the layers, so that a job
+/// can use several nodes.
 fn shared_layers(view: &View) -> io::Result<Chain> {
     static IN_USE: Mutex<Vec<(View, WeakChain)>> = Mutex::new(Vec::new());
     let mut in_use = IN_USE.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,6 +1,6 @@
 //! Gives a job its own `/tmp`: `--private-tmp`.
 //!
-//! This layer redirects `/tmp` to a new directory at home, which is removed when the job's last session with
+//! This layer redirects `/tmp` to a new directory at home, which is removed when the job's last connection to
 //! a node ends. Names, attributes, locks and sockets are stored at home, so they work across nodes as usual.
 //! File data may stay on the node, because the files are marked as private to the job.
 
@@ -26,8 +26,8 @@ static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// Removes the private `/tmp` directories of all jobs. The agent must call this before exiting, because the
-/// destructors that normally remove them may not run.
+/// Removes the private `/tmp` directories of all jobs. Home's afield daemon must call this before exiting,
+/// because the destructors that normally remove them may not run.
 pub fn remove_private_files() {
     remove_stores(|_| true);
 }

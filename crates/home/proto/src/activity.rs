@@ -1,8 +1,8 @@
 //! Messages about process events, such as starts, migrations and exits, for the event log and for the summary
 //! and timeline of `run --spread`.
 //!
-//! Home's daemon observes the guests, and a job's supervisor process observes the programs at home. Each
-//! reports its events to the other.
+//! Home's afield daemon observes the guests. A job's supervisor, the process that assigns programs to
+//! machines, observes the programs at home. Each of the two reports its events to the other.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use crate::trips::Count;
 /// The name that stands for the user's own machine wherever a node could be named.
 pub const HOME: &str = "home";
 
-/// A step in the life of a guest, which the agent reports to the supervisor of the guest's job.
+/// An event in a guest's life, such as a fork, migration or exit. Home's afield daemon reports these events
+/// to the process that assigns the job's programs to machines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum GuestEvent {
-    /// The guest has started on the node that its job's supervisor chose for it.
+    /// The guest has started on the node that was chosen for it.
     Started,
     /// The guest was forked by the guest with this pid.
     Forked(u32),
@@ -40,17 +41,17 @@ pub enum GuestEvent {
 /// The total traffic of one link to a node, from home's point of view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The ID of the session between home and a node whose traffic is counted here.
+    /// The ID of the home-to-node connection whose traffic is counted here.
     pub session: u64,
     pub sent_bytes: u64,
     pub received_bytes: u64,
 }
 
-/// An event that a job's supervisor process sends to home's daemon for the event log. Each variant holds the
-/// pid of the process concerned and the text to log.
+/// An entry for the event log of home's afield daemon. The sender is the process that assigns a job's
+/// programs to machines. Each variant holds the pid concerned and the text to log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LogEntry {
-    /// The job's supervisor has chosen the machine on which a program will run.
+    /// A machine has been chosen to run one of the job's programs.
     Place(u32, String),
     /// A process at home has exited.
     End(u32, String),

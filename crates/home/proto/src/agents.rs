@@ -1,5 +1,5 @@
-//! Finds and queries all of a user's agents. There is one for each mount namespace and root directory in
-//! which the user runs jobs.
+//! Finds and queries all of a user's afield daemons at home. There is one for each mount namespace and root
+//! directory in which the user runs jobs.
 
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -19,7 +19,7 @@ pub enum Management {
     List,
     /// Read the configuration again.
     Reload,
-    /// Close the sessions with these nodes, unless jobs use them.
+    /// Close home's connections to these nodes, unless jobs are using them.
     Disconnect(Vec<Place>),
 }
 
@@ -53,7 +53,7 @@ pub fn of_pid(runtime: &RuntimeDir, pid: u32) -> RuntimeDir {
         .clone()
 }
 
-/// Sends a request to each running agent and concatenates the results.
+/// Sends a request to each of the user's afield daemons at home, and concatenates the results.
 pub fn collect<T: IntoIterator>(
     runtime: &RuntimeDir,
     ask: impl Fn(&RuntimeDir) -> Result<T, ClientError>,
@@ -67,15 +67,16 @@ pub fn collect<T: IntoIterator>(
     Ok(results?.into_iter().flatten().collect())
 }
 
-/// Lists the processes that any of the user's agents runs on nodes, sorted by pid.
+/// Lists the user's processes that run on nodes, sorted by pid. Queries all of the user's afield daemons at
+/// home.
 pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     let mut processes = collect(runtime, client::ps)?;
     processes.sort_by_key(|process| process.pid);
     Ok(processes)
 }
 
-/// Returns the state of the `known` nodes and of all other nodes in use. All of the user's agents are asked,
-/// and the `known` nodes come first. Fails if no agent is running, unless `known` is empty.
+/// Returns the state of the `known` nodes and of all other nodes in use. All of the user's afield daemons at
+/// home are asked, and the `known` nodes come first. Fails if no daemon is running, unless `known` is empty.
 pub fn nodes(
     runtime: &RuntimeDir,
     mut known: Vec<(Place, String)>,

@@ -1,9 +1,9 @@
-//! Framed messages over a Unix socket between the agent and a deputy or client. A frame may carry a
-//! descriptor.
+//! Framed messages over a Unix socket between home's afield daemon and a deputy or client. A frame may carry
+//! a descriptor.
 //!
-//! The framing is the same as on the link ([`afield_link::frame`]). A descriptor is sent as `SCM_RIGHTS` with
-//! the first byte of its frame. The kernel preserves their order, so the receiver dequeues the next
-//! descriptor whenever a message declares one.
+//! The framing is the same as between home and a node ([`afield_link::frame`]). A descriptor is sent as
+//! `SCM_RIGHTS` with the first byte of its frame. The kernel preserves their order, so the receiver dequeues
+//! the next descriptor whenever a message declares one.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -268,7 +268,8 @@ fn send_some(
     rustix::net::sendmsg(socket, slices, &mut control, flags | SendFlags::NOSIGNAL)
 }
 
-/// The agent's non-blocking sending half of a channel. Queues data that the socket does not accept.
+/// The non-blocking sending half of a Unix socket connection between afield processes at home. Queues data
+/// that the socket does not accept.
 #[derive(Debug, Default)]
 pub struct Outgoing {
     /// Queued frames, oldest first. A descriptor is sent with the first byte of its frame.

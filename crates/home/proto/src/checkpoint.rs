@@ -1,4 +1,4 @@
-//! Requests to the agent about checkpoints.
+//! Requests that ask home's afield daemon to save, restore or schedule checkpoints.
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,7 +17,7 @@ use crate::runtime::RuntimeDir;
 /// The hidden subcommand that a deputy executes to resume its job from the last checkpoint.
 pub const RESUME_SUBCOMMAND: &str = "resume-job";
 
-/// A request about checkpoints, which the agent answers with [`Reply`] messages.
+/// A request to save, restore or schedule a checkpoint. Home's afield daemon answers with [`Reply`] messages.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum CheckpointRequest {
     /// Take one checkpoint. Disconnecting cancels it.
@@ -107,7 +107,8 @@ pub struct Saved {
     pub losses: Vec<String>,
 }
 
-/// The agent's answer to a [`CheckpointRequest`]. All but `Progress` are final.
+/// The answer of home's afield daemon to a [`CheckpointRequest`]. Further answers follow only after
+/// `Progress`.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Reply {
     Progress(Progress),
@@ -136,7 +137,7 @@ pub fn resume_file(runtime: &RuntimeDir, pid: u32) -> PathBuf {
     runtime.path().join(format!("resume.{pid}.{start}"))
 }
 
-/// Takes a checkpoint, reporting progress to `watcher`. Requires a running agent.
+/// Takes a checkpoint, reporting progress to `watcher`. Home's afield daemon must be running.
 pub fn save(
     runtime: &RuntimeDir,
     request: SaveRequest,

@@ -1,4 +1,4 @@
-//! Client requests to the agent. None of them starts an agent.
+//! Functions that send requests to home's afield daemon. None of them starts the daemon.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -25,24 +25,24 @@ use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Statu
 use crate::runtime::{RuntimeDir, RuntimeError};
 use crate::start::StartError;
 
-/// An error from a request to the agent.
+/// An error from a request to home's afield daemon.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// The agent's runtime directory is unusable.
+    /// The runtime directory, which holds the socket of home's afield daemon, is unusable.
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
-    /// I/O on the agent's socket failed.
+    /// I/O on the connection to home's afield daemon failed.
     #[error("agent at {}: {source}", path.display())]
     Io {
-        /// Path of the agent's socket.
+        /// Path of the Unix socket on which home's afield daemon listens.
         path: PathBuf,
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The running agent has a different version.
+    /// The afield daemon running at home has a different version than this program.
     #[error("the running agent is afield {theirs}, this is {ours}: stop it with `afield agent stop`")]
     Version {
-        /// The agent's version.
+        /// The version of the afield daemon running at home.
         theirs: String,
         /// This program's version.
         ours: String,
@@ -50,10 +50,10 @@ pub enum ClientError {
     /// The request was refused, for the given reason.
     #[error("{0}")]
     Refused(String),
-    /// The agent's reply was malformed or unexpected.
+    /// Home's afield daemon sent a malformed or unexpected reply.
     #[error("agent at {}: unreadable answer", path.display())]
     InvalidReply {
-        /// Path of the agent's socket.
+        /// Path of the Unix socket on which home's afield daemon listens.
         path: PathBuf,
     },
 }
@@ -61,18 +61,20 @@ pub enum ClientError {
 /// The outcome of [`stop`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Stopped {
-    /// No agent was running.
+    /// Home's afield daemon was not running, so there was nothing to stop.
     None,
-    /// The agent has exited.
+    /// Home's afield daemon has exited.
     Ended,
-    /// The agent keeps running because this many processes run on nodes. `force` would terminate them.
+    /// Home's afield daemon refused to stop, because this many processes are running on nodes. A forced stop
+    /// would terminate them.
     Busy(u32),
-    /// Home's daemon refused to stop, because it holds state for programs. The value counts the locks,
-    /// service names and mailbox messages that `force` would discard.
+    /// Home's afield daemon refused to stop, because programs' state would be lost. The value counts the
+    /// locks, service names and queued messages that a forced stop would discard.
     Holds(u32),
 }
 
-/// Lists the processes running on nodes, sorted by pid. The list is empty if no agent is running.
+/// Lists the processes running on nodes, sorted by pid. The list is empty if home's afield daemon is not
+/// running.
 pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
@@ -96,7 +98,8 @@ pub fn ps(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     }
 }
 
-/// Lists the pids of the job supervisors and of the processes that have migrated home.
+/// Lists the pids of job supervisors and of processes that have migrated home. A supervisor is the process
+/// that assigns a job's programs to machines.
 pub fn home_jobs(runtime: &RuntimeDir) -> Result<Vec<u32>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
@@ -107,7 +110,7 @@ pub fn home_jobs(runtime: &RuntimeDir) -> Result<Vec<u32>, ClientError> {
     }
 }
 
-/// Lists the links to nodes. The list is empty if no agent is running.
+/// Lists home's connections to nodes. The list is empty if home's afield daemon is not running.
 pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(Vec::new());
@@ -119,7 +122,7 @@ pub fn links(runtime: &RuntimeDir) -> Result<Vec<Link>, ClientError> {
 }
 
 /// Returns the round-trip statistics of a process and its job. `pid` may also name a finished job. Returns
-/// `None` if no agent is running or the pid is unknown.
+/// `None` if home's afield daemon is not running or the pid is unknown.
 pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(None);
@@ -131,7 +134,7 @@ pub fn explain(runtime: &RuntimeDir, pid: u32) -> Result<Option<Explained>, Clie
 }
 
 /// Queries the state of the named nodes. A node that does not reply within `time_max` counts as unreachable.
-/// Requires a running agent.
+/// Home's afield daemon must be running.
 pub fn nodes(
     runtime: &RuntimeDir,
     nodes: Vec<(Place, String)>,
@@ -184,7 +187,7 @@ pub fn devices(
 }
 
 /// Queues a job, and blocks until it may start or is removed or refused. Calls `waits` whenever the job's
-/// position or the queue's length changes. Requires a running agent.
+/// position or the queue's length changes. Home's afield daemon must be running.
 ///
 /// The queue identifies the job by the caller's pid, so the job must run in the calling process, not in a
 /// child.
@@ -220,7 +223,7 @@ pub fn await_turn(
     }
 }
 
-/// Freezes or thaws a process and its descendants. Freezing requires a running agent.
+/// Freezes or thaws a process and its descendants. Home's afield daemon must be running.
 pub fn freeze(runtime: &RuntimeDir, pid: u32, how: Freeze) -> Result<Frozen, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Err(ClientError::Refused(
@@ -236,8 +239,8 @@ pub fn freeze(runtime: &RuntimeDir, pid: u32, how: Freeze) -> Result<Frozen, Cli
     }
 }
 
-/// Applies `change` to the job queue and returns the queued jobs, or `None` if `pid` is not queued. Without
-/// an agent, the queue is empty.
+/// Applies `change` to the job queue and returns the queued jobs, or `None` if `pid` is not queued. The queue
+/// is empty if home's afield daemon is not running.
 pub fn queue(runtime: &RuntimeDir, pid: u32, change: Change) -> Result<Option<Vec<Queued>>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(matches!(change, Change::Show).then(Vec::new));
@@ -253,8 +256,9 @@ fn own_environment() -> Vec<Vec<u8>> {
     environment.into_iter().map(|entry| entry.into_bytes()).collect()
 }
 
-/// Stops all agents of a runtime directory and waits for them to exit. This includes agents with another
-/// mount namespace, root or afield version. An agent with running guests refuses unless `force` is set.
+/// Stops all afield daemons that use the directory `runtime`, and waits for them to exit. This includes
+/// daemons with another mount namespace, root or afield version. A daemon with running guests refuses unless
+/// `force` is set.
 pub fn stop(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     let mut outcome = Stopped::None;
     // Stop the remaining agents even if one refuses.
@@ -307,7 +311,7 @@ fn stop_one(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
     }
 }
 
-/// Returns the agent's status, or `None` if no agent is running.
+/// Returns the status of home's afield daemon, or `None` if the daemon is not running.
 pub fn status(runtime: &RuntimeDir) -> Result<Option<Status>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(None);
@@ -386,10 +390,10 @@ fn wait_for(process: &OwnedFd) {
     let _ = rustix::io::retry_on_intr(|| poll(&mut polls, Some(&limit)));
 }
 
-/// Maximum time to wait for a reply from the agent.
+/// Maximum time to wait for a reply from home's afield daemon.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// A connection to the agent.
+/// A client's connection to home's afield daemon.
 pub(crate) struct AgentConnection {
     path: PathBuf,
     pub(crate) socket: UnixStream,
@@ -400,7 +404,7 @@ pub(crate) struct AgentConnection {
 }
 
 impl AgentConnection {
-    /// Connects to the agent and performs the handshake. Returns `None` if no agent is running.
+    /// Connects to home's afield daemon and performs the handshake. Returns `None` if no daemon is running.
     pub(crate) fn begin(runtime: &RuntimeDir) -> Result<Option<Self>, ClientError> {
         let path = runtime.socket();
         match runtime.check() {
@@ -466,7 +470,7 @@ impl AgentConnection {
         wire::decode(&frame.payload).map_err(|_| self.invalid_reply())
     }
 
-    /// Waits until the agent closes the connection.
+    /// Waits until home's afield daemon closes the connection.
     fn wait_end(&mut self) -> Result<(), ClientError> {
         match self.incoming.wait_frame(self.socket.as_fd()) {
             Err(ChannelError::Closed) => Ok(()),
@@ -475,7 +479,7 @@ impl AgentConnection {
         }
     }
 
-    /// Returns a pidfd for the agent, if it is visible in this pid namespace.
+    /// Returns a pidfd for home's afield daemon, if the daemon is visible in this pid namespace.
     fn process(&self) -> Option<OwnedFd> {
         let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
         rustix::process::pidfd_open(peer.pid, PidfdFlags::empty()).ok()

@@ -1,7 +1,8 @@
-//! The protocol between afield's processes at home: the agent, deputies, supervisors and commands.
+//! The protocol between home's afield daemon and its clients at home. The clients are deputies, afield
+//! commands, and the processes that assign jobs' programs to machines.
 //!
-//! They meet at a socket in the [`runtime`] directory and exchange [`messages`] over a [`channel`].
-//! [`start`] connects to the agent and starts it if necessary; [`client`] sends it requests.
+//! Clients connect to a socket in the [`runtime`] directory and exchange [`messages`] over a [`channel`].
+//! [`start`] connects to the daemon and starts it if necessary; [`client`] sends it requests.
 
 pub mod activity;
 pub mod agents;

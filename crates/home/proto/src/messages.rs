@@ -1,8 +1,9 @@
-//! The protocol between the agent and its deputies and clients: serde messages in control frames.
+//! The protocol between home's afield daemon and its clients, including deputies. Messages are encoded with
+//! serde and sent in control frames.
 //!
 //! Both sides first send a [`Greeting`]. The client then sends one [`Request`]. After [`Request::Run`] the
-//! connection becomes the channel of the deputy of the job's first process. It carries [`ToDeputy`] and
-//! [`FromDeputy`] messages, and forwarded calls and operations in the link's format.
+//! client becomes the deputy of the job's first process. The connection then carries [`ToDeputy`] and
+//! [`FromDeputy`] messages, and forwarded calls and operations in the format used between home and nodes.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -20,7 +21,7 @@ use crate::place::Place;
 use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
-/// Version of the agent's local protocol.
+/// Version of the protocol between home's afield daemon and its local clients.
 pub const PROTOCOL: u32 = 26;
 
 /// The handshake message that each side sends first.
@@ -48,11 +49,11 @@ impl Greeting {
     }
 }
 
-/// A client's request to the agent.
+/// A client's request to home's afield daemon.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
     /// Run a job. The client becomes the deputy of the job's first process, and this connection becomes its
-    /// channel to the agent.
+    /// channel to home's afield daemon.
     Run(Box<RunRequest>),
     /// List remote processes. Answered by [`Answer::Processes`].
     Ps,
@@ -63,7 +64,7 @@ pub enum Request {
     },
     /// List the links to nodes. Answered by [`Answer::Links`].
     Links,
-    /// Report the agent's status. Answered by [`Answer::Status`].
+    /// Report the status of home's afield daemon. Answered by [`Answer::Status`].
     Status,
     /// Time null RPCs to a node. Answered by [`Answer::Measured`].
     Measure {
@@ -84,7 +85,7 @@ pub enum Request {
         environment: Vec<Vec<u8>>,
         /// The sandbox for the job's processes at home, needed if the job uses untrusted nodes. The first
         /// field holds the access rules. The second is the directory for the socket through which the
-        /// sandboxed processes reach the agent.
+        /// sandboxed processes reach home's afield daemon.
         jail: Option<(Box<View>, std::path::PathBuf)>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
@@ -122,7 +123,8 @@ pub enum Request {
         /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
     },
-    /// Shut the agent down. Answered by [`Answer::Ending`], [`Answer::Busy`] or [`Answer::HoldsState`].
+    /// Shut down home's afield daemon. Answered by [`Answer::Ending`], [`Answer::Busy`] or
+    /// [`Answer::HoldsState`].
     Stop {
         /// Shut down even if processes are running on nodes.
         force: bool,
@@ -165,12 +167,13 @@ pub struct RunRequest {
     /// nodes, and the job may run on any of them.
     pub instances: u32,
     /// Index of the node's sandbox in which to run the job, normally 0. If the job's pid is already in use in
-    /// one sandbox, home tries the next. Each sandbox has its own session.
+    /// one sandbox, home tries the next. Each sandbox has its own connection to home.
     pub sandbox: u32,
-    /// The job's file-system layers and access rules. If the node is restricted, the agent adds its
-    /// restrictions.
+    /// The job's file-system layers and access rules. Home's afield daemon adds any restrictions that apply
+    /// to the job's node.
     pub view: View,
-    /// The pid of the supervisor that dispatched this program, if it is part of a `--spread` job.
+    /// The pid of the afield process that assigned this program to a node. Set only if the program is part of
+    /// a `--spread` job.
     pub supervisor: Option<u32>,
     /// Report unsupported system calls.
     pub verbose: bool,
@@ -179,33 +182,33 @@ pub struct RunRequest {
     /// Whether home's daemon may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,
-    /// Whether the client can restart the job as the child of a supervisor process. Migrating a job home
-    /// requires ptrace, which some systems allow only to a process's ancestors.
+    /// Whether the client can restart the job as the child of an afield process that will trace it. Migrating
+    /// a job home requires ptrace, which some systems allow only to a process's ancestors.
     pub may_have_parent: bool,
     /// The afield process that supervises the job as its parent, if any. Migrating the job home requires
     /// ptrace, which some systems allow only to ancestors.
     ///
-    /// If this is set, the client next sends an empty frame with a socket attached. The agent uses that
-    /// socket to tell the supervisor which processes migrate home.
+    /// If this is set, the client next sends an empty frame with a socket attached. Home's afield daemon uses
+    /// that socket to tell the job's parent which processes migrate home.
     pub parent: Option<ParentSupervisor>,
-    /// True if a descriptor of the job's working directory is attached to this request. The agent needs the
-    /// descriptor when the directory cannot be reached by path.
+    /// True if a descriptor of the job's working directory is attached to this request. Home's afield daemon
+    /// needs the descriptor when the directory cannot be reached by path.
     pub directory: bool,
     /// The program to start. The client numbers the handles of its open files from 0, and home's daemon
     /// shifts them into a newly allocated range. The daemon also replaces the pid with the client's.
     pub spawn: Spawn,
 }
 
-/// The agent's answer to a client.
+/// A reply from home's afield daemon to a client's request.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Answer {
     /// The processes running on nodes.
     Processes(Vec<Process>),
     /// The round trips of a process and its job, or `None` if the process is unknown.
     Explained(Option<Box<Explained>>),
-    /// The agent's links to nodes.
+    /// The status of each of home's connections to nodes.
     Links(Vec<Link>),
-    /// The agent's status.
+    /// The status of home's afield daemon.
     Status(Status),
     /// The time that each test RPC to the node spent in each stage, or an error message.
     Measured(Result<Vec<Measured>, String>),
@@ -221,18 +224,19 @@ pub enum Answer {
     Moving(Progress),
     /// The result of a migration. On error the process stays where it was.
     Moved(Result<Moved, String>),
-    /// The agent is shutting down. The connection closes when it has exited.
+    /// Home's afield daemon is shutting down. The client's connection closes when the daemon has exited.
     Ending,
     /// Shutdown refused: this many processes are running on nodes.
     Busy(u32),
-    /// Home's daemon refuses to shut down, because programs' state would be lost. The value counts the locks,
-    /// service names and mailbox messages that it holds.
+    /// Home's afield daemon refuses to shut down, because programs' state would be lost. The value counts the
+    /// locks, service names and queued messages that the daemon holds.
     HoldsState(u32),
     /// The nodes that jobs are using, with their names, or the reason why the request failed.
     InUse(Result<Vec<(Place, String)>, String>),
     /// The result of freezing or thawing a job.
     Frozen(Result<crate::freeze::Frozen, String>),
-    /// The pids of the job supervisors and of the processes that have migrated home.
+    /// The pids of job supervisors and of processes that have migrated home. A supervisor is the process that
+    /// assigns a job's programs to machines.
     HomeJobs(Vec<u32>),
 }
 
@@ -247,23 +251,21 @@ pub enum ToSupervisor {
         /// The node's capacity, or the reason it is unusable.
         state: Result<Capacity, String>,
     },
-    /// The CPU time used so far by each process that the supervisor dispatched to a node.
+    /// The CPU time used so far by each of the job's programs that was sent to a node.
     CpuTimes(Vec<RemoteProgress>),
-    /// The final resource usage of a program that the job's supervisor placed on a node. Sent just before the
-    /// program exits.
+    /// The final resource usage of a program that ran on a node. Sent just before the program exits.
     Used(RemoteUsage),
-    /// The process with this pid, which the job's supervisor had placed on a node, has migrated home and
-    /// continues there.
+    /// The process with this pid has migrated home from its assigned node, and continues to run at home.
     Returned(u32),
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
     MissingInstruction(u32),
     /// The program with this pid, or a descendant, shares memory or IPC objects. Such a program must run at
-    /// home, so the job's supervisor will start it at home next time.
+    /// home, so afield will start it there next time.
     Shares(u32),
     /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see
-    /// usage on a node. The job's supervisor must therefore add it to the totals that the guest's ancestors
-    /// see for their children.
+    /// usage on a node. The recipient of this message must therefore add the usage to the totals that the
+    /// guest's ancestors see for their children.
     Charge {
         /// The pid and start time of the exiting guest, followed by those of each ancestor.
         lineage: Vec<(u32, u64)>,
@@ -332,7 +334,7 @@ pub struct RemoteProgress {
     pub repeatable_cpu: Option<Duration>,
 }
 
-/// A message from the agent to a deputy. The frame's `id` is zero unless stated otherwise.
+/// A message from home's afield daemon to a deputy. The frame's `id` is zero unless stated otherwise.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToDeputy {
     /// Progress of copying the afield binary to the node. Precedes the reply to the run request.
@@ -363,10 +365,10 @@ pub enum ToDeputy {
         /// How long the program waited for replies from home the last time it ran on the node.
         lost: Duration,
     },
-    /// Restart the job under a [parent supervisor](RunRequest::parent). Migrating the job home requires
-    /// ptrace, which this system allows only to ancestors. No further messages follow.
+    /// Tells the client to restart the job as the child of an [afield process](RunRequest::parent). Migrating
+    /// the job home requires ptrace, which this system allows only to ancestors. No further messages follow.
     StartSupervised {
-        /// The node that the agent selected.
+        /// The node that home's afield daemon selected for the job.
         place: Place,
         /// The selected node's user-visible name.
         place_name: String,
@@ -380,7 +382,8 @@ pub enum ToDeputy {
         /// Make the child a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
     },
-    /// Pre-fork a spare deputy for a future child. Answered by [`FromDeputy::Spare`] (same `id`).
+    /// Tells the deputy to fork a spare deputy in advance, for the guest's next child. Answered by
+    /// [`FromDeputy::Spare`] (same `id`).
     Prepare,
     /// Tells a pre-forked deputy to start serving a newly forked guest. The parent's deputy sends it the
     /// inherited state, such as open files, separately.
@@ -442,7 +445,8 @@ pub enum ToDeputy {
     Stop {
         /// The stop signal.
         signal: u32,
-        /// The pid of the agent, which is allowed to trace the stopped deputy in order to migrate its guest.
+        /// The pid of home's afield daemon. The daemon may trace the stopped deputy in order to migrate the
+        /// guest.
         agent: u32,
     },
     /// Tells the deputy the resource usage of a child that is about to exit. The figures include the
@@ -504,9 +508,10 @@ pub enum ToDeputy {
     /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
     /// `(old, new)` IDs of the files on which the guest may hold record locks.
     LocksMoved(Vec<(u64, u64)>),
-    /// Send the agent a duplicate of a handle's descriptor. Answered by [`FromDeputy::Shared`] (same `id`).
+    /// Tells the deputy to pass an open file's descriptor to home's afield daemon. Answered by
+    /// [`FromDeputy::Shared`] (same `id`).
     Share {
-        /// The handle of the open file whose descriptor the agent needs.
+        /// The handle of the open file whose descriptor home's afield daemon needs.
         handle: u64,
     },
     /// Asks the deputy for the descriptor of a guest's connection. Home's daemon then sends the incoming data
@@ -606,14 +611,14 @@ impl LockRecord {
     }
 }
 
-/// A message from a deputy to the agent. The frame's `id` is zero unless stated otherwise.
+/// A message from a deputy to home's afield daemon. The frame's `id` is zero unless stated otherwise.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum FromDeputy {
-    /// Reply to [`ToDeputy::Fork`] (same `id`). On success the agent's end of the child's channel is
-    /// attached.
+    /// Reply to [`ToDeputy::Fork`] (same `id`). On success a socket is attached, which connects home's afield
+    /// daemon to the child deputy.
     Forked(Result<u32, i32>),
-    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success the agent's end of the pre-forked deputy's
-    /// channel is attached.
+    /// Reply to [`ToDeputy::Prepare`] (same `id`). On success a socket is attached, which connects home's
+    /// afield daemon to the pre-forked deputy.
     Spare(Result<u32, i32>),
     /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy now serves the guest's new child. Before
     /// replying, the parent's deputy forwards all signals that it has received so far.
@@ -628,7 +633,7 @@ pub enum FromDeputy {
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
     /// The deputy has finished forwarding a batch of signals and readiness events. It announced the batch
-    /// earlier by incrementing an `eventfd` shared with the agent.
+    /// earlier by incrementing an `eventfd` shared with home's afield daemon.
     EventsFlushed,
     /// The deputy has created an epoll instance, because its guest has started polling files at home. The
     /// epoll descriptor is attached; it is readable while readiness events are pending.
@@ -663,8 +668,8 @@ pub enum FromDeputy {
         handle: u64,
     },
     /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the open file's descriptor and current state. From
-    /// now on, the agent polls the file and the deputy does not. As an exception, the deputy keeps polling a
-    /// writable file that is not a socket.
+    /// now on, home's afield daemon polls the file and the deputy does not. As an exception, the deputy keeps
+    /// polling a writable file that is not a socket.
     ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
@@ -687,12 +692,12 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::PrepareRestore`], which prepares a guest's migration home. Carries the deputy's
     /// credentials or an error message.
     ///
-    /// On success, a socket connected to a child of the deputy is attached. The agent uses that child for a
-    /// dry run of the restore.
+    /// On success, a socket connected to a child of the deputy is attached. Home's afield daemon uses that
+    /// child for a dry run of the restore.
     Prepared(Result<Box<afield_image::Credentials>, String>),
     /// Reply to [`ToDeputy::Barrier`].
     Done,
-    /// A diagnostic for the agent's log.
+    /// A diagnostic message that home's afield daemon should write to its log.
     Log(String),
 }
 
@@ -731,7 +736,7 @@ pub struct RestoreSpec {
     pub umask: u32,
     /// Soft and hard resource limits, indexed by `RLIMIT_*` number.
     pub limits: Vec<(u64, u64)>,
-    /// The pid of the agent, which will trace the process.
+    /// The pid of home's afield daemon, which will trace the process being restored.
     pub agent: u32,
     /// Inode numbers of the files on which the guest holds record locks. The kernel releases these locks when
     /// the process closes any descriptor of the file.
@@ -742,9 +747,10 @@ pub struct RestoreSpec {
 /// systems allow only to a process's ancestors.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
-    /// The supervisor's pid.
+    /// The pid of the afield process that runs as the job's parent.
     pub pid: u32,
     /// A random token that exempts an `execve` from interception. The job's seccomp filters normally pass
-    /// each `execve` to the supervisor. They skip a call that has this token as its fourth argument.
+    /// each `execve` to the process that assigns the job's programs to machines. The filters skip a call that
+    /// has this token as its fourth argument.
     pub pass: u64,
 }

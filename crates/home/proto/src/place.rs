@@ -5,10 +5,10 @@ use std::fmt;
 use afield_link::secure::Fingerprint;
 use serde::{Deserialize, Serialize};
 
-/// The address of a node: how home's agent connects to it or starts it.
+/// The address of a node, which tells home how to connect to the node or start it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Place {
-    /// The node that the agent starts on this machine on first use.
+    /// A node that runs on the home machine itself. Home's afield daemon starts this node on first use.
     Embedded,
     /// A node daemon reached over TCP.
     Tcp {

@@ -1,5 +1,5 @@
-//! Status data that the agent returns to afield's commands. It describes processes, nodes, links and
-//! migrations.
+//! Status data that home's afield daemon returns to afield's commands. It describes processes, nodes,
+//! connections and migrations.
 
 use std::time::Duration;
 
@@ -77,22 +77,22 @@ pub struct Transport {
     pub resumes: u64,
 }
 
-/// Status of the agent.
+/// The status of home's afield daemon.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
-    /// The agent's pid.
+    /// The pid of home's afield daemon.
     pub pid: u32,
-    /// The agent's version.
+    /// The version of home's afield daemon.
     pub version: String,
-    /// The agent's start time, in milliseconds since the Unix epoch.
+    /// The start time of home's afield daemon, in milliseconds since the Unix epoch.
     pub started_ms: u64,
     /// Number of processes running on nodes.
     pub processes: u32,
-    /// The nodes with which the agent has a session.
+    /// The nodes to which home's afield daemon is connected, including any that are temporarily unreachable.
     pub nodes: Vec<NodeStatus>,
 }
 
-/// Status of a node with which the agent has a session.
+/// The status of a node to which home's afield daemon has connected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The node's name as the user gave it.

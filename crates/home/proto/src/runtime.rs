@@ -1,10 +1,10 @@
-//! The runtime directory through which clients find the agent, normally `$XDG_RUNTIME_DIR/afield`.
+//! The runtime directory through which clients find home's afield daemon, normally `$XDG_RUNTIME_DIR/afield`.
 //!
-//! An agent serves the file system as it sees it. A job with a different view, meaning another mount
-//! namespace or root (a container, `chroot`, a service with a private `/tmp`), therefore gets its own agent
-//! in a subdirectory ([`RuntimeDir::of_own_view`]).
+//! A daemon can serve only the files visible to it. A job with another mount namespace or root (a container,
+//! `chroot`, a service with a private `/tmp`) therefore gets its own daemon in a subdirectory
+//! ([`RuntimeDir::of_own_view`]).
 //!
-//! The directory holds the agent's socket, the lock that makes startup race-free, and the log. It is private
+//! The directory holds the daemon's socket, the lock that makes startup race-free, and the log. It is private
 //! to its owner: it is created with mode 0700, and is rejected if it has another owner or grants access to
 //! others.
 
@@ -19,7 +19,8 @@ use thiserror::Error;
 /// Name prefix of the directories for deputies' core dumps.
 const DUMP_PREFIX: &str = "dump.";
 
-/// Name prefix of the directories of agents with another mount namespace or root.
+/// Name prefix of the runtime subdirectories for additional afield daemons. Home runs a separate daemon for
+/// each mount namespace and root directory.
 const VIEW_PREFIX: &str = "view-";
 
 /// Name prefix of ssh control sockets.
@@ -46,7 +47,7 @@ pub enum RuntimeError {
     },
 }
 
-/// The per-user directory that holds the agent's socket, lock and log.
+/// The per-user directory that holds the socket, lock file and log of home's afield daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuntimeDir {
     path: PathBuf,
@@ -95,7 +96,8 @@ impl RuntimeDir {
         &self.path
     }
 
-    /// Returns the subdirectory for an agent with this process's mount namespace and root.
+    /// Returns the runtime subdirectory for this process's mount namespace and root directory. Home runs a
+    /// separate afield daemon for each such combination.
     pub fn of_own_view(&self) -> Self {
         let mut hasher = DefaultHasher::new();
         own_view().hash(&mut hasher);
@@ -127,19 +129,20 @@ impl RuntimeDir {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
 
-    /// Returns whether this directory's agent has the mount namespace and root of process `pid`.
+    /// Returns whether process `pid` has the same mount namespace and root as this directory's afield daemon.
     pub fn has_view_of(&self, pid: u32) -> bool {
         let theirs = view_of(&pid.to_string(), &format!("/proc/{pid}/root"));
         fs::read_to_string(self.path.join("view")).is_ok_and(|view| view == theirs)
     }
 
-    /// Records the agent's mount namespace and root. The agent calls this before listening.
+    /// Records this process's mount namespace and root in the runtime directory. Home's afield daemon calls
+    /// this before listening, so that clients can tell whether it sees the same files.
     pub fn record_view(&self) -> io::Result<()> {
         fs::write(self.path.join("view"), own_view())
     }
 
     /// Removes this runtime directory if it is a `view-*` subdirectory. Such a subdirectory serves one mount
-    /// namespace and root, and might never be needed again. The agent calls this on exit.
+    /// namespace and root, and might never be needed again. Home's afield daemon calls this on exit.
     pub fn remove_if_view_specific(&self) {
         let name = self.path.file_name().unwrap_or_default();
         if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
@@ -147,29 +150,31 @@ impl RuntimeDir {
         }
     }
 
-    /// Returns the path of the agent's socket.
+    /// Returns the path of the Unix socket on which home's afield daemon listens.
     pub fn socket(&self) -> PathBuf {
         self.path.join("agent.sock")
     }
 
-    /// Returns the path of the lock file that the agent holds while it runs.
+    /// Returns the path of the lock file that home's afield daemon holds while it runs.
     pub fn lock(&self) -> PathBuf {
         self.path.join("agent.lock")
     }
 
-    /// Returns the path of a lock file that controls the agent's lifetime. Each `afield node --share` process
-    /// holds a shared lock on the file. If the file exists, the agent exits when the last lock is released.
+    /// Returns the path of a lock file that controls the lifetime of home's afield daemon. Each `afield node
+    /// --share` process holds a shared lock on the file. If the file exists, the daemon exits when the last
+    /// lock is released.
     pub fn owners_lock(&self) -> PathBuf {
         self.path.join("owners.lock")
     }
 
-    /// Returns the path of the agent's log.
+    /// Returns the path of the file to which home's afield daemon logs.
     pub fn log(&self) -> PathBuf {
         self.path.join("agent.log")
     }
 
-    /// Returns the path of the ssh control socket for `url`. The agent cannot show login prompts. If one is
-    /// needed, the client logs in on its terminal, and the agent reuses that connection through this socket.
+    /// Returns the path of the ssh control socket for `url`. Home's afield daemon cannot show login prompts.
+    /// If one is needed, the client logs in on its terminal, and the daemon reuses that connection through
+    /// this socket.
     pub fn ssh_connection(&self, url: &str) -> PathBuf {
         let mut hasher = DefaultHasher::new();
         url.hash(&mut hasher);
@@ -194,7 +199,7 @@ impl RuntimeDir {
         self.path.join(format!("{DUMP_PREFIX}{pid}"))
     }
 
-    /// Removes core dumps left by deputies whose agent died.
+    /// Removes the core dumps that deputies left behind when home's afield daemon died.
     pub fn remove_dumps(&self) {
         for entry in fs::read_dir(&self.path).into_iter().flatten().flatten() {
             if entry

@@ -1,5 +1,5 @@
-//! The agent's lock and socket in the runtime directory. They are recreated if the directory is removed while
-//! the agent runs, at logout or by a `/tmp` cleaner.
+//! Manages the lock file and listening socket of home's afield daemon. Both are recreated if the runtime
+//! directory is removed while the daemon runs, at logout or by a `/tmp` cleaner.
 
 use std::fs::File;
 use std::io;
@@ -18,7 +18,7 @@ pub struct RuntimeLock {
 }
 
 impl RuntimeLock {
-    /// Acquires the runtime directory lock. Returns `None` if another agent holds it.
+    /// Acquires the runtime directory lock. Returns `None` if another afield daemon holds it.
     pub fn take(runtime: &RuntimeDir) -> io::Result<Option<Self>> {
         let lock = File::options()
             .create(true)
@@ -32,7 +32,7 @@ impl RuntimeLock {
         }))
     }
 
-    /// Binds the socket on which clients reach this agent.
+    /// Binds the socket on which clients reach home's afield daemon.
     pub fn listen(&self) -> io::Result<UnixListener> {
         let path = self.runtime.socket();
         // Holding the lock proves that any existing socket is stale.
@@ -40,7 +40,8 @@ impl RuntimeLock {
         UnixListener::bind(&path)
     }
 
-    /// Recreates the directory, lock and socket if they were removed and no other agent has taken over.
+    /// Recreates the runtime directory, lock file and listening socket if they were removed. Returns `None`
+    /// if the socket still exists or another afield daemon has taken the lock.
     pub fn restore(&mut self) -> io::Result<Option<UnixListener>> {
         if self.runtime.socket().symlink_metadata().is_ok() {
             return Ok(None);
@@ -56,14 +57,14 @@ impl RuntimeLock {
         self.listen().map(Some)
     }
 
-    /// Removes the socket, so that clients no longer find this agent.
+    /// Unlinks this afield daemon's listening socket, so that clients no longer find the daemon.
     pub fn leave(&self) {
         if self.is_ours() {
             let _ = std::fs::remove_file(self.runtime.socket());
         }
     }
 
-    /// Returns whether the lock file in the directory is the one that this agent holds.
+    /// Returns whether the runtime directory's lock file is still the file that this process locked.
     fn is_ours(&self) -> bool {
         let inode = |found: std::fs::Metadata| (found.dev(), found.ino());
         let there = std::fs::metadata(self.runtime.lock()).map(inode);

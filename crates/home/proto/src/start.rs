@@ -1,4 +1,4 @@
-//! Connects to the agent, starting it on demand.
+//! Connects to home's afield daemon, starting it on demand.
 
 use std::ffi::{CString, OsString};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -17,13 +17,14 @@ use thiserror::Error;
 
 use crate::runtime::{RuntimeDir, RuntimeError};
 
-/// Maximum time to wait for a new agent to start listening.
+/// Maximum time to wait for home's afield daemon to listen on its socket after being started.
 const START_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Environment variable naming the descriptor on which a new agent reports that it is listening.
+/// Environment variable that passes a pipe's descriptor number to a newly started afield daemon. The daemon
+/// writes to the pipe once it is listening.
 pub const READY_VARIABLE: &str = "AFIELD_READY_FD";
 
-/// An error while connecting to or starting the agent.
+/// An error while connecting to or starting home's afield daemon.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The runtime directory is unusable.
@@ -37,26 +38,26 @@ pub enum StartError {
         /// The underlying OS error.
         source: io::Error,
     },
-    /// No agent is running, and the caller did not allow starting one.
+    /// Home's afield daemon is not running, and the caller did not allow starting it.
     #[error("the agent has ended")]
     None,
-    /// The agent process could not be created.
+    /// The process for home's afield daemon could not be created.
     #[error("agent: {0}")]
     Process(io::Error),
-    /// The agent exited before it started listening.
+    /// Home's afield daemon exited before it started listening.
     #[error("the agent did not start: {reason} (log: {})", log.display())]
     Ended {
-        /// The agent's last messages.
+        /// The last messages that home's afield daemon wrote before it exited.
         reason: String,
-        /// The path of the agent's log.
+        /// The path of the file to which home's afield daemon logs.
         log: PathBuf,
     },
-    /// The agent did not start listening in time.
+    /// Home's afield daemon did not start listening in time.
     #[error("the agent does not answer within {} s: {reason} (log: {})", START_TIME_MAX.as_secs(), log.display())]
     Timeout {
-        /// The agent's last messages.
+        /// The last messages that home's afield daemon wrote before it exited.
         reason: String,
-        /// The path of the agent's log.
+        /// The path of the file to which home's afield daemon logs.
         log: PathBuf,
     },
 }
@@ -71,8 +72,8 @@ fn error_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// Connects to the agent with this process's mount namespace and root, starting it if necessary. Returns the
-/// socket and the agent's runtime directory.
+/// Connects to home's afield daemon, starting it if necessary. Selects the daemon that shares this process's
+/// mount namespace and root. Returns the socket and the daemon's runtime directory.
 pub fn connect(
     runtime: &RuntimeDir,
     agent_arguments: Option<&[OsString]>,
@@ -97,8 +98,8 @@ pub fn connect(
     }
 }
 
-/// Connects to a running agent with this process's mount namespace and root. Returns the socket and the
-/// agent's directory, or `None` if none is listening.
+/// Connects to a running afield daemon that shares this process's mount namespace and root. Returns the
+/// socket and the daemon's runtime directory, or `None` if no such daemon is listening.
 fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
     if runtime.is_exact {
         return Ok(try_connect(runtime)?.map(|socket| (socket, runtime.clone())));
@@ -111,8 +112,8 @@ fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartErro
     Ok(socket.map(|socket| (socket, runtime.clone())))
 }
 
-/// Connects to a running agent without starting one. Prefers the agent with this process's mount namespace
-/// and root, and falls back to the one in `runtime` itself.
+/// Connects to a running afield daemon at home, without starting one. Prefers the daemon that shares this
+/// process's mount namespace and root, and falls back to the one in `runtime` itself.
 pub fn find_any(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
     match find(runtime)? {
         Some(found) => Ok(Some(found)),
@@ -167,7 +168,7 @@ fn start_once(
     Ok((socket, runtime.clone()))
 }
 
-/// Connects to the agent's socket. Returns `None` if no agent is listening.
+/// Connects to the socket of home's afield daemon. Returns `None` if no daemon is listening.
 fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
     match UnixStream::connect(runtime.socket()) {
         Ok(socket) => Ok(Some(socket.into())),
@@ -186,8 +187,8 @@ fn try_connect(runtime: &RuntimeDir) -> Result<Option<OwnedFd>, StartError> {
     }
 }
 
-/// Starts an agent detached from the caller's terminal, session and process tree. Returns the pipe on which
-/// it reports that it is listening.
+/// Starts home's afield daemon, detached from the caller's terminal, POSIX session and process tree. Returns
+/// a pipe to which the daemon writes once it is listening.
 fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<OwnedFd, StartError> {
     let log_path = runtime.log();
     let at = |source| StartError::Io {
@@ -260,8 +261,8 @@ fn start(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<OwnedFd, 
     Ok(ready)
 }
 
-/// Waits for the byte that the agent writes once it is listening, or for its error message. End of file
-/// means that the agent died.
+/// Waits until a newly started afield daemon is listening. The daemon writes one byte to the pipe `ready` on
+/// success, or an error message on failure. End of file means that the daemon died.
 fn await_ready(runtime: &RuntimeDir, ready: OwnedFd, log_start: u64) -> Result<(), StartError> {
     let deadline = Instant::now() + START_TIME_MAX;
     loop {
@@ -301,7 +302,8 @@ fn ended(runtime: &RuntimeDir, log_start: u64) -> StartError {
     }
 }
 
-/// Returns the end of the agent's log as one line, ignoring everything before the offset `log_start`.
+/// Returns the last log messages of home's afield daemon, joined into one line. Ignores everything before the
+/// file offset `log_start`.
 fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
     const BYTES_MAX: u64 = 1024;
     let mut bytes = Vec::new();
@@ -323,13 +325,14 @@ fn last_messages(runtime: &RuntimeDir, log_start: u64) -> String {
     }
 }
 
-/// Returns the descriptor on which an agent started on demand reports that it is listening.
+/// Returns the descriptor on which this afield daemon must report that it is listening. Returns `None` unless
+/// a client started the daemon on demand.
 fn ready_number() -> Option<i32> {
     std::env::var(READY_VARIABLE).ok()?.parse().ok()
 }
 
-/// Waits for a competing agent to start listening. Called by an agent that finds another one already running.
-/// Returns `false` on timeout or if this agent was not started on demand.
+/// Waits for a competing afield daemon to start listening. A new daemon calls this when it finds another one
+/// already running. Returns `false` on timeout, or if the caller was not started on demand.
 pub fn await_other(runtime: &RuntimeDir) -> bool {
     let deadline = Instant::now() + START_TIME_MAX / 2;
     while ready_number().is_some() && Instant::now() < deadline {

@@ -17,8 +17,8 @@ use afield_export::files::{FileService, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The guests of one session that are barred from changing home's files, because home has abandoned them or
-/// their lock has expired.
+/// The guests on one node that are barred from changing home's files. A guest is barred when home has
+/// abandoned it, or when a lock that it held has expired.
 #[derive(Debug, Default)]
 pub struct Fence(Mutex<State>);
 

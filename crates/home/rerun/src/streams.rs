@@ -25,9 +25,9 @@ pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
 /// Maximum number of crash-safe reads or writes per inherited file.
 ///
-/// To allow a restart of the program, the agent records the data that it transfers. The first transfers run
-/// in a `vfork` child, which finishes recording even if the agent is killed. That cost is acceptable for a
-/// compiler's messages, but not for bulk data.
+/// To allow a restart of the program, home's afield daemon records the data that it transfers. The first
+/// transfers run in a `vfork` child, which finishes recording even if the daemon is killed. That cost is
+/// acceptable for a compiler's messages, but not for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -71,8 +71,8 @@ enum Field {
     /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
     /// the daemon dies while it is nonzero, the recorded data may be incomplete.
     Unrecorded,
-    /// Number of reads or writes that the agent has begun on this inherited file. The count is reset when the
-    /// program is restarted.
+    /// Number of reads or writes that home's afield daemon has begun on this inherited file. The count is
+    /// reset when the program is restarted.
     Transfers,
     Count,
 }
@@ -127,8 +127,8 @@ impl Journal {
         self.get(Word::Diverged) != 0 || self.streams().any(is_short)
     }
 
-    /// Rules out an automatic restart if some of the program's I/O went unrecorded. That happens when the
-    /// agent dies after a read or write, but before recording the data.
+    /// Rules out an automatic restart if some of the program's I/O went unrecorded. That happens when home's
+    /// afield daemon dies after a read or write, but before recording the data.
     pub fn check_transfers(&self) {
         for stream in self.streams().filter(|stream| stream.get(Field::Unrecorded) > 0) {
             stream.rule_out("an unknown amount of");

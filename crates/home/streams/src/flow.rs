@@ -109,8 +109,8 @@ pub struct Flow {
     pub output: Option<Output>,
     /// The state for reading ahead from a pipe. `None` unless this open file is the read end of a pipe.
     pub(crate) input: Option<Input>,
-    /// Total bytes that the agent has consumed from this pipe or Unix socket for guests. Adding the unread
-    /// bytes gives the total received. `None` for TCP, where the kernel reports that total.
+    /// Total bytes that home's afield daemon has consumed from this pipe or Unix socket for guests. Adding
+    /// the unread bytes gives the total received. `None` for TCP, where the kernel reports that total.
     taken_locally: Option<u64>,
     /// Whether the node reads directly from this socket. Only a node on home's machine can, because it needs
     /// its own descriptor.

@@ -1,5 +1,5 @@
-//! Write-behind for inherited pipes, terminals and regular files. The agent writes to them on the guest's
-//! behalf.
+//! Write-behind for the pipes, terminals and regular files that a guest inherited. Home's afield daemon
+//! writes to them on the guest's behalf.
 
 use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -18,7 +18,7 @@ use rustix::termios::{LocalModes, isatty, tcgetattr};
 pub(crate) const PIPE_BYTES: usize = 1 << 20;
 
 /// Bytes that a guest may write to a terminal without waiting for home. The terminal's queue holds only a few
-/// KiB, and the agent buffers the rest.
+/// KiB, and home's afield daemon buffers the rest.
 const TERMINAL_BYTES: usize = 32 << 10;
 
 /// Maximum bytes that a guest may write to a regular file without waiting for home. Free disk space is

@@ -18,7 +18,7 @@ use crate::Spread;
 /// entries are dropped.
 const PENDING_BYTES_MAX: usize = 1 << 20;
 
-/// A connection from a job's supervisor process to the agent.
+/// A connection to home's afield daemon, held by the process that assigns a job's programs to machines.
 #[derive(Debug)]
 pub struct Connection {
     socket: OwnedFd,

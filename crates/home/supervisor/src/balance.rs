@@ -1,8 +1,9 @@
 //! Migrates long-running programs from busy or slow machines to idle ones.
 //!
-//! The scheduler decides which program to migrate and when, and the agent performs the migration. To take a
-//! program from home, the agent must trace it, but Yama may allow only ancestors to do so ([`Scope`]). The
-//! job's supervisor process is an ancestor, so it first makes the program grant the agent permission.
+//! The scheduler decides which program to migrate and when, and home's afield daemon performs the migration.
+//! To take a program from home, the daemon must trace it, but Yama may allow only ancestors to do so
+//! ([`Scope`]). This module runs in an ancestor of the program, so it first makes the program grant the
+//! daemon permission.
 
 use std::time::{Duration, Instant};
 
@@ -19,13 +20,13 @@ use crate::{caller, sys, ties};
 /// Interval between checks for a program to migrate.
 const PERIOD: Duration = Duration::from_millis(250);
 
-/// The supervisor's load-balancing state.
+/// State for balancing load by migrating a job's running programs between machines.
 #[derive(Debug)]
 pub struct Balance {
     next: Instant,
     current: Option<Move>,
     /// A migration that is waiting for ptrace permission, and the thread chosen to grant it. That thread will
-    /// be made to call `prctl(PR_SET_PTRACER)`, so that the agent may trace the process.
+    /// be made to call `prctl(PR_SET_PTRACER)`, so that home's afield daemon may trace the process.
     awaiting_permission: Option<(u32, PlannedMove)>,
 }
 
@@ -126,8 +127,8 @@ impl Supervisor {
         self.running.get(process).is_some_and(is_here)
     }
 
-    /// Returns true if a process must grant ptrace permission before it can migrate. The agent has to trace
-    /// the process, and Yama may forbid that until the process calls `prctl(PR_SET_PTRACER)`.
+    /// Returns true if a process must grant ptrace permission before it can migrate. Home's afield daemon has
+    /// to trace the process, and Yama may forbid that until the process calls `prctl(PR_SET_PTRACER)`.
     fn needs_permission(&self, order: &PlannedMove) -> bool {
         order.node.is_some()
             && self.is_here(order.process)
@@ -137,8 +138,8 @@ impl Supervisor {
     }
 
     /// Interrupts a runnable thread of `process` with ptrace, and returns the thread's id. Once stopped, the
-    /// thread will be made to call `prctl(PR_SET_PTRACER)`. That lets the agent trace and migrate the
-    /// process.
+    /// thread will be made to call `prctl(PR_SET_PTRACER)`. That lets home's afield daemon trace and migrate
+    /// the process.
     fn ask_permission(&mut self, process: u32) -> Option<u32> {
         let thread = caller::runnable_thread(process)?;
         if self.traced.contains_key(&thread) || sys::seize(thread).is_err() {
@@ -167,8 +168,8 @@ impl Supervisor {
     }
 
     /// Starts the migration that was waiting for ptrace permission, if there is one. The process grants that
-    /// permission to the agent through an injected `prctl` call. Does nothing while the injection is in
-    /// progress.
+    /// permission to home's afield daemon through an injected `prctl` call. Does nothing while the injection
+    /// is in progress.
     pub(crate) fn resume_pending_move(&mut self) {
         let waits = |(thread, _): &(u32, PlannedMove)| {
             let traced = self.traced.get(thread);

@@ -31,8 +31,8 @@ const PAGE_BYTES: u64 = 4096;
 /// The execute permission bits for user, group and others.
 const EXECUTE_BITS: u32 = 0o111;
 
-/// The namespaces that a process must share with the job's supervisor in order to be sent to a node.
-/// Otherwise home's afield daemon would misinterpret the process's paths and ids.
+/// The namespaces that a process must not have changed since its job started. If any differs, the process
+/// cannot be sent to a node: home's afield daemon would misinterpret its paths and ids.
 const NAMESPACES: [&str; 3] = ["mnt", "pid", "user"];
 
 /// Describes the program that an intercepted `execve` is about to run. The call's arguments are read from the
@@ -148,7 +148,7 @@ pub fn gains_privilege(status: &Metadata) -> bool {
 }
 
 /// A process's namespaces, root directory, user and executable. A process can be sent to a node only if the
-/// first three match those of the job's supervisor.
+/// first three match those with which its job started.
 #[derive(Debug)]
 pub struct ProcessContext {
     namespaces: [u64; NAMESPACES.len()],
@@ -258,7 +258,8 @@ pub fn runnable_thread(process: u32) -> Option<u32> {
     })
 }
 
-/// Returns whether a thread has a seccomp filter other than the supervisor's.
+/// Returns whether a thread has a seccomp filter other than the one that afield installed to intercept
+/// `execve`.
 pub fn has_other_filter(thread: u32) -> bool {
     let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
     let count = status

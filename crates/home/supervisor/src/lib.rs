@@ -2,16 +2,16 @@
 //! free capacity.
 //!
 //! The *supervisor* is the parent of the job's first process. A seccomp filter notifies it of each `execve`
-//! in the job, and of calls that read resource usage (`accounting`); all other calls run natively. A
-//! program chosen for a node is first executed at home as usual, so that a parent in `vfork` resumes and any
-//! error is the native one. At its first instruction it is made to execute afield instead (`redirect`),
-//! which starts it on the node ([`order`]). Its pid, parent, descriptors and environment are preserved.
-//! Placement never traces a program that is to stay at home.
+//! in the job, and of calls that read resource usage (`accounting`); all other calls run natively. A program
+//! chosen for a node is first executed at home as usual, so that a parent in `vfork` resumes and any error is
+//! the native one. At its first instruction it is made to execute afield instead (`redirect`), which starts
+//! it on the node ([`order`]). Its pid, parent, descriptors and environment are preserved. Placement never
+//! traces a program that is to stay at home.
 //!
 //! The job's processes keep the filter for life, and their `execve` would fail if nothing answered the
-//! notification. So a `standby` process answers once the supervisor has exited or been killed. The agent
-//! cannot do that, because it may be stopped. An agent started from within the job would inherit the filter
-//! and pass it to all its guests, so the supervisor starts the agent first.
+//! notification. So a `standby` process answers once the supervisor has exited or been killed. Home's afield
+//! daemon cannot do that, because the daemon may be stopped. A daemon started from within the job would
+//! inherit the filter and pass it to all its guests, so the supervisor starts the daemon first.
 
 mod accounting;
 mod agent;
@@ -83,7 +83,7 @@ pub struct Spread {
     /// Maximum number of times that a program is restarted after losing its node, even if that repeats side
     /// effects (`run --retry`).
     pub retries: u32,
-    /// The agent's runtime directory.
+    /// The directory that holds the socket of home's afield daemon.
     pub runtime: RuntimeDir,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,

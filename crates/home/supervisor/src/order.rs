@@ -29,7 +29,7 @@ pub struct Dispatch {
     pub place: Place,
     /// The target node's user-visible name.
     pub place_name: String,
-    /// The supervisor's pid.
+    /// The pid of the afield process that assigned this program to a node.
     pub supervisor: u32,
     /// The `run --verbose` flag.
     pub verbose: bool,
@@ -39,8 +39,8 @@ pub struct Dispatch {
     /// The runtime directory through which to reach home's afield daemon.
     pub runtime: Vec<u8>,
     /// A token for reporting that the program could not start on its node. The program is then executed at
-    /// home, with this token as the unused fourth argument of `execve`. The job's supervisor process
-    /// intercepts the call and sees the token.
+    /// home, with this token as the unused fourth argument of `execve`. The afield process that chose the
+    /// node intercepts the call and sees the token.
     pub fallback_token: u64,
     /// Set if the program is a second copy of a slow compiler. The two run on different machines, and the
     /// first result is used.
@@ -48,8 +48,8 @@ pub struct Dispatch {
 }
 
 impl Dispatch {
-    /// Creates the parameters for starting a `--spread` job's programs on the node `place`. Must be called in
-    /// the job's supervisor process, because the caller's pid is recorded.
+    /// Creates the parameters for starting a `--spread` job's programs on the node `place`. The caller's pid
+    /// is recorded, so the caller must be the process that intercepts the job's `execve` calls.
     pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
         Self {
             place: place.clone(),

@@ -1,8 +1,8 @@
 //! Tracks a job's running programs and schedules the sampling of their resource usage.
 //!
 //! Most programs exit within milliseconds, so at first little more than a pidfd is kept for each. Sampling
-//! begins once a program has run for [`SAMPLE_INTERVAL_MIN`]. From then on, its exit also wakes the job's
-//! supervisor process.
+//! begins once a program has run for [`SAMPLE_INTERVAL_MIN`]. From then on, the program's exit also wakes
+//! this process's event loop.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -32,7 +32,7 @@ const EXIT_BATCH: usize = 64;
 /// alone is not enough, since it may be a subshell.
 const ANCESTORS_MAX: usize = 4;
 
-/// A running program that the supervisor tracks.
+/// A record of one of a job's running programs, including its machine and resource usage.
 #[derive(Debug)]
 pub struct Running {
     /// The id by which the job's scheduler knows this program.

@@ -1,7 +1,8 @@
 //! Finds another machine for a `--spread` program whose node was lost. Runs in the program's deputy.
 //!
-//! The job's supervisor process intercepts every `execve`, so the deputy asks for a machine by making a dummy
-//! `execve`. This works even while the agent is down, and lets the program be scheduled like a new one.
+//! A supervisor process assigns the job's programs to machines. It intercepts every `execve`, so the deputy
+//! asks for a machine by making a dummy `execve`. This works even while home's afield daemon is down, and
+//! lets the program be scheduled like a new one.
 //!
 //! The supervisor writes its answer into the deputy's memory. Normally the answer is a [`Dispatch`] for the
 //! chosen node. If a [second copy of the program](crate::second_copy) has already finished, the answer is the
@@ -19,19 +20,20 @@ use crate::order::Dispatch;
 use crate::sys;
 
 /// Size of the buffer in which a deputy learns where to restart its program. After losing its node, the
-/// deputy asks the job's supervisor process for another machine.
+/// deputy requests another machine from the process that schedules the job's programs.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
 /// Maximum number of attempts to find a new node after a program's node is lost. A program that cannot run
-/// directly at home has to keep trying. The attempts and their pauses last long enough for the agent to
-/// restart.
+/// directly at home has to keep trying. The attempts and their pauses last long enough for home's afield
+/// daemon to restart.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// A deputy's request for a new machine after losing its node.
 ///
-/// The deputy makes a dummy `execve`, which the job's supervisor process intercepts. The call's unused fourth
-/// argument is this value XORed with a token; the token distinguishes the request from a real `execve`.
+/// The deputy makes a dummy `execve`, which is intercepted by the process that schedules the job's programs.
+/// The call's unused fourth argument is this value XORed with a token; the token distinguishes the request
+/// from a real `execve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Asks for the best machine on which to restart the program. That may be a node or home.

@@ -4,10 +4,10 @@
 //! process then [chooses a machine](super) for each of the job's programs: short ones run at home, and
 //! CPU-bound ones return to the node.
 //!
-//! For each process that migrates home, the agent sends the supervisor a report and that process's seccomp
-//! listener ([`ReturnChannel`]). The supervisor may outlive the agent.
+//! Whenever a process migrates home, the afield daemon there sends the supervisor a report and that process's
+//! seccomp listener ([`ReturnChannel`]). The supervisor may outlive the daemon.
 //!
-//! Normally the agent starts the supervisor on demand ([`main`]), and the supervisor exits when no process
+//! Normally the daemon starts the supervisor on demand ([`main`]), and the supervisor exits when no process
 //! uses the job's seccomp filters. Some systems let only ancestors trace a process. There the supervisor runs
 //! from the start, as the parent of the job's first process ([`supervise`](super::supervise)).
 
@@ -91,7 +91,7 @@ impl ReturnChannel {
     }
 
     /// Lets the job's first process start. That process is waiting for one byte on the other end of this
-    /// socket. Afterwards it hands its end to the agent.
+    /// socket. Afterwards that process passes its end of the socket to home's afield daemon.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())

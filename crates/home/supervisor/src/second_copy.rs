@@ -4,8 +4,8 @@
 //! Its file changes go to a copy-on-write overlay, and its messages to a file. That output is deleted if the
 //! original ends first or the copy fails.
 //!
-//! If the copy succeeds first, the agent ends the original as if the original's node were lost. The
-//! original's deputy undoes the original's effects, as for a [rerun](crate::rerun), and then applies the
+//! If the copy succeeds first, home's afield daemon ends the original as if the original's node were lost.
+//! The original's deputy undoes the original's effects, as for a [rerun](crate::rerun), and then applies the
 //! copy's output.
 
 use std::convert::Infallible;
@@ -32,8 +32,8 @@ use crate::event_loop::Supervisor;
 use crate::order::{Dispatch, SUBCOMMAND};
 use crate::{caller, commands};
 
-/// Maximum number of duplicates of slow compilers that a job runs at a time. Each needs its own session with
-/// a node.
+/// Maximum number of speculative compiler runs that a job may have at a time. Each duplicates a slow
+/// compilation on an idle machine, and needs its own connection to a node.
 const COPIES_MAX: usize = 4;
 
 /// Environment variables that name the descriptors of a `make` or Cargo jobserver. They are removed when
@@ -203,7 +203,7 @@ impl Supervisor {
     }
 
     /// Handles the exit of child `pid` if it ran a slow compiler's second copy. If the copy's output is
-    /// usable, asks the agent to end the original compiler. Otherwise deletes that output.
+    /// usable, asks home's afield daemon to end the original compiler. Otherwise deletes that output.
     pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
         let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
         let Some(race) = self.copies.races.iter_mut().find(is_it) else {

@@ -1,5 +1,5 @@
-//! Forwards signals from a job's supervisor process to the job. Other processes, such as the shell, take the
-//! supervisor's pid to be the job's.
+//! Forwards signals to a job from its supervisor, the afield process that is the job's parent. Other
+//! processes, such as the shell, take the supervisor's pid to be the job's.
 //!
 //! Signals sent to the whole process group, such as Ctrl-C, already reach the job. Only the others are
 //! forwarded to the job's first process.
@@ -34,7 +34,8 @@ pub struct Signals {
     number: u8,
 }
 
-/// The classification of a signal that the supervisor received.
+/// The kind of a signal received by the afield process that manages a job. The kind determines whether the
+/// signal is forwarded to the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     /// A child changed state (`SIGCHLD`).

@@ -1,6 +1,6 @@
-//! Answers a job's seccomp notifications after the job's supervisor process has exited. Processes that
-//! outlive the job, such as a compiler daemon, keep its filter. Their `execve` calls would fail if nothing
-//! answered.
+//! Answers a job's seccomp notifications after the afield process that normally handles them has exited.
+//! Processes that outlive the job, such as a compiler daemon, keep the job's seccomp filter. Their `execve`
+//! calls would fail if nothing answered.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
@@ -12,8 +12,8 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use crate::{lending, sys};
 
-/// A process that answers a job's seccomp notifications once the job's supervisor is gone. It takes over even
-/// if the supervisor is killed.
+/// A standby process for answering a job's seccomp notifications. It takes over when the afield process that
+/// normally answers them exits or is killed.
 #[derive(Debug)]
 pub struct Standby(u32);
 

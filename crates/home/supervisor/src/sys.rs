@@ -1,4 +1,4 @@
-//! System call wrappers for the supervisor: seccomp, `ptrace`, and access to other processes' memory.
+//! System call wrappers for seccomp, `ptrace`, and access to other processes' memory.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -11,8 +11,7 @@ use afield_abi::filter::SockFilter;
 const IOCTL_RECEIVE: libc::c_ulong = 0xc050_2100;
 const IOCTL_SEND: libc::c_ulong = 0xc018_2101;
 const IOCTL_SET_FLAGS: libc::c_ulong = 0x4008_2104;
-/// Seccomp listener flag that wakes the supervisor on the CPU of the thread whose system call was intercepted
-/// (Linux 6.6).
+/// Seccomp flag that wakes the listening thread on the intercepted thread's CPU (Linux 6.6).
 const SYNC_WAKE_UP: u64 = 1;
 const WAIT_KILLABLE_RECV: libc::c_ulong = 1 << 5;
 
@@ -60,9 +59,9 @@ fn check(result: libc::c_long) -> io::Result<libc::c_long> {
     }
 }
 
-/// Builds the seccomp filter that notifies the supervisor of `execve`, `execveat`,
-/// `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. An `execve` with `pass` in its unused
-/// fourth argument is exempt, as are other architectures' calls.
+/// Builds the seccomp filter for a job's processes at home. The filter raises a user notification for
+/// `execve`, `execveat`, `getrusage(RUSAGE_CHILDREN)`, and `wait4` with a usage argument. An `execve` with
+/// `pass` in its unused fourth argument is exempt, as are other architectures' calls.
 fn filter(pass: u64) -> [SockFilter; 19] {
     let instruction = |code: u32, jt, jf, k| SockFilter {
         code: code as u16,
@@ -145,8 +144,8 @@ pub fn install_filter(pass: u64) -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(listener as i32) })
 }
 
-/// Asks the kernel to wake the supervisor on the CPU of the thread whose system call was intercepted, where
-/// supported.
+/// Asks the kernel to wake the seccomp listener's reader on the intercepted thread's CPU. Does nothing on
+/// kernels without this feature.
 pub fn wake_near_caller(listener: BorrowedFd<'_>) {
     // SAFETY: the call takes only integer arguments.
     unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SET_FLAGS, SYNC_WAKE_UP) };
@@ -316,9 +315,11 @@ pub fn former_thread(thread: u32) -> io::Result<u32> {
     Ok(message as u32)
 }
 
-/// Calls `execve` with two extra arguments, and returns the errno on failure. The kernel ignores the extra
-/// arguments, but the job's supervisor process sees them through seccomp. `fourth` is a token that marks the
-/// call as afield's own, and `fifth` is a message for the supervisor.
+/// Calls `execve` with two extra arguments, and returns the errno on failure.
+///
+/// The kernel ignores the extra arguments; they are for the afield process that intercepts `execve` through
+/// seccomp. `fourth` is a token that marks the call as afield's own, and `fifth` is a message to that
+/// process.
 pub fn execute_with_token(
     program: &CStr,
     arguments: &[CString],
@@ -349,8 +350,10 @@ pub fn execute_with_token(
     io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)
 }
 
-/// Sends `message` to the job's supervisor process through a dummy `execve`. The supervisor intercepts the
-/// call, recognizes it by `token`, and may write a reply to `answer`. The call then fails with `EFAULT`.
+/// Sends `message` to the process that intercepts this job's `execve` calls through seccomp.
+///
+/// The message travels in a dummy `execve`, marked by `token`. The receiver may write a reply to `answer`.
+/// The `execve` then fails with `EFAULT`.
 pub fn ask_supervisor(program: &CStr, arguments: &[CString], token: u64, message: &CStr, answer: &mut [u8]) {
     let pointers = arguments.iter().map(|argument| argument.as_ptr());
     let arguments: Vec<_> = pointers.chain([std::ptr::null()]).collect();

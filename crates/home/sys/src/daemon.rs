@@ -15,8 +15,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use crate::process::{close_all_but, default_signals, end_with_parent, new_session};
 use crate::signals::{self, Disposition, set_disposition};
 
-/// Resets the agent's CPU affinity and resource limits, and sets its command name. The agent inherits its
-/// affinity and limits from the job that starts it, but serves later jobs too.
+/// Resets this process's CPU affinity and resource limits, and names it `afield-agent`. Home's afield daemon
+/// inherits these settings from the job that starts it, but serves later jobs too.
 pub fn reset_inherited_state() {
     let _ = std::fs::write("/proc/self/comm", "afield-agent");
     let mut all = CpuSet::new();
@@ -29,8 +29,8 @@ pub fn reset_inherited_state() {
     let _ = set_disposition(libc::SIGXFSZ, Disposition::Ignore, 0);
 }
 
-/// Lifts the resource limits that the agent has inherited. They would otherwise affect all jobs that it
-/// serves. Only a privileged process can raise hard limits.
+/// Lifts the resource limits that home's afield daemon has inherited. They would otherwise affect all of the
+/// daemon's jobs. Only a privileged process can raise hard limits.
 fn lift_limits() {
     let files_max = std::fs::read_to_string("/proc/sys/fs/nr_open")
         .ok()
@@ -91,8 +91,8 @@ pub fn files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// Configures `command` to start in a new session with default signal handling, and to be killed when the
-/// spawning thread exits.
+/// Configures `command` to be killed when the spawning thread exits. The child also calls `setsid` and starts
+/// with default signal handling.
 pub fn end_with_starter(command: &mut Command) {
     let parent = std::process::id();
     let prepare = move || {
@@ -111,8 +111,8 @@ pub fn end_with_starter(command: &mut Command) {
     unsafe { command.pre_exec(prepare) };
 }
 
-/// Configures `command` to start in a new session with default signal handling, and to outlive the spawning
-/// process.
+/// Configures `command` to outlive the spawning process. The child calls `setsid` and starts with default
+/// signal handling.
 pub fn outlive_starter(command: &mut Command) {
     let prepare = || {
         default_signals();

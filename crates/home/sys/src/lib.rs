@@ -1,4 +1,5 @@
-//! Wrappers for the system calls of deputies and the agent that have no safe interface in our dependencies.
+//! System call wrappers for deputies and home's afield daemon. They cover the calls that have no safe
+//! interface in our dependencies.
 
 pub mod call;
 pub mod daemon;

@@ -188,8 +188,8 @@ pub fn stop(signal: i32, ignored: bool) {
     }
 }
 
-/// Moves a child that has not called `execve` into a process group of its session, or into a new group if
-/// `group` equals `pid`.
+/// Moves child `pid` into process group `group` (`setpgid`). The child must not have called `execve`. If
+/// `group` equals `pid`, a new group is created; otherwise the group must be in the child's POSIX session.
 pub fn join_group(pid: u32, group: u32) {
     // SAFETY: the call takes only integer arguments.
     unsafe { libc::setpgid(pid as i32, group as i32) };

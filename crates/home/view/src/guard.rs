@@ -10,7 +10,7 @@ use crate::{Access, Denial, Restriction, TemporaryNames, View, procfs};
 /// action.
 type Sink = Box<dyn Fn(&str, Denial) + Send + Sync>;
 
-/// Allows or denies the file requests of one session. Errors are errno values.
+/// Allows or denies the file requests that arrive over one connection from a node. Errors are errno values.
 pub struct Guard {
     view: View,
     sink: Sink,

@@ -1,8 +1,8 @@
 //! Describes which of home's files and other resources a job or a node may see and change.
 //!
-//! A [`View`] holds these settings. It is sent between home's processes, and compared to decide which jobs
-//! can share a session with a node. A [`Guard`] checks requests against it and reports denials. Every path is
-//! absolute and contains no symbolic links, `.` or `..`; callers resolve paths first.
+//! A [`View`] holds these settings. The settings are sent between home's processes, and compared to decide
+//! which jobs can share a connection to a node. A [`Guard`] checks requests against them and reports denials.
+//! Every path is absolute and contains no symbolic links, `.` or `..`; callers resolve paths first.
 
 mod denial;
 mod guard;
@@ -26,7 +26,7 @@ pub use temporary::TemporaryNames;
 pub const CONFINED_VARIABLE: &str = "AFIELD_CONFINED";
 
 /// The settings that limit or alter a job's access to home, such as hidden paths and copy-on-write
-/// directories. The default changes nothing. Jobs share a session with a node only if these settings are
+/// directories. The default changes nothing. Jobs share a connection to a node only if these settings are
 /// equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
@@ -47,9 +47,9 @@ pub struct View {
     pub restrictions: Vec<Restriction>,
     /// The node's devices that `--device` and `--gpus` ask for.
     pub devices: afield_link::devices::DeviceRequest,
-    /// A random number that keeps the job from sharing a session with other jobs. Jobs share a session with a
-    /// node only if their settings are equal, and this number makes them differ. Set if the job has an audit
-    /// log or a private `/tmp`.
+    /// A random number that gives the job its own connection to each node. Jobs share a connection only if
+    /// all their settings, including this number, are equal. Set if the job has an audit log or a private
+    /// `/tmp`.
     pub exclusive: Option<u64>,
 }
 
@@ -108,7 +108,7 @@ impl View {
     }
 
     /// Returns true if the job has limited file or network access, or uses `--scratch`. Such a job must not
-    /// be able to contact the agent, through which it could escape those limits.
+    /// be able to contact home's afield daemon, through which the job could escape those limits.
     pub fn confines(&self) -> bool {
         self.limits_paths() || self.no_network || self.scratch.is_some()
     }

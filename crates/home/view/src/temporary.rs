@@ -12,8 +12,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 const NAMES_MAX: usize = 1 << 16;
 
 /// Records which node created each entry in home's shared directories, such as `/tmp`. A node with limited
-/// access may use only its own entries there. All sessions share one table, because a job keeps its files
-/// when it migrates.
+/// access may use only its own entries there. Home uses one table for all nodes, because a job keeps its
+/// files when it migrates.
 #[derive(Debug, Default)]
 pub struct TemporaryNames(Mutex<HashMap<PathBuf, Claim>>);
 

@@ -61,8 +61,8 @@ pub enum BridgeError {
     /// The `authorized_homes` file could not be updated.
     #[error(transparent)]
     Keys(#[from] FileError),
-    /// The on-disk list of sessions could not be opened or cleaned up. Cleanup kills the sessions left behind
-    /// by a crashed daemon.
+    /// The node's crash-recovery records could not be opened, or cleanup failed. Cleanup kills the processes
+    /// left behind by a crashed daemon.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
     /// An I/O operation that no other variant covers failed.

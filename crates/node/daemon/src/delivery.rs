@@ -25,7 +25,7 @@ use crate::session::{SessionError, start};
 const READERS: usize = 3;
 
 /// Reads and dispatches frames from home until the connection closes. Separate threads do the reading, so
-/// that the calling thread can end the session even while they are blocked on guest memory.
+/// that the calling thread can start shutting down even while they are blocked on guest memory.
 pub fn read(
     reader: Reader,
     endpoint: &Arc<Endpoint<Writer>>,

@@ -1,7 +1,7 @@
 //! Finds this machine's node daemons and drains them.
 //!
 //! Each daemon creates `node-PID` in its runtime directory and keeps it locked while the daemon or any of its
-//! sessions is alive. An unlocked file is stale; a locked one names a daemon.
+//! per-home server processes is alive. An unlocked file is stale; a locked one names a daemon.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

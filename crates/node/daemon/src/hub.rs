@@ -1,8 +1,8 @@
 //! Relays packets between a home and this node's hub. The hub is a process through which several homes share
-//! locks, mailboxes and service names.
+//! locks, mailboxes (message queues) and service names.
 //!
-//! The hub is the same program as the agent at home, run under the node's account with its own directory. It
-//! starts on first use, and exits when it is idle or the node daemon exits.
+//! The hub is the same program as home's afield daemon, run under the node's account with its own directory.
+//! It starts on first use, and exits when it is idle or the node daemon exits.
 
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
@@ -20,9 +20,11 @@ use rustix::net::{AddressFamily, SendFlags, SocketAddrUnix, SocketFlags, SocketT
 /// How long a refused connection stays open, so that the home can read the reason for the refusal.
 const REFUSAL_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Relays packets between a home and the hub, the process through which homes share locks, mailboxes and
-/// service names. Returns when the home disconnects or its key is revoked. An unauthorized home is only told
-/// why it is refused.
+/// Relays packets between a home and this node's coordination server. That server lets homes share locks,
+/// mailboxes (message queues) and service names.
+///
+/// Returns when the home disconnects or its key is revoked. An unauthorized home is only told why it is
+/// refused.
 pub(crate) fn serve(
     directory: Option<&Path>,
     admitted: Result<(), String>,
@@ -54,8 +56,8 @@ pub(crate) fn serve(
     packets::carry(&stream, socket, AUTHORITY_SILENCE_MAX)
 }
 
-/// Connects to this node's hub on behalf of `home`, starting the hub if necessary. The hub is the process
-/// through which homes share locks, mailboxes and service names.
+/// Connects to this node's coordination server for `home`, starting the server if necessary. The server lets
+/// homes share locks, mailboxes (message queues) and service names.
 fn connect(directory: &Path, home: Fingerprint) -> io::Result<OwnedFd> {
     let socket = reach(directory)?;
     // Identify the home before relaying any of its packets.

@@ -1,5 +1,5 @@
-//! Records running sessions on disk, so that they can be killed after a crash. The crash may be of the node
-//! daemon or of home's afield daemon.
+//! Records the node's per-home server processes (*sessions*) on disk. They can then be killed if the node
+//! daemon or home's afield daemon crashes.
 //!
 //! Before creating its sandbox, each session writes a file that names its processes and its home. A new
 //! session kills the sessions left by earlier runs of that home's daemon. A starting node daemon kills the
@@ -29,7 +29,7 @@ use tracing::warn;
 /// Maximum wait for a killed process to exit.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of bytes read from a journal file. The journal records running sessions for cleanup after a
+/// Maximum number of bytes read from a crash-recovery file. Such files list the processes to kill after a
 /// crash.
 const ENTRY_BYTES_MAX: u64 = 4096;
 
@@ -37,12 +37,12 @@ const ENTRY_BYTES_MAX: u64 = 4096;
 /// afield daemon starts.
 const HOMES_MAX: usize = 1024;
 
-/// This process's handle to the on-disk session records, and its home's key fingerprint. The records allow
-/// leftover sessions to be killed after a crash. `None` until `enable` is called.
+/// The node's crash-recovery records, and the key fingerprint of the home being served. The records list the
+/// processes to kill after a crash. `None` until `enable` is called.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
-/// Makes this process and its children record their sessions in `directory`. Kills the sessions that dead
-/// daemons left behind, and returns how many there were.
+/// Makes this process and its children keep crash-recovery records in `directory`. Also kills the per-home
+/// server processes left behind by dead node daemons, and returns their number.
 pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
@@ -57,9 +57,10 @@ pub fn set_home_key(key: &str) {
     }
 }
 
-/// Records this process's session on disk, for cleanup after a crash. First kills the sessions of the same
-/// `home` that have a lower `epoch`. Those are left from earlier runs of that home's afield daemon. Returns
-/// `None` if `enable` has not been called.
+/// Records on disk that this process serves `home`, for cleanup after a crash.
+///
+/// First kills the processes that serve the same `home` with a lower `epoch`. Those are left from earlier
+/// runs of that home's afield daemon. Returns `None` if `enable` has not been called.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -73,11 +74,11 @@ pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError
     journal.enter(owner).map(Some)
 }
 
-/// A failure to record a new session on disk or to clean up earlier sessions. It prevents the new session
-/// from starting.
+/// A failure to update the node's crash-recovery records or to kill leftover processes. The node then cannot
+/// serve the connecting home.
 #[derive(Debug, Error)]
 pub enum JournalError {
-    /// The directory that records running sessions, or a file in it, could not be accessed.
+    /// The directory of crash-recovery records, or a file in it, could not be accessed.
     #[error("journal {}: {source}", path.display())]
     Io {
         /// The path that could not be accessed.
@@ -85,8 +86,8 @@ pub enum JournalError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// The connecting agent is outdated. A more recently started agent of the same home has already
-    /// connected.
+    /// The connection comes from an outdated instance of home's afield daemon. A more recently started
+    /// instance has already connected.
     #[error("this is incarnation {epoch} of a home that is at incarnation {latest} already")]
     Stale {
         /// The outdated generation number that the connecting home sent. The number increases each time
@@ -96,7 +97,7 @@ pub enum JournalError {
         /// increases each time that daemon starts.
         latest: u64,
     },
-    /// The process with this pid, left over from an old session, could not be killed.
+    /// The process with this pid could not be killed. It is left over from a home's earlier connection.
     #[error("process {0}, left over from an earlier incarnation of this home, does not end")]
     Unkillable(u32),
 }
@@ -164,7 +165,7 @@ impl Process {
     }
 }
 
-/// The home that owns a session.
+/// Identifies a home, and one run of that home's afield daemon.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     /// Fingerprint of the home's key. Homes with different keys never affect each other.
@@ -190,21 +191,21 @@ impl Owner {
     }
 }
 
-/// The on-disk record of one session's processes, used to kill them if they are left behind after a crash.
+/// An on-disk record of the node processes that serve one connection from a home. It is used to kill them if
+/// they are left behind after a crash.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The kernel's boot ID at the time the session was recorded. The recorded pids are valid only during
-    /// that boot.
+    /// The kernel's boot ID when this record was written. The recorded pids are valid only during that boot.
     pub boot: String,
     /// Inode number of the pid namespace in which the pids are valid.
     pub namespace: u64,
-    /// The daemon that forked the session.
+    /// The node daemon that accepted the home's connection.
     pub daemon: Process,
-    /// The process that the daemon forked to serve the home's session.
+    /// The process that the node daemon forked to serve the home.
     pub session: Process,
     /// The sandbox's init process, once it exists.
     pub init: Option<Process>,
-    /// The home that owns the session.
+    /// The home that the recorded processes serve.
     pub owner: Owner,
 }
 
@@ -224,8 +225,8 @@ impl Entry {
         text + &format!("owner {key} {home:x} {epoch}\nend\n")
     }
 
-    /// Parses the file that records a session's processes. Returns `None` unless it is a complete output of
-    /// `Entry::write`.
+    /// Parses a file that lists processes to kill after a crash. Returns `None` unless `text` is a complete
+    /// output of `Entry::write`.
     pub fn read(text: &str) -> Option<Self> {
         let mut lines = text.lines().peekable();
         let process = |words: &str| {
@@ -275,8 +276,8 @@ impl Entry {
     }
 }
 
-/// The on-disk record of running sessions, used to kill leftover ones after a crash. All daemons on this
-/// machine that use the same directory share it.
+/// An on-disk list of the node's per-home server processes. It is used to kill leftover ones after a crash.
+/// Node daemons that use the same directory share the list.
 #[derive(Debug, Clone)]
 pub struct Journal {
     directory: PathBuf,
@@ -286,8 +287,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens or creates `directory`, in which running sessions are recorded for cleanup after a crash. New
-    /// records name the calling process as their daemon.
+    /// Opens or creates `directory`, which holds records of the processes to kill after a crash. New records
+    /// name the calling process as the node daemon.
     pub fn open(directory: &Path) -> Result<Self, JournalError> {
         let failed = |source| JournalError::Io {
             path: directory.to_owned(),
@@ -314,7 +315,8 @@ impl Journal {
         })
     }
 
-    /// Kills sessions left by dead daemons and returns their number. Call this at daemon startup.
+    /// Kills the per-home server processes left by dead node daemons, and returns their number. Call this at
+    /// daemon startup.
     pub fn recover(&self) -> Result<usize, JournalError> {
         let _turn = self.lock()?;
         let mut ended = 0;
@@ -332,12 +334,14 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Records the calling process's session on disk, for cleanup after a crash. `owner` is the home being
-    /// served. If that home's agent has restarted, its old sessions are killed first.
+    /// Records the calling process on disk, for cleanup after a crash.
+    ///
+    /// `owner` is the home being served. If that home's afield daemon has restarted, the processes that
+    /// served its earlier runs are killed first.
     ///
     /// # Errors
     ///
-    /// Fails if a newer run of that agent is already recorded, or if the records cannot be updated.
+    /// Fails if a newer run of that daemon is already recorded, or if the records cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -383,8 +387,8 @@ impl Journal {
         Ok(file)
     }
 
-    /// Returns the session records that belong to the current boot and pid namespace, and deletes the files
-    /// of all others.
+    /// Returns the crash-recovery records from the current boot and pid namespace. Deletes the files of all
+    /// other records.
     fn entries(&self) -> Vec<(PathBuf, Entry)> {
         let Ok(files) = fs::read_dir(&self.directory) else {
             return Vec::new();
@@ -445,8 +449,8 @@ impl Journal {
     }
 }
 
-/// The file that records this session's processes for cleanup after a crash. It is not removed on drop: a
-/// later session or daemon removes it after checking that the processes are gone.
+/// The file that lists this process and its sandbox's init for cleanup after a crash. The file is not removed
+/// on drop: another afield process removes it later, after checking that the listed processes are gone.
 #[derive(Debug)]
 pub struct Registration {
     path: PathBuf,
@@ -454,8 +458,7 @@ pub struct Registration {
 }
 
 impl Registration {
-    /// Adds the sandbox's init process to the session's on-disk record, so that the process can be killed
-    /// after a crash.
+    /// Records the sandbox's init process on disk, so it can be killed after a crash.
     pub fn note_init(&mut self, pid: u32) -> Result<(), JournalError> {
         self.entry.init = Process::of(pid);
         self.save()
@@ -528,8 +531,8 @@ mod tests {
         }
     }
 
-    /// Writes a fake on-disk session record and returns its path. The record names the test's child `session`
-    /// as a session process of `daemon`.
+    /// Writes a fake crash-recovery record and returns its path. The record claims that `daemon` forked the
+    /// process `session` to serve the home `owner`.
     fn plant(journal: &Journal, session: &Child, daemon: Process, owner: Owner) -> PathBuf {
         let registration = Registration {
             path: journal.directory.join(format!("session.{}", session.id())),
@@ -622,8 +625,8 @@ mod tests {
         }
     }
 
-    /// Truncated journal files are rejected, and no corrupted one yields a pid that would kill init or a
-    /// process group.
+    /// Truncated crash-recovery files are rejected. No corrupted file yields a pid that would make cleanup
+    /// kill init or a process group.
     #[test]
     fn damaged_files_are_refused() {
         let process = |pid| Process { pid, start: 12345 };

@@ -1,4 +1,5 @@
-//! The node daemon: accepts homes over TCP and forks one session process for each.
+//! The node daemon: accepts homes over TCP and forks a process to serve each. That process holds the home's
+//! *session*, which survives reconnects.
 //!
 //! A connection starts with a short cleartext preamble that selects a new or existing session, and is then
 //! handed to that session's process. The process is forked before authentication, so that a slow peer delays
@@ -42,8 +43,7 @@ use crate::sys::wall;
 /// Timeout for a home to authenticate.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Timeout for a new connection to send its preamble, the cleartext header that selects a new or existing
-/// session.
+/// Timeout for a new TCP connection to send its initial cleartext header.
 const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of unauthenticated connections, in total and per address.
@@ -60,7 +60,8 @@ const DRAIN_PERIOD_NS: i64 = 100_000_000;
 /// seconds.
 pub const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(20);
 
-/// Time that an ending session gets to notify its home before it is killed.
+/// Time that a per-home server process gets to notify its home and exit. After that, the node daemon kills
+/// the process.
 const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long a refused connection stays open, so that the home can read the reason for the refusal.
@@ -75,7 +76,7 @@ pub struct Options {
     pub identity: Identity,
     /// Path of the file that lists the admitted homes.
     pub authorized_homes: PathBuf,
-    /// Maximum time that a session waits for its home to reconnect.
+    /// Maximum time that the node waits for a disconnected home to reconnect.
     pub grace: Duration,
     /// Time that homes get to evacuate their guests after `SIGTERM`.
     pub drain_time: Duration,
@@ -83,15 +84,16 @@ pub struct Options {
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
     pub cache_policy: Policy,
-    /// State directory of this node's hub, or `None` to disable the hub. The hub lets several homes share
-    /// locks, mailboxes and service names.
+    /// State directory of this node's coordination server, or `None` to disable that server. The server lets
+    /// homes share locks, mailboxes (message queues) and service names.
     pub shared: Option<PathBuf>,
 }
 
 /// Conditions under which an idle daemon exits.
 #[derive(Debug)]
 pub struct Idle {
-    /// Time without any connection or session before the daemon exits.
+    /// Idle time after which the node daemon exits. The daemon is idle while it has no connections and serves
+    /// no homes.
     pub time_max: Duration,
     /// Path of a lock file that keeps an idle node daemon from exiting. When a home logs in over ssh, the
     /// remote command holds the lock while it connects to the daemon.
@@ -101,7 +103,7 @@ pub struct Idle {
 /// Serves connections on `listener` until the daemon is stopped or idle for too long. Calls `ready` with the
 /// listening address.
 ///
-/// The process must be single-threaded. Sessions end when it exits.
+/// The process must be single-threaded. The children that it forks to serve homes die with it.
 pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(SocketAddr)) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     afield_devices::share_reservations()?;
@@ -143,12 +145,12 @@ pub fn listen(listener: TcpListener, options: &Options, ready: impl FnOnce(Socke
     }
 }
 
-/// An accepted connection whose preamble (the cleartext header that selects a session) has not fully arrived.
+/// An accepted TCP connection whose initial cleartext header has not fully arrived.
 struct PendingConnection {
     socket: TcpStream,
     peer: SocketAddr,
-    /// The bytes received so far of the connection's initial cleartext header, which selects a new or
-    /// existing session.
+    /// The bytes received so far of the connection's initial cleartext header. The header says whether the
+    /// home is resuming an earlier connection.
     preamble: Vec<u8>,
     until: Instant,
 }
@@ -173,39 +175,39 @@ impl PendingConnection {
     }
 }
 
-/// The daemon's record of a session process.
+/// The node daemon's record of a child process that serves one home.
 struct Child {
     session: SessionId,
-    /// Socket for handing the session process a new TCP connection when its home reconnects.
+    /// Socket for passing this child process a new TCP connection when its home reconnects.
     arrivals: UnixStream,
     pid: u32,
     peer: IpAddr,
-    /// Index of the session's slot in the shared table that counts each home's guests.
+    /// This child process's index in the node's shared table of guest counts.
     place: usize,
-    /// The node daemon's control socket to the session process. The session sends its home's key fingerprint.
-    /// The daemon sends requests to evacuate the guests or to exit.
+    /// The node daemon's control socket to a child process that serves one home. The child sends its home's
+    /// key fingerprint. The daemon sends requests to evacuate the guests or to exit.
     control: UnixStream,
     /// The home's key, once it is authenticated.
     key: Option<Fingerprint>,
     /// True if the home connected in order to run guests. A home can also connect to get its key authorized,
-    /// or to share locks and mailboxes with other homes.
+    /// or to share locks and mailboxes (message queues) with other homes.
     runs_guests: bool,
-    /// The contents of `authorized_homes` when the session began. They are kept to detect later changes to
-    /// the home's resource limits.
+    /// The contents of `authorized_homes` when the home first connected. They are kept to detect later
+    /// changes to the home's resource limits.
     admissions: Admissions,
-    /// The time at which the node daemon asked this session process to exit.
+    /// The time at which the node daemon asked this child process to exit.
     end_requested: Option<Instant>,
 }
 
 impl Child {
-    /// Asks the session's home to move its guests away.
+    /// Asks the home that this child process serves to migrate its guests off the node.
     fn vacate(&mut self) {
         if self.end_requested.is_none() {
             let _ = self.control.write_all(&[session::VACATE]);
         }
     }
 
-    /// Asks the session to send `why` to its home and end.
+    /// Asks this child process to exit, after sending the reason `why` to its home.
     fn end(&mut self, why: &str, now: Instant) {
         let _ = self.control.write_all(why.as_bytes());
         let _ = self.control.shutdown(std::net::Shutdown::Write);
@@ -221,7 +223,7 @@ struct Daemon<'a> {
     sessions: Vec<Child>,
     arriving: Vec<PendingConnection>,
     admissions: Admissions,
-    /// The time at which the node daemon last had a connection or a session.
+    /// The time at which the node daemon last had a connection or was serving a home.
     last_active: Instant,
     /// Whether `SIGINT` has been received.
     interrupted: bool,
@@ -229,12 +231,12 @@ struct Daemon<'a> {
     /// migrate away.
     terminated: Option<Instant>,
     /// True if the node daemon is shutting down and no longer waits for guests to migrate away. The daemon
-    /// then exits as soon as each session has told its home about the shutdown.
+    /// then exits as soon as each home has been told about the shutdown.
     stopping: bool,
 }
 
 impl Daemon<'_> {
-    /// Waits for a connection, a session exit or the next periodic check.
+    /// Waits for a connection, a child process's exit or the next periodic check.
     fn wait(&self, listener: &TcpListener) -> io::Result<()> {
         let mut polls = vec![
             PollFd::new(listener, PollFlags::IN),
@@ -262,8 +264,8 @@ impl Daemon<'_> {
         Ok(())
     }
 
-    /// Handles signals, and ends the sessions once a draining node has no guests. Returns true if the daemon
-    /// should exit.
+    /// Handles the node daemon's signals, and returns true if the daemon should exit. Also disconnects all
+    /// homes once a draining node has no guests left.
     fn handle_signals(&mut self) -> bool {
         for signal in signals::read_signalfd(&self.signals) {
             let again = match signal {
@@ -346,7 +348,7 @@ impl Daemon<'_> {
         done
     }
 
-    /// Reaps exited session processes and clears their entries in the node's table of guest counts.
+    /// Reaps the node daemon's exited children, and clears their guest counts in shared memory.
     fn reap_sessions(&mut self) {
         while let Some(pid) = process::reap_one() {
             if let Some(index) = self.sessions.iter().position(|child| child.pid == pid) {
@@ -355,8 +357,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Reads the key fingerprint that each new session process sends to the daemon once it has authenticated
-    /// its home.
+    /// Reads the key fingerprints of newly authenticated homes. Each home is authenticated by a child
+    /// process, which sends the fingerprint to the node daemon.
     fn read_pending(&mut self) {
         for child in self.sessions.iter_mut().filter(|child| child.key.is_none()) {
             let mut key = [0; 32];
@@ -367,8 +369,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Reloads `authorized_homes` and ends the sessions of homes whose keys were removed. Also ends a session
-    /// that has no guests if its home's resource limits have changed.
+    /// Reloads `authorized_homes` and disconnects the homes whose keys were removed. If a home's resource
+    /// limits have changed, also closes any of its connections that have no guests.
     fn check_admissions(&mut self) {
         let now = Instant::now();
         for child in &self.sessions {
@@ -399,8 +401,8 @@ impl Daemon<'_> {
         }
     }
 
-    /// Queues a new connection until the header that selects its session has arrived. Drops it if too many
-    /// connections are unauthenticated.
+    /// Queues a new connection until its initial header has arrived. Drops the connection if too many others
+    /// are unauthenticated.
     fn receive(&mut self, socket: TcpStream, peer: SocketAddr) {
         let strangers = self.sessions.iter().filter(|child| child.key.is_none());
         let all: Vec<IpAddr> = strangers
@@ -423,8 +425,9 @@ impl Daemon<'_> {
         });
     }
 
-    /// Reads the initial header of each newly accepted connection. Once it is complete, starts a session,
-    /// hands the connection to an existing session, or refuses it.
+    /// Reads the initial header of each newly accepted connection. Once the header is complete, the
+    /// connection is refused or handed to a child process. A reconnecting home gets its existing child;
+    /// otherwise a new one is forked.
     fn dispatch_pending(&mut self, listener: &TcpListener) {
         let now = Instant::now();
         let mut index = 0;
@@ -478,8 +481,8 @@ impl Daemon<'_> {
             .then_some(Answer::Unknown)
     }
 
-    /// Passes the TCP socket of a home that has reconnected to the process that serves its existing
-    /// `session`.
+    /// Passes a reconnecting home's TCP socket to the child process that was serving that home. `session`
+    /// identifies the child.
     fn pass_on(&self, session: SessionId, socket: &TcpStream) {
         let child = self.sessions.iter().find(|child| child.session == session);
         if let Some(child) = child
@@ -490,7 +493,7 @@ impl Daemon<'_> {
         }
     }
 
-    /// Forks a session process for a connection.
+    /// Forks a child process to serve a new connection from a home.
     fn begin(&mut self, listener: &TcpListener, socket: TcpStream, peer: SocketAddr, requested: SessionId) {
         let is_free = |place: &usize| self.sessions.iter().all(|child| child.place != *place);
         let Some(place) = (0..SESSIONS_MAX).find(is_free) else {
@@ -556,7 +559,7 @@ impl Daemon<'_> {
     }
 }
 
-/// Closes the inherited listening socket in a session process.
+/// Closes the node daemon's listening socket in a newly forked child.
 fn close_on_fork(listener: &TcpListener) {
     use std::os::fd::AsRawFd;
     let number = listener.as_raw_fd() as u32;
@@ -564,20 +567,19 @@ fn close_on_fork(listener: &TcpListener) {
     let _ = process::close_range(number, number);
 }
 
-/// The state that the node daemon hands to a newly forked session process. `place` is the session's index in
-/// the shared table that counts guests.
+/// The initial state of a process that the node daemon forks to serve a home. `place` is the process's index
+/// in the shared table of guest counts.
 struct SessionStart {
     session: SessionId,
     place: usize,
     socket: TcpStream,
-    /// The session process's socket to the node daemon. The session reports its home's key on it, and
+    /// The child process's socket to the node daemon. The child reports its home's key on this socket, and
     /// receives requests to evacuate guests or to exit.
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// The session id that the home sent at the start of the connection, in cleartext. Zero asks for a new
-    /// session that runs guests. Reserved values select the node's other services, such as authorizing a new
-    /// home.
+    /// The ID in the connection's cleartext header, which selects the service that home wants. Zero asks to
+    /// run guests. Reserved values select the node's other services, such as authorizing a new home.
     requested: SessionId,
     admissions: Admissions,
 }
@@ -662,8 +664,9 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     session::serve(reader, writer, &options.name, terms)
 }
 
-/// Resumes the session on a new socket each time its home reconnects. The node daemon passes these sockets
-/// over `arrivals`, and the peer must authenticate with the same `key`. Returns when the daemon exits.
+/// Resumes communication with home on a new socket each time home reconnects. The node daemon passes these
+/// sockets over `arrivals`, and the peer must authenticate with the same `key`. Returns when the daemon
+/// exits.
 fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identity, key: Fingerprint) {
     while let Ok(Received {
         count: 1, descriptor, ..

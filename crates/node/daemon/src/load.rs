@@ -33,16 +33,16 @@ pub enum LoadQuery {
     Uses(Answer<Vec<GuestUsage>>),
 }
 
-/// A reading of the machine's CPU time counters. It also holds the CPU time used by this session and its
-/// guests.
+/// A reading of the machine's CPU time counters. It also holds the CPU time used by this process and the
+/// guests that it serves.
 #[derive(Clone, Copy)]
 struct CpuSample {
     times: CpuTimes,
     guests: Duration,
 }
 
-/// Answers home's queries about this node's CPU and memory usage until the session ends. Usage is sampled
-/// only when home asks.
+/// Answers home's queries about this node's CPU and memory usage until `questions` is closed. Usage is
+/// sampled only when home asks.
 pub fn serve(
     guests: &Guests,
     (limits, quota): (&Limits, &Quota),

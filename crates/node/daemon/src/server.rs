@@ -23,9 +23,10 @@ use crate::migration::{self, Moves, Step};
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
 
-/// The session's implementation of the `Node` RPC interface.
+/// The server for the `Node` RPC interface, through which home controls this node.
 pub struct Server {
-    /// Shared state of the FUSE server and the syscall supervisor, including the guest registry.
+    /// State shared by the threads that handle guests' FUSE requests and intercepted system calls. It
+    /// includes the table of guests.
     pub supervisor: Arc<SupervisorState>,
     /// The migrations of guests to and from this node that are in progress.
     pub moves: Arc<Moves>,

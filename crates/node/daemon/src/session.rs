@@ -61,7 +61,7 @@ use crate::spawner::{Spawner, Task};
 /// Timeout for the home's `Hello` frame.
 const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Why a session ended.
+/// An error that made the node refuse a home or stop serving it.
 #[derive(Debug, Error)]
 pub enum SessionError {
     /// The link failed.
@@ -80,7 +80,7 @@ pub enum SessionError {
     /// The home lacks a required RPC interface or version.
     #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
-    /// The session could not be added to the on-disk list used to clean up sessions after a crash.
+    /// This process could not be added to the on-disk list used for cleanup after crashes.
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The home violated the protocol.
@@ -121,7 +121,7 @@ impl From<DispatchError<SessionError>> for SessionError {
     }
 }
 
-/// The settings and channels with which a session serves one home, such as its guest quota and cache policy.
+/// The node's settings and channels for serving one home. They include the guest quota and the cache policy.
 /// The default imposes no limits.
 #[derive(Default)]
 pub struct SessionOptions {
@@ -129,8 +129,8 @@ pub struct SessionOptions {
     pub limits: Limits,
     /// The home's quota of guests.
     pub quota: Quota,
-    /// The socket on which the node daemon controls this session. To end the session, the daemon sends the
-    /// reason as text, followed by EOF.
+    /// The socket on which the node daemon controls this process. To make the process disconnect its home,
+    /// the daemon sends the reason as text, followed by EOF.
     pub control: Option<UnixStream>,
     /// The home's key, if the link is authenticated.
     pub key: Option<Fingerprint>,
@@ -432,11 +432,11 @@ fn open_store(terms: &SessionOptions) -> Option<Store> {
     }
 }
 
-/// The byte with which the node daemon asks a session to evacuate its guests. It is sent on the session's
-/// control socket. Any other data on that socket is a text that says why the session must end.
+/// The byte with which the node daemon asks a child process to evacuate its guests. It is sent on the child's
+/// control socket. Any other data on that socket is text that says why the child must exit.
 pub const VACATE: u8 = 0;
 
-/// Handles the daemon's requests to evacuate guests or end the session.
+/// Handles the node daemon's requests to evacuate guests or to disconnect from home.
 fn handle_daemon_requests(shared: &Arc<Shared>, quota: Quota, mut control: UnixStream) {
     let mut first = [0];
     let mut why = String::new();
@@ -472,7 +472,7 @@ fn install_through_init(installer: &Installer, sandbox: &Sandbox) -> io::Result<
     Ok(())
 }
 
-/// Arranges for the session with home to end when the sandbox's init process exits.
+/// Arranges for this process to stop serving home when the sandbox's init exits.
 fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {
@@ -544,9 +544,9 @@ fn welcome(
     writer.write_frame(Kind::Welcome, 0, &[&wire::encode(&message)?])
 }
 
-/// Runs a node session for a home on the same machine, over the inherited Unix socket `descriptor`. Home
-/// first passes two descriptors, each attached to one byte: a shared memory file for I/O buffers, and a
-/// socket for passing further descriptors.
+/// Acts as the node for a home on the same machine, over the inherited Unix socket `descriptor`. Home first
+/// passes two descriptors, each attached to one byte: a shared memory file for I/O buffers, and a socket for
+/// passing further descriptors.
 pub fn serve_embedded(descriptor: OwnedFd) -> Result<(), SessionError> {
     afield_guests::sys::namespaces::die_with_parent(None)?;
     let socket = UnixStream::from(descriptor);

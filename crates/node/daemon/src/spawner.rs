@@ -159,8 +159,8 @@ impl Spawner {
         }
     }
 
-    /// Returns true if the sandbox's init process has died, which ends the session. A job's failure to start
-    /// is then not reported, because home will retry the job.
+    /// Returns true if the sandbox's init process has died, which ends the connection to home. A job's
+    /// failure to start is then not reported, because home will retry the job.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }

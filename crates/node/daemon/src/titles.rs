@@ -41,8 +41,9 @@ struct LastPoll {
     holdings: ReportedFiles,
 }
 
-/// Polls guests' names, command lines and open files until the session ends, and reports changes to home.
-/// Needs its own thread, because reading a command line accesses guest memory, which may block.
+/// Polls guests' names, command lines and open files, and reports changes to home. Returns when home can no
+/// longer be notified. Needs its own thread, because reading a command line accesses guest memory, which may
+/// block.
 pub fn watch(shared: &Arc<Shared>) {
     let mut seen: HashMap<u64, LastPoll> = HashMap::new();
     loop {

@@ -1,4 +1,5 @@
-//! Misbehaving homes against real sessions. Each violation must end only its own session, with a clean error.
+//! Tests real node processes against misbehaving homes. Each protocol violation must end only the offending
+//! home's connection, with a clean error.
 
 mod common;
 
@@ -43,7 +44,8 @@ impl Attacked {
         NodeClient::new(calls.remote(0))
     }
 
-    /// Asserts that the link closes and the session exits with an error, not by a panic or signal.
+    /// Asserts that the node process closes the connection and exits with an error. A panic or a fatal signal
+    /// fails the test.
     fn expect_end(mut self, what: &str) {
         let error = loop {
             if let Err(error) = self.reader.read_frame() {
@@ -158,8 +160,8 @@ fn a_hostile_home_loses_its_session_and_no_more() {
 }
 
 impl Attacked {
-    /// Asserts that the session still responds. Asks it to start a nonexistent program, and expects the error
-    /// to name the setup step `step`.
+    /// Asserts that the node process still responds. Asks it to start a nonexistent program, and expects the
+    /// error to name the setup step `step`.
     fn expect_start_of(&mut self, step: &str) {
         let imports = [&NODE_INTERFACE];
         // Call numbers continue from the previous client's.
@@ -208,7 +210,8 @@ fn an_announced_length_is_bounded() {
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }
 
-/// Corrupted replies to a real kernel's FUSE requests may end the session, but must not cause a panic.
+/// Corrupted replies to a real kernel's FUSE requests may make the node disconnect, but must not cause a
+/// panic.
 #[test]
 fn damaged_file_replies() {
     let seconds = std::env::var("AFIELD_FUZZ_SECONDS")

@@ -1,4 +1,4 @@
-//! Tests a session against a mock home: handshake, an empty sandbox and refusals.
+//! Tests a node process against a mock home: handshake, an empty sandbox and refusals.
 
 mod common;
 

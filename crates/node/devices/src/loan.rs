@@ -18,8 +18,8 @@ use crate::kernel_files::{self, Overrides};
 use crate::libraries::{self, Library};
 use crate::{Grant, install, name_of, reservations};
 
-/// Maximum time to wait for another session to release a requested device. A session keeps its devices for a
-/// moment after its job has ended.
+/// Maximum time to wait for a requested device to be released. Devices stay reserved for a moment after the
+/// job that used them has ended.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -32,8 +32,8 @@ pub struct Lender {
     pub home: String,
 }
 
-/// The node's devices (such as GPUs) reserved for a session's guests, and the driver files needed to use
-/// them. The default has no devices.
+/// The node's devices (such as GPUs) reserved for the guests in one sandbox, and the driver files needed to
+/// use them. The default has no devices.
 #[derive(Debug, Default)]
 pub struct Loan {
     pub(crate) edits: Edits,

@@ -1,7 +1,8 @@
-//! Tracks which devices the sessions of one daemon are using.
+//! Tracks which of the node's devices are reserved for guests.
 //!
-//! Each piece of hardware is one byte of an empty memfd, and a session holds a POSIX record lock on that byte. The
-//! kernel releases the lock however the session's process ends.
+//! Each device is represented by one byte of an empty memfd, which the node daemon's children share. A child
+//! reserves a device for its guests by taking a POSIX record lock on that byte. The kernel releases the lock
+//! however the child exits.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -15,15 +16,14 @@ use crate::sys::record_lock;
 
 static TABLE: OnceLock<OwnedFd> = OnceLock::new();
 
-/// Creates the file in which sessions record their device reservations. All sessions forked after this call
-/// share it.
+/// Creates the lock file used to reserve the node's devices. All processes forked after this call share it.
 pub fn share_reservations() -> io::Result<()> {
     let table = memfd_create(c"afield-devices", MemfdFlags::CLOEXEC)?;
     TABLE.get_or_init(|| table);
     Ok(())
 }
 
-/// Runs an `fcntl` lock command for device `unit`, and returns the resulting lock type. Sessions reserve a
+/// Runs an `fcntl` lock command for device `unit`, and returns the resulting lock type. Processes reserve a
 /// device by locking one byte of a shared file.
 fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
     let mut hasher = DefaultHasher::new();
@@ -33,8 +33,8 @@ fn control(unit: &str, command: i32, kind: i32) -> io::Result<i32> {
     })
 }
 
-/// Returns whether the devices in `units` are free, in shared use, or reserved exclusively by other sessions.
-/// If they differ, returns the most restrictive state.
+/// Returns whether the devices in `units` are free, in shared use, or reserved exclusively by other
+/// processes. If the devices' states differ, returns the most restrictive state.
 pub(crate) fn occupancy(units: &[String]) -> Occupancy {
     let of_unit = |unit: &String| match control(unit, libc::F_GETLK, libc::F_WRLCK) {
         Ok(libc::F_UNLCK) => Occupancy::Free,
@@ -44,8 +44,8 @@ pub(crate) fn occupancy(units: &[String]) -> Occupancy {
     units.iter().map(of_unit).max().unwrap_or_default()
 }
 
-/// Takes a shared or exclusive lock on each device in `units`, which lasts until this process exits. Returns
-/// false if another session holds a conflicting lock.
+/// Takes a shared or exclusive lock on each device in `units`. The locks last until they are released or this
+/// process exits. Returns false if another process holds a conflicting lock.
 pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
     let kind = if is_exclusive {
         libc::F_WRLCK

@@ -83,7 +83,7 @@ impl From<u64> for ConnectionSet {
     }
 }
 
-/// The session's FUSE devices, in non-blocking mode.
+/// The `/dev/fuse` descriptors for the sandbox's file systems, in non-blocking mode.
 #[derive(Debug)]
 pub struct Connections {
     devices: Vec<OwnedFd>,

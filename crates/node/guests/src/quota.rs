@@ -1,4 +1,5 @@
-//! Counts each home's guests across all its sessions, in memory shared by the session processes.
+//! Counts each home's guests on this node. A home may have several connections, each served by its own
+//! process, so the counts are in shared memory.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -6,44 +7,44 @@ use afield_link::secure::Fingerprint;
 
 use crate::sys::shared::shared_slots;
 
-/// Maximum number of concurrent sessions.
+/// Maximum number of connections from homes that a node serves at a time.
 pub const SESSIONS_MAX: usize = 1024;
 
-/// One session's entry in the shared-memory table that counts each home's guests on this node. All zeros if
-/// unused.
+/// An entry in the node's shared-memory table of guest counts. Each connection from a home has one entry.
+/// Unused entries have a key and count of zero.
 #[derive(Debug, Default)]
 #[repr(C)]
 pub struct Slot {
     /// First eight bytes of the fingerprint of the home's key.
     key: AtomicU64,
-    /// Number of guests in the session.
+    /// Number of guests that the home runs over this connection.
     guests: AtomicU32,
     /// Index of the next CPU to assign to a home with a CPU limit. CPUs are assigned round-robin across all
-    /// sessions, so this field is used only in the first session slot.
+    /// homes, so this field is used only in slot 0 of the shared table.
     cpu_next: AtomicU32,
-    /// Non-zero if the node accepts no new programs. This applies to all sessions, so the field is used only
-    /// in the first session slot.
+    /// Non-zero if the node accepts no new programs. This applies to all homes, so the field is used only in
+    /// slot 0 of the shared table.
     draining: AtomicU32,
-    /// Non-zero once this session's home has migrated every movable guest off the node. The home does that
-    /// when asked to evacuate the node.
+    /// Non-zero once this entry's home has migrated every movable guest off the node. The home does that when
+    /// asked to evacuate the node.
     vacated: AtomicU32,
 }
 
-/// A table in shared memory that counts the guests of each session on this node. It must be created before
-/// the session processes are forked.
+/// A shared-memory table of guest counts, with one entry per connection from a home. It must be created
+/// before the node daemon forks the processes that serve those connections.
 #[derive(Debug, Clone, Copy)]
 pub struct QuotaTable {
     slots: &'static [Slot],
 }
 
 impl QuotaTable {
-    /// Allocates an empty table of per-session guest counts, in memory shared with processes forked later. It
-    /// is never freed.
+    /// Allocates an empty table of guest counts, in memory shared with processes forked later. The memory is
+    /// never freed.
     pub fn new() -> std::io::Result<Self> {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Assigns slot `place` to a new session, with a guest count of zero. `key` identifies the session's
+    /// Assigns slot `place` to a home's new connection, with a guest count of zero. `key` identifies the
     /// home, and `most` is that home's maximum number of guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
@@ -59,14 +60,14 @@ impl QuotaTable {
         }
     }
 
-    /// Clears entry `place` in the node's table of per-session guest counts. Call after that entry's session
-    /// has ended or crashed.
+    /// Clears entry `place` in the node's table of guest counts. Call after the process that used the entry
+    /// has exited or crashed.
     pub fn close(self, place: usize) {
         self.slots[place].key.store(0, Ordering::SeqCst);
         self.slots[place].guests.store(0, Ordering::SeqCst);
     }
 
-    /// Makes all sessions refuse new programs. Running guests continue.
+    /// Makes the node refuse new programs from all homes. Running guests continue.
     pub fn drain(self) {
         self.slots[0].draining.store(1, Ordering::SeqCst);
     }
@@ -76,20 +77,20 @@ impl QuotaTable {
         self.slots[0].draining.load(Ordering::SeqCst) != 0
     }
 
-    /// Returns whether evacuation is finished: every session is empty, or its home has moved all the guests
-    /// it can.
+    /// Returns whether the node's evacuation is finished. Each home must have no guests left here, or have
+    /// migrated all that it can.
     pub fn is_vacated(self) -> bool {
         let mut slots = self.slots.iter();
         slots.all(|slot| slot.guests.load(Ordering::SeqCst) == 0 || slot.vacated.load(Ordering::SeqCst) != 0)
     }
 
-    /// Returns the total number of guests in all sessions.
+    /// Returns the total number of guests on this node, from all homes.
     pub fn guests(self) -> u32 {
         let slots = self.slots.iter();
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// Returns true if the session in slot `place` has no guests.
+    /// Returns true if the guest count in slot `place` is zero.
     pub fn is_idle(self, place: usize) -> bool {
         self.slots[place].guests.load(Ordering::SeqCst) == 0
     }
@@ -101,8 +102,8 @@ impl QuotaTable {
     }
 }
 
-/// A session's handle for enforcing its home's limit on the number of guests. The limit covers all of that
-/// home's sessions on this node.
+/// A handle for enforcing a home's limit on the number of guests. The limit covers all of that home's
+/// connections to this node.
 #[derive(Debug, Clone, Default)]
 pub struct Quota {
     ledger: Option<(QuotaTable, usize)>,
@@ -122,7 +123,7 @@ impl Quota {
         self.ledger.is_some_and(|(ledger, _)| ledger.is_draining())
     }
 
-    /// Records that the session's home has migrated every movable guest off this node.
+    /// Records that home has migrated every movable guest off this node.
     pub fn note_vacated(&self) {
         if let Some((ledger, place)) = self.ledger {
             ledger.slots[place].vacated.store(1, Ordering::SeqCst);

@@ -1,9 +1,9 @@
-//! The session's registry of guest processes and threads.
+//! The registry of the guest processes and threads in one sandbox.
 //!
-//! The tracer updates it; the FUSE server and the syscall supervisor use it to identify callers. A thread has
-//! two IDs: `tid` in the session's pid namespace (used by ptrace and seccomp notifications) and `inner` in
-//! the sandbox's (used by FUSE). A process is identified by its home pid, which is also its leader's inner
-//! ID.
+//! The ptrace thread updates it; the FUSE server and the seccomp notification handler use it to identify
+//! callers. A thread has two IDs: `tid` in the node's pid namespace (used by ptrace and seccomp
+//! notifications) and `inner` in the sandbox's (used by FUSE). A process is identified by its home pid, which
+//! is also its leader's inner ID.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -162,7 +162,7 @@ impl Duplicates {
     }
 }
 
-/// The registry of a session's guest processes and threads.
+/// The registry of the guest processes and threads in one sandbox.
 #[derive(Debug, Default)]
 pub struct Registry {
     threads: HashMap<i32, Thread>,
@@ -189,7 +189,7 @@ pub struct Guests {
 }
 
 impl Guests {
-    /// Locks the registry of the session's guest processes and threads.
+    /// Locks the registry of guest processes and threads.
     pub fn lock(&self) -> MutexGuard<'_, Registry> {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -21,7 +21,7 @@ use tracing::debug;
 use crate::installer::NewDescriptor;
 use crate::{SupervisorState, signal_checks, waits};
 
-/// A session's forwarded calls that await a reply from home.
+/// Guests' forwarded system calls that await a reply from home.
 #[derive(Debug, Default)]
 pub struct PendingCalls {
     /// Pending calls by frame id.

@@ -2,10 +2,10 @@
 //!
 //! A placeholder travels through home's socket, while the real descriptor is held on the node for the guest
 //! that receives the placeholder. The placeholder is useless to any other process, so it is sent only to
-//! peers that are guests of this session.
+//! peers that are guests in the same sandbox.
 //!
-//! The session holds node-local objects (pipes, eventfds, memfds). Init holds files of home's tree, because
-//! the session must never hold those (see [`crate::installer`]).
+//! The node's FUSE server process holds node-local objects (pipes, eventfds, memfds). The sandbox's init
+//! holds files of home's tree, because the server must never hold those (see [`crate::installer`]).
 //!
 //! For each message that carries such descriptors, `SO_PEERCRED` at home determines whether the peer is a
 //! guest. For any other peer, the deputy reopens files of home's tree at the guest's offset, and node-local

@@ -1,10 +1,10 @@
-//! Installs descriptors for new home objects in guests.
+//! Installs descriptors in guests for sockets and other objects newly opened at home.
 //!
 //! Such a descriptor is an open file on the sandbox's FUSE root, which only a process in the sandbox may
-//! open. The session must also never hold it: closing it is a FUSE request, and a dying session closes its
-//! files when its FUSE server no longer runs. So init opens the file, named after the object's handle in the
-//! hidden directory, and installs it in the process that is blocked on the seccomp notification. For the same
-//! reason, init changes the flags of such files.
+//! open. The FUSE server's own process must also never hold the file: closing it is a FUSE request, which
+//! that process cannot answer while it exits. So the sandbox's init opens the file, named after the object's
+//! handle in the hidden directory, and installs it in the process that is blocked on the seccomp
+//! notification. For the same reason, init changes the flags of such files.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -116,7 +116,7 @@ pub struct Target {
 /// Open flags that are preserved when a descriptor is installed in a guest.
 const PRESERVED_FLAGS: u32 = (libc::O_ACCMODE | libc::O_APPEND | libc::O_NONBLOCK | libc::O_CLOEXEC) as u32;
 
-/// The session's client for asking the sandbox's init to install descriptors in guests.
+/// A client that asks the sandbox's init process to install descriptors in guests.
 #[derive(Debug)]
 pub struct Installer {
     /// The socket connected to the sandbox's init process; `None` until the sandbox is mounted.
@@ -169,9 +169,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Picks a random starting value for this session's handles. A handle identifies a file or socket that is
-/// open at home. Sessions need different ranges, because a migrated guest keeps the handles from its previous
-/// node.
+/// Picks a random starting value for the handles that this process allocates. A handle identifies a file or
+/// socket that is open at home. Nodes need different ranges, because a migrated guest keeps the handles from
+/// its previous node.
 fn first_handle() -> u64 {
     const RANGE_BITS: u32 = 26;
     let random = RandomState::new().build_hasher().finish();
@@ -431,7 +431,7 @@ impl Installer {
     }
 }
 
-/// Serves the session's descriptor requests in the sandbox's init process.
+/// A server that installs descriptors in guests on request. It runs in the sandbox's init process.
 #[derive(Debug)]
 pub struct Helper {
     channel: UnixStream,
@@ -450,8 +450,8 @@ impl AsFd for Helper {
 }
 
 impl Helper {
-    /// Creates the server that installs descriptors in guests. It runs in the sandbox's init, and reads the
-    /// session's requests from `channel`.
+    /// Creates the server that installs descriptors in guests. It runs in the sandbox's init, and reads
+    /// requests from `channel`.
     pub fn new(channel: UnixStream) -> Self {
         Self {
             channel,
@@ -461,14 +461,15 @@ impl Helper {
         }
     }
 
-    /// Reads and executes one request from the session process, such as installing a descriptor in a guest.
+    /// Reads and executes one request from outside the sandbox, such as installing a descriptor in a guest.
     /// Runs in the sandbox's init.
     ///
     /// `hidden` is the FUSE directory of proxy files for descriptors held at home, and `roots` has a
     /// directory on each FUSE connection.
     ///
     /// # Errors
-    /// The session process is gone.
+    ///
+    /// The process that sends the requests is gone.
     pub fn serve(&mut self, hidden: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
         let mut request = InitRequest::default();
         let received = sockets::receive_with(&self.channel, request.as_mut_bytes())?;

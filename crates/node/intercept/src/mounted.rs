@@ -1,4 +1,5 @@
-//! Implements the session interface that the FUSE server uses ([`afield_mount::session`]).
+//! Connects the FUSE server to the node's system call interception, by implementing
+//! [`afield_mount::session`].
 
 use std::io;
 use std::sync::{Arc, Weak};
@@ -9,8 +10,8 @@ use afield_mount::session::{MemoryTask, Session, TracerCommand as FileOrder};
 
 use crate::{SupervisorState, circuits};
 
-/// The FUSE server's weak reference to the syscall supervisor. Its methods do nothing once the session is
-/// shutting down.
+/// The FUSE server's weak reference to the state for handling intercepted system calls. The methods do
+/// nothing once that state has been dropped at shutdown.
 #[derive(Debug)]
 pub struct SessionRef(pub Weak<SupervisorState>);
 

@@ -1,4 +1,4 @@
-//! The syscall supervisor's main loop, which receives the calls that the seccomp filter intercepts.
+//! The loop that receives guests' system calls as seccomp notifications.
 //!
 //! The filter returns `SECCOMP_RET_USER_NOTIF` (with `WAIT_KILLABLE_RECV`) for calls of class `Home` and of
 //! class `Never`. The latter fail with the errno from the syscall table and are reported to the user once

@@ -1,8 +1,8 @@
 //! Tracks parent-child relationships among guests, so that the node can answer wait calls without home.
 //!
 //! Home's kernel owns the process tree, but the node learns of a guest's exit first. A guest's wait calls are
-//! therefore *answered locally* as long as home's answer is certain: all its children are guests of this
-//! session, they remain zombies until reaped, and the call asks only for exits. The node then also sends the
+//! therefore *answered locally* as long as home's answer is certain: all its children are guests in the same
+//! sandbox, they remain zombies until reaped, and the call asks only for exits. The node then also sends the
 //! `SIGCHLD` for each child, and notifies home of reaped children.
 //!
 //! Once any of these conditions fails, the guest's wait calls are forwarded permanently. The same happens for
@@ -17,7 +17,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use afield_link::wire::Usage;
 
-/// The parent-child relationships among a session's guests.
+/// The parent-child relationships among the guests in one sandbox.
 #[derive(Debug, Default)]
 pub struct SharedProcessTree {
     register: Mutex<ProcessTree>,

@@ -19,7 +19,8 @@ use crate::sockets::promotion::Promotions;
 /// Work that accesses guest memory, and therefore runs on the thread dedicated to that.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<SupervisorState>) + Send>;
 
-/// Per-session state of the syscall supervisor, including what it shares with the FUSE server and the tracer.
+/// State for handling the intercepted system calls of one sandbox's guests. Parts are shared with the FUSE
+/// server and the ptrace thread.
 #[derive(Debug)]
 pub struct SupervisorState {
     /// The connection to home, the guest registry and the FUSE server.
@@ -36,7 +37,8 @@ pub struct SupervisorState {
     pub(crate) in_flight: DescriptorsInFlight,
     /// State for moving node-local objects to home when guests pass them to processes there.
     pub(crate) promotions: Promotions,
-    /// State for passing the messages of afield mailboxes directly between guests, bypassing home.
+    /// State for passing messages directly between guests that share an afield mailbox (message queue),
+    /// bypassing home.
     pub circuits: Circuits,
     /// Allocates ids for guests' System V shared memory segments.
     pub(crate) segments: Segments,
@@ -49,7 +51,7 @@ pub struct SupervisorState {
 }
 
 impl SupervisorState {
-    /// Creates the shared state for handling a session's intercepted system calls.
+    /// Creates the shared state for handling guests' intercepted system calls.
     ///
     /// `mount` builds the FUSE server's state. It is a callback because the two states refer to each other.
     /// `memory` sends tasks to the thread that accesses guest memory.

@@ -1,4 +1,5 @@
-//! Implements the session interface that the tracer uses ([`afield_trace::Session`]).
+//! Implements [`afield_trace::Session`], the callbacks used by the thread that traces guests. They record
+//! forks and exits, and cancel forwarded system calls.
 
 use std::sync::atomic::Ordering;
 

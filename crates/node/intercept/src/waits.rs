@@ -128,8 +128,8 @@ pub fn forward_later(supervisor: &SupervisorState, left: Vec<PendingWait>) {
     }));
 }
 
-/// Forwards wait calls to home. Errors are only logged, since they mean that the link and the session are
-/// ending.
+/// Forwards guests' wait calls to home. Errors are only logged, since they mean that the connection to home
+/// is closing.
 fn ask_home(supervisor: &SupervisorState, left: &[PendingWait]) {
     for PendingWait { id, payload, .. } in left {
         if let Err(error) = supervisor.mount.writer.write_frame(Kind::Call, *id, &[payload]) {

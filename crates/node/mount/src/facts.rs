@@ -1,7 +1,7 @@
 //! Caches the results of system calls that query home about a guest or about the machine.
 //!
 //! Shells query their process group, process limit and host name on every start. Only guests can change a
-//! guest's process group and session, and their calls pass through this module. Home reports all other
+//! guest's process group and POSIX session, and their calls pass through this module. Home reports all other
 //! changes before its next frame ([`Invalidations`](afield_link::invalidation::Invalidations)).
 //!
 //! Each such report, and each guest call that may change a cached value, starts a new *generation*. A result
@@ -108,7 +108,7 @@ struct State {
     of: HashMap<u32, Vec<(FactQuery, CachedResult)>>,
 }
 
-/// A session's cache of system call results, by guest.
+/// The node's cache of system call results from home, by guest.
 #[derive(Debug, Default)]
 pub struct Facts(Mutex<State>);
 

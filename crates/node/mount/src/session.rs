@@ -1,4 +1,5 @@
-//! State shared by the FUSE server's threads, and their interface to the enclosing session.
+//! State shared by the threads of the node's FUSE server. Also defines their interface to the rest of the
+//! process.
 
 use std::fmt::Debug;
 use std::io;
@@ -18,7 +19,7 @@ use crate::fs::connections::ConnectionSet;
 use crate::fs::{Files, HomeReply};
 use crate::leases::{SharedBuffer, SharedBuffers};
 
-/// Stack size of a session's threads, none of which recurses.
+/// Stack size of the node's threads that serve a home. None of them recurses.
 const STACK_BYTES: usize = 256 << 10;
 
 /// State shared by the FUSE server's threads.
@@ -38,11 +39,11 @@ pub struct Shared {
     /// The allocator for buffers in memory shared with home. Sharing requires that the node and home run on
     /// the same machine.
     pub leases: Option<Arc<SharedBuffers>>,
-    /// The session that the FUSE server belongs to.
+    /// The FUSE server's interface to the rest of its process, such as the thread that traces guests.
     pub session: Box<dyn Session>,
 }
 
-/// The services that the FUSE server needs from its session.
+/// The services that the node's FUSE server needs from the rest of its process.
 pub trait Session: Debug + Send + Sync {
     /// Queues a command for the tracer. Commands are executed in order.
     fn order(&self, order: TracerCommand);
@@ -62,20 +63,22 @@ pub trait Session: Debug + Send + Sync {
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Tries to serve a guest's I/O request `id` without contacting home. This is possible on a mailbox
-    /// socket whose messages travel directly between two clients. Returns false if the request must be sent
-    /// to home as usual.
+    /// Tries to serve a guest's I/O request `id` without contacting home. This is possible on a message
+    /// queue's socket, if the queue's two clients exchange messages directly. Returns false if the request
+    /// must be sent to home as usual.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
-    /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for the requests on
-    /// mailbox sockets that the node serves itself. Returns false if the request must be cancelled at home.
+    /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for I/O on a message
+    /// queue's socket, if the node serves that I/O itself. Returns false if the request must be cancelled at
+    /// home.
     fn interrupts(&self, id: u64) -> bool;
 }
 
 /// A task that accesses guest memory, and so runs on a worker thread instead of a FUSE server thread.
 pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 
-/// A command from the FUSE server to the tracer. Thread IDs are in the session's pid namespace.
+/// A command from the FUSE server to the thread that traces guests. Thread IDs are in the pid namespace of
+/// the node's afield process, outside the guests' sandbox.
 pub enum TracerCommand {
     /// Send the FUSE `reply`, which carries `EINTR`, to the kernel. The tracer then makes the interrupted
     /// call of thread `tid` restart or fail, as it would without afield.
@@ -160,7 +163,7 @@ impl Shared {
     }
 }
 
-/// Spawns a named, detached session thread.
+/// Spawns a named, detached thread with a small stack.
 pub fn start(name: &str, body: impl FnOnce() + Send + 'static) -> io::Result<()> {
     thread::Builder::new()
         .name(name.to_owned())

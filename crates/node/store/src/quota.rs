@@ -1,9 +1,9 @@
-//! Enforces the size limit of the node's disk cache of file contents, across all homes and sessions.
+//! Enforces the size limit of the node's disk cache of file contents. All homes share the limit.
 //!
 //! To avoid directory scans, the total size is kept in a file, which is locked and updated for each new chunk
-//! of data. A chunk is counted before it is written, since a session may end at any moment. The total is thus
-//! never too low. It can be too high, also after a user has removed files, so it is recomputed before every
-//! eviction.
+//! of data. A chunk is counted before it is written, since the writing process may exit at any moment. The
+//! total is thus never too low. It can be too high, also after a user has removed files, so it is recomputed
+//! before every eviction.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

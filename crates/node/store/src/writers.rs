@@ -1,8 +1,7 @@
-//! Decides whether file data or hashes from home may be stale because this session's guests have written to
-//! the file. Does no I/O.
+//! Decides whether guests' writes may have made file data or hashes from home stale. Does no I/O.
 //!
-//! Home sends a session no cache invalidations for that session's own writes. Data and hashes are therefore
-//! usable only if they were requested after the last writer on the node had closed the file.
+//! Home sends no cache invalidation back to the node that made a write. Data and hashes are therefore usable
+//! only if they were requested after the last writer on the node had closed the file.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -23,7 +22,7 @@ struct File {
     size_max: u64,
 }
 
-/// The files that a session's guests have opened for writing or truncated, by inode.
+/// The files that one home's guests have opened for writing or truncated on this node, by inode.
 #[derive(Debug, Default)]
 pub struct Writers(HashMap<u64, File>);
 
@@ -88,7 +87,8 @@ impl Writers {
         }
     }
 
-    /// Returns whether home's data or hashes for `inode` include all writes by this session's guests.
+    /// Returns whether home's data or hashes for `inode` include all writes by that home's guests on this
+    /// node.
     ///
     /// `requested_at` is when the node requested the data or hashes. It is `None` if they were unsolicited,
     /// so that their age is unknown.

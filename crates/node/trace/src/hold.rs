@@ -1,12 +1,12 @@
 //! Pauses guests: a single guest while its deputy is stopped, and all guests while home is unreachable.
 //!
-//! A stop signal with default action never puts a guest into a real group stop. The tracer holds the guest
-//! and asks the deputy to stop itself (`stop`), so that home's kernel applies the orphaned-group rules and
-//! the shell sees the right status. When a deputy is stopped externally, the agent notices and holds the
-//! guest until the deputy continues.
+//! A stop signal with default action never puts a guest into a real group stop. The node's tracer pauses the
+//! guest and asks the deputy to stop itself (`stop`), so that home's kernel applies the orphaned-group rules
+//! and the shell sees the right status. When a deputy is stopped externally, afield's daemon at home notices
+//! and pauses the guest until the deputy continues.
 //!
-//! While the link is disconnected, running threads are stopped. Sleeping threads are stopped only once they
-//! wake, because a stop makes some calls fail with `EINTR`.
+//! While the node is disconnected from home, running threads are stopped. Sleeping threads are stopped only
+//! once they wake, because a stop makes some calls fail with `EINTR`.
 
 use std::time::Duration;
 

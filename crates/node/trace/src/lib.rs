@@ -1,8 +1,8 @@
 //! The tracer: handles process events, signals, and everything else that requires stopping a guest.
 //!
-//! One thread traces all guests of a session. It receives ptrace stops from the kernel and [`Order`]s from
+//! One thread traces all guests in a sandbox. It receives ptrace stops from the kernel and [`Order`]s from
 //! other threads. It never blocks on home: a guest that needs a reply stays stopped until the reply arrives
-//! as an order.
+//! as an `Order`.
 //!
 //! # Lock order
 //!
@@ -314,7 +314,8 @@ pub struct Tracer {
 }
 
 impl Tracer {
-    /// Creates a session's tracer. Only the thread that calls [`Tracer::run`] may use it.
+    /// Creates the tracer for all guests in one sandbox. Only the thread that calls [`Tracer::run`] may use
+    /// the tracer.
     pub fn new(
         handle: Arc<Handle>,
         session: Arc<dyn Session>,
@@ -345,7 +346,7 @@ impl Tracer {
         }
     }
 
-    /// Runs the tracer's event loop until the session ends.
+    /// Handles guests' ptrace stops and other threads' commands until the guests' sandbox exits.
     pub fn run(mut self) {
         let handle = Arc::clone(&self.handle);
         let orders = &handle.orders;
@@ -749,8 +750,8 @@ impl Tracer {
         }
     }
 
-    /// Logs the error if a message to home could not be sent. Nothing more is needed, because losing the
-    /// connection to home ends the session.
+    /// Logs the error if a message to home could not be sent. Nothing more is needed, because the guests'
+    /// sandbox is torn down once the connection to home is lost.
     fn log_send_error(&self, sent: Result<(), CallError>) {
         if let Err(error) = sent {
             debug!("notifying home: {error}");

@@ -17,8 +17,8 @@ use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec};
 use super::{InjectedCall, OnQuiesced, Received, Tracer, Watch};
 use crate::injected::OnInjected;
 
-/// A command for the tracer. Threads are identified by their id in the session's pid namespace, processes by
-/// home pid.
+/// A command for the thread that traces guests. Processes are identified by their pid at home, and threads by
+/// their id in the tracer's pid namespace.
 #[derive(Debug)]
 pub enum Order {
     /// A job's first process is about to be created as guest `pid`. Until it exists, save any signals and
@@ -142,11 +142,12 @@ pub enum Order {
     ExpectMoved { pid: u32 },
     /// Run a closure on the tracer thread.
     Do(Task<OnTracer>),
-    /// Send home the pids of this session's guests.
+    /// Report the pids of the traced guests to home.
     Guests { answer: Answer<Vec<u32>> },
-    /// Send home the session's statistics.
+    /// Report statistics, such as the number of guests, to home.
     Statistics { answer: Answer<Statistics> },
-    /// The sandbox has exited; report any remaining events and end the session.
+    /// The guests' sandbox has exited. Report any remaining events, close the connection to home and stop
+    /// tracing.
     End,
 }
 

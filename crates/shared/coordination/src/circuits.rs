@@ -18,32 +18,33 @@ use std::collections::VecDeque;
 
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of packets buffered at each end of a direct channel between mailbox clients. `BYTES_MAX`
-/// limits their total size. When the buffer is full, the client must send through the mailbox server instead.
+/// Maximum number of packets buffered at each end of a direct client-to-client channel. `BYTES_MAX` limits
+/// their total size. When the buffer is full, the client must send through the mailbox (message queue) server
+/// instead.
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Number of consumed packets after which a mailbox client sends its peer a pure acknowledgement. Until then,
-/// acknowledgements are piggybacked on data packets. `UNACKED_BYTES_MAX` is the corresponding threshold in
-/// bytes.
+/// Number of consumed packets after which a mailbox (message queue) client sends its peer a pure
+/// acknowledgement. Until then, acknowledgements are piggybacked on data packets. `UNACKED_BYTES_MAX` is the
+/// corresponding threshold in bytes.
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
-/// The role of a mailbox client on a direct channel. Such a channel connects two clients and bypasses the
-/// mailbox server.
+/// The role of a mailbox (message queue) client on a direct channel. Such a channel connects two clients and
+/// bypasses the queue's server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Role {
-    /// The mailbox client only sends messages, and expects no replies.
+    /// The client only sends messages to the queue, and expects no replies.
     Sender,
-    /// The mailbox client sends RPC requests to another client, and reads the replies in order.
+    /// The client sends RPC requests through the mailbox (message queue), and reads the replies in order.
     Caller,
-    /// The mailbox client only receives messages, and sends no replies.
+    /// The client only receives messages from the queue, and sends no replies.
     Receiver,
-    /// The mailbox client receives RPC requests from another client, and replies to each.
+    /// The client receives RPC requests from the mailbox (message queue), and replies to each.
     Server,
 }
 
-/// A packet on a direct channel between two mailbox clients.
+/// A packet sent directly between two clients of a mailbox (message queue), bypassing the server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
@@ -55,8 +56,8 @@ pub struct Packet {
     pub body: Vec<u8>,
 }
 
-/// The error returned when a direct channel between mailbox clients has a full send buffer. Packets stay in
-/// that buffer until the peer acknowledges them.
+/// The error returned when a mailbox (message queue) client's send buffer is full. Packets sent directly to
+/// another client stay in that buffer until they are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full;
 
@@ -64,22 +65,22 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// The final state of one end of a direct channel between two mailbox clients. After the channel closes, the
-/// mailbox server uses this state to resume relaying their messages.
+/// A mailbox (message queue) client's final state on a direct channel to another client. After the channel
+/// closes, the queue's server uses this state to resume relaying their messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
-    /// Number of packets that this mailbox client has sent directly to its peer.
+    /// Number of packets that this mailbox (message queue) client has sent directly to its peer.
     pub written: u64,
-    /// The packets that this mailbox client has sent directly to its peer without receiving an
-    /// acknowledgement.
+    /// The unacknowledged packets that this mailbox (message queue) client has sent directly to its peer.
     pub kept: Vec<Vec<u8>>,
     /// Number of packets that the client has read.
     pub read: u64,
-    /// The packets that this mailbox client has received directly from its peer but has not read.
+    /// The unread packets that this mailbox (message queue) client has received directly from its peer.
     pub unread: Vec<Vec<u8>>,
 }
 
-/// One end of a direct channel between two mailbox clients, which bypasses the server.
+/// One end of a direct channel between two clients of a mailbox (message queue). The channel bypasses the
+/// queue's server.
 #[derive(Debug)]
 pub struct Endpoint {
     role: Role,
@@ -89,15 +90,16 @@ pub struct Endpoint {
     read: u64,
     unread: VecDeque<Vec<u8>>,
     unread_bytes: usize,
-    /// Number of received packets that this mailbox client has acknowledged to its peer. `unacked_bytes`
-    /// counts the bytes read since the last acknowledgement.
+    /// Number of received packets that this mailbox (message queue) client has acknowledged to its peer.
+    /// `unacked_bytes` counts the bytes read since the last acknowledgement.
     acknowledged: u64,
     unacked_bytes: usize,
     needs_wakeup: bool,
 }
 
 impl Endpoint {
-    /// Creates a mailbox client's end of a direct channel to its peer, with no messages in flight.
+    /// Creates one end of a direct channel between two mailbox (message queue) clients. No messages are in
+    /// flight yet.
     pub fn new(role: Role) -> Self {
         Self {
             role,
@@ -113,8 +115,8 @@ impl Endpoint {
         }
     }
 
-    /// Wraps a message from the local mailbox client in a packet for the remote client. Returns `None` if the
-    /// local client may not send, because it is receive-only or has no request to answer.
+    /// Wraps the local client's message in a packet for direct delivery to the remote client. Returns `None`
+    /// if the local client may not send, because it is receive-only or has no request to answer.
     ///
     /// # Errors
     /// Fails without changing any state if the send buffer is full.
@@ -133,20 +135,19 @@ impl Endpoint {
         Ok(Some(self.make_packet(self.written, body)))
     }
 
-    /// Returns whether the local mailbox client can read a message from its peer now. A client that serves
-    /// RPC requests must answer each before reading the next.
+    /// Returns whether the local mailbox (message queue) client can read a message from its peer now. A
+    /// client that serves RPC requests must answer each before reading the next.
     pub fn has_next(&self) -> bool {
         !self.unread.is_empty() && (self.role != Role::Server || self.read <= self.written)
     }
 
     /// Returns whether a message has become readable since the last call to this method. If so, the caller
-    /// must wake the local mailbox client, which may be blocked in `poll`.
+    /// must wake the receiving process, which may be blocked in `poll`.
     pub fn take_wakeup(&mut self) -> bool {
         std::mem::take(&mut self.needs_wakeup) && self.has_next()
     }
 
-    /// Returns the next message that the local mailbox client can read from its peer, without consuming the
-    /// message.
+    /// Returns the next readable message from the peer, without consuming the message.
     pub fn peek(&self) -> Option<&[u8]> {
         let next = self.unread.front().filter(|_| self.has_next());
         next.map(Vec::as_slice)
@@ -161,8 +162,8 @@ impl Endpoint {
         Some(body)
     }
 
-    /// Returns a pure acknowledgement for the remote mailbox client, if one is due. It is due once the local
-    /// client has consumed `UNACKED_MAX` packets or `UNACKED_BYTES_MAX` bytes without acknowledging them.
+    /// Returns an acknowledgement packet without data, if one is due. It is due once this end has consumed
+    /// `UNACKED_MAX` packets or `UNACKED_BYTES_MAX` bytes without acknowledging them.
     pub fn acknowledge(&mut self) -> Option<Packet> {
         let is_due = self.done() - self.acknowledged >= UNACKED_MAX
             || self.done() > self.acknowledged && self.unacked_bytes >= UNACKED_BYTES_MAX;
@@ -196,8 +197,8 @@ impl Endpoint {
         Ok(())
     }
 
-    /// Returns all sent packets that the remote mailbox client has not acknowledged. The caller resends them
-    /// once the remote end of the channel is ready.
+    /// Returns all sent packets that the peer has not acknowledged. The caller resends them once the peer's
+    /// end of the channel is ready.
     pub fn retransmit(&self) -> impl Iterator<Item = Packet> {
         let first = self.written - self.kept.len() as u64 + 1;
         let done = self.done();
@@ -208,8 +209,8 @@ impl Endpoint {
         })
     }
 
-    /// Closes this end of a direct channel between mailbox clients, and returns its final state. The mailbox
-    /// server needs that state to resume relaying the clients' messages.
+    /// Closes this end of a direct client-to-client channel, and returns this end's final state. The mailbox
+    /// (message queue) server needs that state to resume relaying the clients' messages.
     pub fn close(&mut self) -> EndpointState {
         EndpointState {
             written: self.written,
@@ -237,23 +238,23 @@ impl Endpoint {
     }
 }
 
-/// The messages left in flight when a direct channel between two mailbox clients closes. The mailbox server
-/// takes over their delivery.
+/// The messages left in flight when a direct channel between two clients closes. The mailbox (message queue)
+/// server takes over their delivery.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outstanding {
-    /// The unread messages or unanswered RPC requests that the mailbox server must take over. They were in
-    /// flight when a direct channel between two clients closed.
+    /// The unread messages or unanswered RPC requests that the mailbox (message queue) server must take over.
+    /// They were in flight when a direct channel between two clients closed.
     pub written: Vec<Vec<u8>>,
     /// Whether the first message in `written` is an RPC request that its receiver may already be processing.
     /// If so, the request must not be delivered to another receiver.
     pub call_in_progress: bool,
-    /// The unread RPC replies that the mailbox server must still deliver. They were in flight when the direct
-    /// channel between the two clients closed.
+    /// The unread RPC replies that the mailbox (message queue) server must still deliver. They were in flight
+    /// when the direct channel between the two clients closed.
     pub answers: Vec<Vec<u8>>,
 }
 
-/// Computes which messages were in flight when a direct channel between two mailbox clients closed. The
-/// mailbox server must still deliver them.
+/// Computes which messages were in flight when a direct channel between two clients closed. The mailbox
+/// (message queue) server must still deliver them.
 ///
 /// `front` is the sender's final state, and `back` is the receiver's. Pass `None` for a client whose node is
 /// gone, or to avoid delaying other clients for an unreachable receiver. If `back` is `None`, only
@@ -283,8 +284,8 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the unprocessed packets that mailbox client `writer` sent directly to client `reader`. `done` is
-/// the number of packets already processed.
+/// Returns the unprocessed packets that one mailbox (message queue) client sent directly to another. `done`
+/// is the number of packets already processed.
 ///
 /// The packets come from the writer's send buffer or, if the writer's state is lost, from the reader's
 /// receive buffer.

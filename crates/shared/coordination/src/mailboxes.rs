@@ -25,16 +25,17 @@ use crate::{Connection, Ticket, Time};
 /// Maximum size of a message, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum number of messages stored in one mailbox.
+/// Maximum number of messages stored in one mailbox (message queue).
 pub const STORED_MAX: usize = 4096;
 
-/// Maximum bytes stored in one mailbox. An empty mailbox always accepts one message.
+/// Maximum bytes stored in one mailbox (message queue). An empty queue always accepts one message.
 pub const STORED_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum total size of the messages in all mailboxes.
+/// Maximum total size of the messages in all of a server's queues.
 pub const ALL_BYTES_MAX: usize = 256 << 20;
 
-/// Maximum number of outstanding messages and receive requests, which also bounds the number of mailboxes.
+/// Maximum number of outstanding messages and receive requests, which also bounds the number of mailboxes
+/// (message queues).
 pub const REQUESTS_MAX: usize = 65_536;
 
 /// Time after which an unreachable receiver is treated as having exited.
@@ -63,7 +64,7 @@ pub struct Message {
     pub connection: Connection,
     /// The sender's pid.
     pub pid: u32,
-    /// Name of the destination mailbox.
+    /// Name of the message's destination queue.
     pub mailbox: Arc<str>,
     /// The message payload.
     pub body: Arc<Vec<u8>>,
@@ -76,7 +77,7 @@ pub struct Message {
     pub until: Option<Time>,
 }
 
-/// The result of a client's attempt to send to or receive from a mailbox.
+/// The result of a client's send or receive on a mailbox (message queue).
 #[derive(Debug, Clone)]
 pub enum Outcome {
     /// The send succeeded: the message was stored in its queue or acknowledged by a receiver, whichever the
@@ -84,7 +85,7 @@ pub enum Outcome {
     Sent,
     /// The receiver's reply to a message that asked for one.
     Answer(Arc<Vec<u8>>),
-    /// The send failed because the mailbox is full.
+    /// The send failed because the mailbox (message queue) is full.
     Full,
     /// The send failed because no receiver was waiting and the sender did not allow storing the message.
     NoReceiver,
@@ -110,10 +111,10 @@ pub enum Outcome {
     Nothing,
 }
 
-/// A summary of one mailbox, for listings.
+/// A summary of one mailbox (message queue), for listings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MailboxInfo {
-    /// The mailbox's name.
+    /// The message queue's name.
     pub name: Arc<str>,
     /// Number of stored messages.
     pub kept: usize,
@@ -126,9 +127,8 @@ pub struct MailboxInfo {
 #[derive(Debug)]
 struct QueuedMessage {
     message: Message,
-    /// Whether the mailbox has accepted this message for storage. A stored message counts against the
-    /// mailbox's size limits while it is queued. A message that is not stored stays queued only while its
-    /// sender waits.
+    /// Whether the queue has accepted this message for storage. A stored message counts against the queue's
+    /// size limits while it awaits delivery. Any other message stays queued only while its sender waits.
     is_stored: bool,
     is_repeated: bool,
     /// Whether the client that sent this message has disconnected or stopped waiting for the result of the
@@ -164,7 +164,7 @@ struct Receiver {
 struct Mailbox {
     /// The undelivered messages, in arrival order.
     messages: BTreeSet<Ticket>,
-    /// The subset of `messages` that waits for free space in the mailbox.
+    /// The subset of `messages` that is waiting for free space in this queue.
     blocked: BTreeSet<Ticket>,
     receivers: VecDeque<Ticket>,
     kept: usize,
@@ -180,7 +180,7 @@ pub struct Mailboxes {
     by_connection: BTreeSet<(Connection, Ticket)>,
     /// The delivered but unacknowledged messages, by receiver.
     unacknowledged: BTreeSet<(Connection, Ticket)>,
-    /// Maps each unreachable mailbox client to the time at which it will be treated as having exited.
+    /// Maps each unreachable client to the time at which it will be treated as having exited.
     cut_off: HashMap<Connection, Time>,
     deadlines: BTreeSet<(Time, Due)>,
     outcomes: VecDeque<(Ticket, Connection, Outcome)>,
@@ -194,8 +194,8 @@ enum Due {
 }
 
 impl Mailboxes {
-    /// Returns whether the limits across all mailboxes allow one more send or receive request, with `bytes`
-    /// bytes of payload.
+    /// Returns whether the server can accept another send or receive with `bytes` bytes of payload. Checks
+    /// only the limits shared by all mailboxes (message queues).
     pub fn has_capacity(&self, bytes: usize) -> bool {
         self.messages.len() + self.receivers.len() < REQUESTS_MAX && self.all_bytes + bytes <= ALL_BYTES_MAX
     }
@@ -281,8 +281,8 @@ impl Mailboxes {
         true
     }
 
-    /// Cancels a client's pending send or receive on a mailbox. A message that is already stored stays
-    /// queued, unless its sender asked for a reply.
+    /// Cancels a client's pending send or receive on a mailbox (message queue). A message that is already
+    /// stored stays queued, unless its sender asked for a reply.
     pub fn withdraw(&mut self, connection: Connection, ticket: Ticket) -> bool {
         if !self.by_connection.contains(&(connection, ticket)) {
             return false;
@@ -302,8 +302,8 @@ impl Mailboxes {
         }
     }
 
-    /// Stops delivering messages to a client that has become unreachable. If this lasts for `LEASE`, the
-    /// messages that it has not acknowledged return to their mailboxes.
+    /// Stops delivering messages to a client that has become unreachable. If the client stays unreachable for
+    /// `LEASE`, its unacknowledged messages return to their queues.
     pub fn mark_unreachable(&mut self, now: Time, connection: Connection) {
         if let Entry::Vacant(entry) = self.cut_off.entry(connection) {
             let end = *entry.insert(now + LEASE);
@@ -357,12 +357,12 @@ impl Mailboxes {
         }
     }
 
-    /// Returns the next pending outcome of a mailbox request.
+    /// Removes and returns the next result of a send or receive on a mailbox (message queue).
     pub fn poll(&mut self) -> Option<(Ticket, Connection, Outcome)> {
         self.outcomes.pop_front()
     }
 
-    /// Returns whether the mailbox named `mailbox` is empty and has exactly one waiting receiver.
+    /// Returns whether the message queue `mailbox` is empty and has exactly one waiting receiver.
     pub fn is_awaited(&self, mailbox: &str) -> bool {
         self.boxes
             .get(mailbox)
@@ -374,7 +374,7 @@ impl Mailboxes {
         self.messages.len()
     }
 
-    /// Lists all mailboxes, sorted by name.
+    /// Lists all mailboxes (message queues), sorted by name.
     pub fn entries(&self) -> Vec<MailboxInfo> {
         let mut entries: Vec<_> = self
             .boxes
@@ -395,8 +395,8 @@ impl Mailboxes {
         self.by_connection.range(all).map(|(_, ticket)| *ticket).collect()
     }
 
-    /// Delivers the messages in `mailbox` to waiting receivers. As space becomes free, also accepts messages
-    /// from senders that were blocked by a full mailbox.
+    /// Delivers the messages in the queue `mailbox` to waiting receivers. As space becomes free, also accepts
+    /// messages from senders that were blocked because the queue was full.
     fn settle(&mut self, mailbox: &Arc<str>) {
         loop {
             self.store_blocked(mailbox);

@@ -42,7 +42,8 @@ pub enum ProtocolError {
     /// The packets contain more data than the declared length.
     #[error("a packet exceeds its message's declared length")]
     Excess,
-    /// A request with this verb does not name its target object, such as a lock or mailbox.
+    /// The request lacks the name of its target, such as a lock or mailbox (message queue). The field holds
+    /// the request's verb.
     #[error("`{0}` needs a name")]
     Name(String),
     /// The name is empty, too long or wrongly escaped.
@@ -72,8 +73,8 @@ impl<'a> Line<'a> {
         self.words().next().unwrap_or_default()
     }
 
-    /// Returns the header line's second word, which names the lock, mailbox or service concerned. That word
-    /// must not be a `key=value` pair.
+    /// Returns the name of the lock, mailbox (message queue) or service that a request refers to. The name is
+    /// the header line's second word, which must not be a `key=value` pair.
     pub fn name(self) -> Result<Cow<'a, str>, ProtocolError> {
         let word = self.words().nth(1).filter(|word| !word.contains('='));
         let word = word.ok_or_else(|| ProtocolError::Name(self.verb().to_owned()))?;

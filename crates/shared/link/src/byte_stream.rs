@@ -47,8 +47,8 @@ pub trait ByteStream: fmt::Debug + Send + Sync {
 /// Callback that turns a connected, blocking socket into a TLS or plain TCP stream. It must finish by the
 /// given deadline.
 ///
-/// The process that owns the session calls it after the [preamble](crate::preamble) exchange, for the first
-/// connection and for every reconnection.
+/// It is called after the [preamble](crate::preamble) exchange, for home's first connection to a node and for
+/// every reconnection.
 pub type StreamWrapper = Arc<dyn Fn(TcpStream, Instant) -> io::Result<Arc<dyn ByteStream>> + Send + Sync>;
 
 /// An unencrypted TCP stream.

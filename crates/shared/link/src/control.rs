@@ -2,7 +2,7 @@
 //!
 //! RPC messages travel as `Control` frames, in order with all other frames that the same thread sends. The
 //! link delivers each frame exactly once, so even an RPC marked `maybe` is executed exactly once unless the
-//! session ends.
+//! link is closed or permanently lost.
 
 use std::net::SocketAddr;
 
@@ -205,20 +205,20 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Asks the node to deliver a mailbox connection's messages directly, bypassing home. The switch takes
+    /// Asks the node to bypass home for a guest's connection to a mailbox (message queue). The switch takes
     /// effect when the node confirms it with [`Home::lent`].
     ///
     /// `end` is the id of the guest's connection, and `end ^ 1` is the id of the peer guest's connection.
     /// `way` identifies the channel to the peer's node, or is 0 if both guests are on this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Tells the node to stop bypassing home for the mailbox connection `end`. The node sends the
-    /// connection's state with [`Home::returned`], so that home can relay the messages again.
+    /// Tells the node to stop bypassing home for the mailbox (message queue) connection `end`. The node sends
+    /// the connection's state with [`Home::returned`], so that home can relay the messages again.
     #[maybe]
     fn recall(&self, end: u64);
-    /// Tells the node that home is relaying the mailbox connection `end` again, including queued messages.
-    /// The guest's system calls on the connection can now continue. The node blocked them during the switch
-    /// from direct delivery.
+    /// Tells the node that home is relaying the mailbox (message queue) connection `end` again. This includes
+    /// messages that were already queued. The node can now unblock the guest's system calls on the
+    /// connection, which it blocked during the switch from direct delivery.
     #[maybe]
     fn restore(&self, end: u64);
     /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
@@ -326,7 +326,7 @@ pub trait Home {
     #[at_most_once]
     #[later]
     fn evict(&self, pid: u32, bytes: u64) -> Result<(), String>;
-    /// Reports why the node is ending the session.
+    /// Tells home why the node is disconnecting permanently.
     #[maybe]
     fn farewell(&self, why: String);
     /// Tells home that no guest uses the open file `handle` any more. Home can then close the duplicate
@@ -351,18 +351,18 @@ pub trait Home {
     /// those opens from prefetched FUSE replies. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// Confirms that the node has switched the mailbox connection `end` to direct delivery. The guest's
-    /// earlier messages have all been sent to home; later ones bypass home.
+    /// Confirms that the node has switched the mailbox (message queue) connection `end` to direct delivery.
+    /// The guest's earlier messages have all been sent to home; later ones bypass home.
     #[maybe]
     fn lent(&self, end: u64);
-    /// Asks home to resume relaying the mailbox connection `end`, whose messages currently bypass home. The
-    /// node asks when it can no longer deliver them directly, or when the guest needs a feature that only
-    /// home supports.
+    /// Asks home to resume relaying the mailbox (message queue) connection `end`, whose messages currently
+    /// bypass home. The node asks when it can no longer deliver them directly, or when the guest needs a
+    /// feature that only home supports.
     #[maybe]
     fn give_up(&self, end: u64);
-    /// Tells home that the node has stopped delivering a mailbox connection's messages directly. `end`
-    /// identifies the connection. `state` is its encoded state, which home needs to resume relaying the
-    /// messages.
+    /// Tells home that the node no longer bypasses home for a mailbox (message queue) connection. `end`
+    /// identifies the connection. `state` is the connection's encoded state, which home needs to resume
+    /// relaying the messages.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
     /// Sends an ordering barrier through home to another node.
@@ -392,12 +392,12 @@ pub enum CpuNeed {
     NativeFlag(String),
 }
 
-/// A guest's connection to an afield mailbox.
+/// A guest's connection to one of afield's mailboxes (message queues).
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MailSocket {
-    /// The pid of the process that connected to the `afield mail` mailbox.
+    /// The pid of the process that connected to the mailbox (message queue).
     pub pid: u32,
-    /// The name of the afield mailbox and this connection's role in it, as `NAME/ROLE`.
+    /// The message queue's name and this connection's role, such as sender or receiver, as `NAME/ROLE`.
     pub endpoint: String,
     /// Lower bound on the number of messages written or read on this `afield mail` connection.
     pub messages: u64,
@@ -443,7 +443,7 @@ pub const ARGUMENTS_BYTES_MAX: usize = 128 << 10;
 /// Maximum length of a command name in bytes, excluding the NUL.
 pub const NAME_BYTES_MAX: usize = 15;
 
-/// Statistics of a session on a node.
+/// Statistics that a node reports to a home, such as the number of that home's guests.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Statistics {
     /// Number of guests.

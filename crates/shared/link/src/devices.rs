@@ -1,7 +1,7 @@
 //! Describes the devices, such as GPUs, that a node offers, and chooses among them for a job.
 //!
 //! Home uses [`Inventory::select`] to decide where and when a job can run. The node makes the final choice,
-//! with the same function, when the job's session begins.
+//! with the same function, when home connects to start the job.
 
 use std::fmt;
 

@@ -71,9 +71,9 @@ pub enum Kind {
     Streams = 13,
     /// Memory pages of process `id`, which is being [moved](crate::migration).
     Memory = 14,
-    /// Node to home: a report of mailbox messages that bypassed home. The payload has one
-    /// [`wire::DirectMessage`](crate::wire::DirectMessage) for each such message that a guest has read. The
-    /// node sends the report before forwarding the reader's next request.
+    /// Node to home: a report of messages that guests exchanged without home relaying them. The payload has
+    /// one [`wire::DirectMessage`](crate::wire::DirectMessage) for each such message that a guest has read
+    /// from a mailbox (message queue). The node sends the report before forwarding that guest's next request.
     DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,

@@ -4,7 +4,7 @@
 //!
 //! The payload is a list of entries, each a tag and an inode id (8 bytes, little-endian). [`Change::Name`]
 //! adds a length (2 bytes) and a name; [`FreshAttributes`] adds attributes in FUSE format. Inode ids are
-//! those that home uses in this session's FUSE replies.
+//! those that home uses in its FUSE replies to this node.
 
 use afield_abi::fuse::Attributes;
 use zerocopy::little_endian::{U16, U64};

@@ -17,8 +17,8 @@ use crate::packets;
 use crate::preamble::SessionId;
 use crate::secure::Fingerprint;
 
-/// Reserved session id for a connection on which home redeems an invitation. Home presents the invitation's
-/// secret, and the node authorizes home's key.
+/// Reserved id that home sends when it connects to pair with a node. Home then presents the secret from the
+/// node's invitation, and the node authorizes home's key.
 pub const SESSION: SessionId = SessionId([0xfe; 16]);
 
 /// The prefix of an invitation's text.

@@ -13,8 +13,8 @@ pub struct PiggybackFrames {
     pub changes: Vec<u8>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// A report of mailbox messages that bypassed home, to send as a [`DirectMessages`](Kind::DirectMessages)
-    /// frame.
+    /// A report of messages that guests exchanged directly, bypassing home's mailboxes (message queues). It
+    /// is sent as a [`DirectMessages`](Kind::DirectMessages) frame.
     pub passed: Vec<u8>,
 }
 

@@ -27,16 +27,17 @@ pub const PREAMBLE_BYTES: usize = 28;
 
 const ANSWER_HEAD_BYTES: usize = 14;
 
-/// A session's public id, sent in cleartext. All zeros means no session.
+/// The public id of a session between home and a node. Home sends it in cleartext when reconnecting. All
+/// zeros means no session.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct SessionId(pub [u8; 16]);
 
 impl SessionId {
-    /// Reserved id that routes a connection to the node's coordination server instead of a session. Several
-    /// homes use that server to share locks; see [`packets`](crate::packets).
+    /// Reserved id by which a connecting home selects the node's lock server. Several homes use that server
+    /// to share locks; see [`packets`](crate::packets).
     pub const HUB: Self = Self([0xff; 16]);
 
-    /// Generates a random session id.
+    /// Generates a random id for a new session between home and a node.
     pub fn random() -> io::Result<Self> {
         let mut bytes = [0; 16];
         SystemRandom::new()
@@ -45,7 +46,7 @@ impl SessionId {
         Ok(Self(bytes))
     }
 
-    /// Returns true for the all-zero id, which requests a new session.
+    /// Returns true for the all-zero id. Home sends that id to ask a node for a new session.
     pub fn is_none(&self) -> bool {
         *self == Self::default()
     }
@@ -62,7 +63,7 @@ impl std::fmt::Debug for SessionId {
 pub struct Preamble {
     /// Home's protocol version.
     pub protocol: u32,
-    /// The session to resume; all zeros for a new session.
+    /// The id of the home-node session to resume on this connection. All zeros requests a new session.
     pub session: SessionId,
 }
 
@@ -73,17 +74,17 @@ pub enum Answer {
     Accepted,
     /// The connection is refused permanently, for the given reason.
     Refused(String),
-    /// The session does not exist or has ended.
+    /// The session that home wants to resume is unknown to the node or has ended.
     Unknown,
 }
 
-/// Error from a connection's initial cleartext exchange of protocol version and session id.
+/// Error from the cleartext exchange that starts every connection between home and a node.
 #[derive(Debug, Error)]
 pub enum PreambleError {
     /// The connection ended or failed.
     #[error("{0}")]
     Io(io::Error),
-    /// The connection's initial exchange of protocol version and session id timed out.
+    /// The cleartext exchange that starts a connection between home and a node timed out.
     #[error("timed out waiting for its preamble")]
     Timeout,
     /// The peer did not send a valid afield preamble or reply.
@@ -100,7 +101,7 @@ pub enum PreambleError {
     /// The node refused the connection.
     #[error("{0}")]
     Refused(String),
-    /// The node has no such session.
+    /// The node does not know the session that home is reconnecting to.
     #[error("the node does not know the session any more")]
     Unknown,
 }
@@ -116,7 +117,8 @@ impl From<io::Error> for PreambleError {
 }
 
 impl Preamble {
-    /// Creates a preamble for `session` with this build's protocol version.
+    /// Creates home's first message on a connection to a node. It carries this build's protocol version and
+    /// the id of the session to resume, if any.
     pub fn new(session: SessionId) -> Self {
         Self {
             protocol: PROTOCOL,
@@ -176,8 +178,10 @@ fn truncate(words: &str) -> &str {
     &words[..end.unwrap_or(0)]
 }
 
-/// Sends the preamble for `session` and reads the node's reply; returns `Ok` for [`Answer::Accepted`]. Never reads
-/// past the reply. `stream` should have a timeout.
+/// Sends home's first message on a new connection and reads the node's reply. `session` identifies the
+/// home-node session to resume, if any. Returns `Ok` for [`Answer::Accepted`].
+///
+/// Never reads past the reply. `stream` should have a timeout.
 pub fn exchange(stream: &mut (impl Read + Write), session: SessionId) -> Result<(), PreambleError> {
     stream.write_all(&Preamble::new(session).encode())?;
     let mut head = [0; ANSWER_HEAD_BYTES];

@@ -31,8 +31,8 @@ pub enum LinkError {
     /// The peer closed the link.
     #[error("the other side closed the link")]
     Closed,
-    /// The session is lost: it stayed disconnected for longer than the grace period, or reconnecting is
-    /// impossible.
+    /// The link between home and the node is permanently lost. Either the reconnection timeout expired, or
+    /// reconnecting is impossible.
     #[error("{0}")]
     Dead(String),
     /// The link can no longer send. Its reading half still delivers any unread frames before reporting that
@@ -79,7 +79,7 @@ const BULK_BYTES: usize = 16 << 10;
 /// The transport of a link.
 #[derive(Debug)]
 pub enum Socket {
-    /// A resumable session between machines or network namespaces.
+    /// A transport that survives reconnections, used between machines or network namespaces.
     Carried(Carrier),
     /// A socketpair between home and a node that runs on the same machine.
     Unix(UnixStream),
@@ -533,8 +533,9 @@ impl Writer {
         }
     }
 
-    /// Registers a callback for connection loss, reconnection and session end. One thread invokes it, in
-    /// event order, so it should return quickly. It is never called for a socketpair.
+    /// Registers a callback for when the home-node link disconnects, reconnects or ends permanently. One
+    /// thread invokes the callback, in event order, so the callback should return quickly. It is never called
+    /// for a socketpair.
     pub fn on_event(&self, callback: impl FnMut(LinkEvent) + Send + 'static) {
         if let Socket::Carried(carrier) = &*self.shared.socket {
             carrier.on_event(callback);

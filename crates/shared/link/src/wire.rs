@@ -47,7 +47,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     }
 }
 
-/// The first frame that home sends in a session.
+/// The first frame that home sends to a node. It describes home and its user.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Hello {
     /// Home's [`crate::PROTOCOL`]. Must stay the first field, so that any version can read it.
@@ -76,7 +76,7 @@ pub struct Hello {
     pub mounts: Vec<MountPoint>,
     /// The RPC interfaces that home offers.
     pub interfaces: Vec<Offer>,
-    /// The devices on the node, such as GPUs, that home requests for this session's job.
+    /// The node's devices, such as GPUs, that home requests for its job.
     pub devices: crate::devices::DeviceRequest,
 }
 
@@ -110,14 +110,15 @@ impl MountPoint {
     }
 }
 
-/// The first frame that the node sends in a session.
+/// The first frame that a node sends to home. It describes the node and says whether the node accepts this
+/// home.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Welcome {
     /// The node's [`crate::PROTOCOL`]. Must stay the first field, so that any version can read it.
     pub protocol: u32,
     /// The node's afield version, for diagnostics.
     pub version: String,
-    /// The reason the session is refused; `None` if it is accepted.
+    /// The node's reason for refusing to serve this home; `None` if the node accepts.
     pub refusal: Option<String>,
     /// Node name, for `afield ps`.
     pub name: String,
@@ -325,7 +326,7 @@ pub struct CallHeader {
 }
 
 /// The bit that marks a file handle as allocated by the node. The node allocates handles for descriptors that
-/// guests open, and keeps them unique within a session.
+/// guests open, and keeps them unique within its session with home.
 pub const NODE_HANDLE: u64 = 1 << 59;
 
 /// One memory argument of a forwarded call.

@@ -44,8 +44,8 @@ struct Call {
 struct Server {
     address: Address,
     state: State,
-    /// The latest session id that this server granted to the client. When it changes, the client restarts its
-    /// sequence numbers at 1.
+    /// The latest RPC session id that this server granted to the client. When it changes, the client restarts
+    /// its sequence numbers at 1.
     latest: Binding,
     /// Sequence number of the next request.
     next_number: u64,
@@ -61,20 +61,20 @@ struct Server {
 
 #[derive(Debug)]
 enum State {
-    /// The client has not asked this server for a session.
+    /// The client has not asked this server for an RPC session.
     Idle,
-    /// The client has asked this server for a session and awaits the reply.
+    /// The client has asked this server for an RPC session and awaits the reply.
     BindPending {
         retry: Time,
         backoff: Duration,
         tries: u32,
     },
-    /// The server has granted the client a session with this id, so calls can be sent.
+    /// The server has granted the client an RPC session with this id, so calls can be sent.
     Bound(Binding),
     /// The server has stopped responding. The client tries it again after the given time, or earlier if no
     /// other server is usable.
     Silent(Time),
-    /// The server refused the client's request for a session.
+    /// The server refused the client's request for an RPC session.
     Refused(BindError),
 }
 
@@ -325,8 +325,8 @@ impl Client {
         }
     }
 
-    /// Sends a call to the next usable server. If there is none, queues the call and asks a server for a
-    /// session.
+    /// Sends an RPC to the next usable server. If there is none, queues the call and asks a server to open an
+    /// RPC session.
     fn assign(&mut self, now: Time, id: CallId) {
         let count = self.servers.len();
         let order: Vec<usize> = (0..count).map(|step| (self.next_server + step) % count).collect();

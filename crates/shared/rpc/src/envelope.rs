@@ -30,14 +30,14 @@ pub enum Envelope<'a> {
         epoch: u64,
         /// The name of the RPC interface, copied from the client's `Bind` message.
         name: &'a str,
-        /// The session id that the server granted, or its reason for refusing.
+        /// The RPC session id that the server granted, or its reason for refusing.
         outcome: Result<Binding, BindError>,
     },
     /// A call that expects a reply.
     Request {
-        /// The session id that the server granted in reply to the caller's `Bind`.
+        /// The id of the caller's RPC session. The server granted it in reply to the caller's `Bind` message.
         binding: Binding,
-        /// Sequence number assigned by the client, starting at 1 in each session.
+        /// The request's sequence number. The client counts from 1 in each RPC session.
         number: u64,
         /// The client has finished with all requests below this sequence number, so the server may discard
         /// its cached replies to them.
@@ -50,7 +50,7 @@ pub enum Envelope<'a> {
     },
     /// A notification: a call without a reply.
     Notification {
-        /// The session id that the server granted in reply to the caller's `Bind`.
+        /// The id of the caller's RPC session. The server granted it in reply to the caller's `Bind` message.
         binding: Binding,
         /// Sequence number assigned by the client, independent of request numbers.
         number: u64,
@@ -72,7 +72,7 @@ pub enum Envelope<'a> {
     },
     /// Cancels a request whose result the caller no longer needs.
     Cancel {
-        /// The session id under which the cancelled request was sent.
+        /// The id of the RPC session in which the cancelled request was sent.
         binding: Binding,
         /// The sequence number of the RPC request that this reply answers.
         number: u64,
@@ -99,7 +99,7 @@ fn serialize_outcome<S: Serializer>(
 /// Why a request was not executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The request's session id is unknown to the server or has expired.
+    /// The request belongs to an RPC session that is unknown to the server or has expired.
     UnknownBinding,
     /// The RPC server is too busy to accept another request.
     Busy,

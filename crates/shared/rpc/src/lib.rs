@@ -101,7 +101,7 @@ pub enum CallError {
     /// The caller cancelled the call, which may have been executed.
     #[error("the call was cancelled")]
     Cancelled,
-    /// No server grants the client a session for this interface and version.
+    /// No RPC server accepts this client for the requested interface and version.
     #[error(transparent)]
     Bind(#[from] BindError),
     /// Too many calls are outstanding.
@@ -136,7 +136,7 @@ pub struct Settings {
     /// Maximum number of concurrent RPCs. A client applies this limit to its outstanding calls. A server
     /// applies it to each client session's executing requests.
     pub calls_max: usize,
-    /// Maximum bytes of replies that a server caches for retransmission, per client session.
+    /// Maximum bytes of replies that an RPC server caches for retransmission, per client and interface.
     pub reply_cache_bytes_max: usize,
     /// Maximum number of bindings (sessions, one per client and interface) that a server keeps.
     pub bindings_max: usize,

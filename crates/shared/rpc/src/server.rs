@@ -15,7 +15,7 @@ use crate::{Address, Settings, Time, Transmit, Transport};
 /// Identifies a request that is being executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct ExecutionId {
-    /// The session id that the server granted to the calling client.
+    /// The RPC session id that the server granted to the calling client.
     pub binding: Binding,
     /// The request's sequence number; 0 for a notification.
     pub number: u64,
@@ -64,7 +64,7 @@ struct BindingState {
     interface: usize,
     floor: u64,
     entries: BTreeMap<u64, Entry>,
-    /// Number of requests in this client session that are still executing.
+    /// Number of this client's RPCs on this interface that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
     /// Detects duplicates of the client's one-way RPCs by their sequence numbers. On an ordered transport,
@@ -80,7 +80,8 @@ pub struct Server {
     settings: Settings,
     interfaces: Vec<&'static Interface>,
     bindings: HashMap<Binding, BindingState>,
-    /// Maps each client id to the client's incarnation number and its session id for each interface.
+    /// Maps each client id to the client's incarnation number and RPC session ids. A client has one session
+    /// per interface.
     clients: HashMap<u64, (u64, HashMap<usize, Binding>)>,
     /// The allowlist of clients; `None` admits all.
     admitted: Option<HashSet<u64>>,
@@ -90,7 +91,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Creates a server. `incarnation` must differ after every restart; it forms the upper 32 bits of the
+    /// Creates a server. `incarnation` must differ after every restart; it forms the upper 32 bits of the RPC
     /// session ids that the server grants.
     pub fn new(settings: Settings, incarnation: u32, interfaces: Vec<&'static Interface>) -> Self {
         Self {
@@ -105,18 +106,18 @@ impl Server {
         }
     }
 
-    /// Allows only the given clients to open new sessions.
+    /// Allows only the given clients to open new RPC sessions with this server.
     pub fn admit_only(&mut self, clients: impl IntoIterator<Item = u64>) {
         self.admitted = Some(clients.into_iter().collect());
     }
 
-    /// Registers a client session without a bind handshake. Both sides must have agreed on its id, `binding`,
-    /// beforehand.
+    /// Registers a client's RPC session without a handshake. Client and server must already have agreed on
+    /// the session id `binding`.
     pub fn bind_as(&mut self, binding: Binding, address: Address, interface: usize) {
         self.insert(binding, address, 0, interface, None);
     }
 
-    /// Returns the number of bindings: sessions, one per client and interface.
+    /// Returns the number of open RPC sessions. A client has one for each interface that it uses.
     pub fn bindings(&self) -> usize {
         self.bindings.len()
     }

@@ -63,8 +63,8 @@ fn break_the_links_rules() {
     scene.end();
 }
 
-/// A node does not let a home resume a session merely because it knows the session's ID. Attempts with
-/// another home's key, a wrong session secret or an old connection epoch are refused.
+/// Knowing the ID of a home-node session is not enough to reconnect to it. The node refuses attempts with
+/// another home's key, a wrong session secret or an outdated connection number.
 #[test]
 fn come_for_a_session() {
     let mut scene = Scene::new();
@@ -123,7 +123,7 @@ fn come_for_a_session() {
     scene.end();
 }
 
-/// Opens a session with the test's node, using the same handshake as a real home.
+/// Connects to the test's node, using the same handshake as a real home.
 fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer, Welcome) {
     let raw = Raw::dial(&scene.address, SessionId::default(), identity).unwrap();
     let dial: Dial = Box::new(|_, _| Err(RedialError::Permanent("one connection is enough".to_owned())));
@@ -139,8 +139,8 @@ fn session(scene: &Scene, identity: &Identity, hello: &Hello) -> (Reader, Writer
     (reader, writer, welcome)
 }
 
-/// Returns whether a node's session survives receiving `payload` as a prefetch frame. Opens a new session,
-/// sends the frame, and checks that the node still answers an RPC.
+/// Returns whether a node keeps serving a home after receiving `payload` as a prefetch frame. Connects as a
+/// home, sends the frame, and checks that the node still answers an RPC.
 fn survives_prefetch(scene: &Scene, identity: &Identity, epoch: u64, payload: &[u8]) -> bool {
     let (mut reader, writer, welcome) = session(scene, identity, &hello(11, epoch));
     assert_eq!(welcome.refusal, None);
@@ -180,8 +180,8 @@ fn name(name: &[u8]) -> PrefetchedRequest<'_> {
     PrefetchedRequest::Name { directory: 77, name }
 }
 
-/// A node ends the session of a home that sends malformed prefetch data. Well-formed data with false contents
-/// does not harm the node.
+/// A node disconnects a home that sends malformed prefetch data. Well-formed data with false contents does
+/// not harm the node.
 #[test]
 fn answer_before_they_are_asked() {
     let mut scene = Scene::new();

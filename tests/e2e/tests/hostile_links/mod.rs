@@ -1,5 +1,5 @@
-//! Homes and nodes with a trusted key that misbehave after the handshake. Their own session ends with an
-//! error, and other sessions are unaffected.
+//! Tests homes and nodes that have a trusted key but misbehave after the handshake. The misbehaving peer is
+//! disconnected with an error, and other peers are unaffected.
 
 mod homes;
 mod nodes;
@@ -76,7 +76,7 @@ impl Scene {
         identity
     }
 
-    /// Returns the pids of the node's session processes.
+    /// Returns the pids of the node daemon's children. Each child serves one connected home.
     fn sessions(&self) -> Vec<i32> {
         let node = self.arena.node_pid().unwrap();
         let processes = self.arena.watch().all().into_iter();

@@ -44,7 +44,7 @@ impl MockNode {
     }
 
     /// Accepts home's next connection, or returns `None` once the job has exited. Home may connect several
-    /// times, because it retries if a session ends before the job has started.
+    /// times, because it retries if it loses the node before the job has started.
     fn accept(&self, job: &Running) -> Option<Raw> {
         let until = soon();
         let mut socket = loop {

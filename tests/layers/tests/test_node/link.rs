@@ -1,4 +1,4 @@
-//! A node that runs no guests, and lets a test send any request to a real agent and deputy.
+//! A fake node that runs no guests. It lets a test send any request to home's real daemon and deputy.
 
 use std::io::Read;
 use std::net::TcpListener;

@@ -105,7 +105,8 @@ impl Movers {
     }
 }
 
-/// Polls the agents periodically until the receiver of `samples` is dropped.
+/// Periodically collects data for `afield top` from home's daemons. Returns when the receiver of `samples` is
+/// dropped.
 fn poll_agents(mut sampler: Sampler, samples: &SyncSender<Result<Sample, String>>) {
     loop {
         let began = Instant::now();

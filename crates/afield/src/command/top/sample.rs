@@ -1,4 +1,4 @@
-//! Collects what `afield top` shows, from all of the user's agents and from home's `/proc`.
+//! Collects the data for `afield top`. The sources are `/proc` and the user's afield daemons, both at home.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Connects to a node through ssh or a configured command that provides a shell there, both for a session's
-//! first connection and for reconnects.
+//! Connects and reconnects to a node through a remote shell. Either ssh or a configured command provides the
+//! shell.
 
 use std::io;
 use std::net::TcpStream;
@@ -22,7 +22,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use crate::{Agent, Event};
 
 impl Agent {
-    /// Returns a connector that reaches a node by running ssh or a configured command. Each session runs one
+    /// Returns a connector that reaches a node by running ssh or a configured command. The connector runs one
     /// such command at a time.
     pub(crate) fn by_login(
         &self,

@@ -1,4 +1,4 @@
-//! Manages the agent's connections to nodes. [`afield_dial`] opens them.
+//! Manages home's connections to nodes. [`afield_dial`] opens them.
 
 pub(crate) mod instances;
 mod login;

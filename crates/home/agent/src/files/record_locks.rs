@@ -69,8 +69,8 @@ impl PendingLock {
 #[derive(Debug, Default)]
 pub struct WaitingThread {
     flag: Flag,
-    /// The id of the agent thread that waits for the file lock, used to interrupt it. `None` outside the
-    /// wait.
+    /// The id of the thread that waits for a file lock on a guest's behalf. The id is used to interrupt the
+    /// wait, and is `None` outside the wait.
     tid: Mutex<Option<i32>>,
 }
 

@@ -227,8 +227,8 @@ impl Agent {
         }
     }
 
-    /// Returns the nodes to which guests can be evacuated from the node of `session`: other nodes in use, and
-    /// reachable configured ones.
+    /// Returns the candidate destinations for evacuating a node's guests. `session` is the connection to that
+    /// node. The candidates are the other connected remote nodes, and those configured with a TCP address.
     pub(super) fn other_nodes(&self, session: &Arc<Session>) -> Vec<(Place, String)> {
         let mut left = None;
         let mut nodes: Vec<(Place, String)> = Vec::new();

@@ -32,9 +32,9 @@ pub(crate) fn inventory(
     Ok(inventory)
 }
 
-/// Returns an error message if the guests of `session` may use their node's devices. Such guests cannot
-/// migrate, because device state cannot be moved. Even a guest with no device open may have loaded a driver,
-/// or may open a device later.
+/// Returns an error message if guests may use the devices of their node. `session` is the connection to that
+/// node. Such guests cannot migrate, because device state cannot be moved. Even a guest with no device open
+/// may have loaded a driver, or may open a device later.
 pub(crate) fn obstacle(session: &Session) -> Option<String> {
     let devices = &session.confinement.view().devices;
     (!devices.is_empty()).then(|| {

@@ -32,14 +32,14 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 use crate::session::Session;
 use crate::{Agent, listener};
 
-/// Polling interval while waiting for a new session's first round-trip time.
+/// Polling interval while waiting for the first round-trip measurement to a newly connected node.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A connection to the supervisor of a job that migrates home. The supervisor is a helper process. It sends
 /// any CPU-bound program that the job later executes back to the node.
 #[derive(Debug)]
 pub(crate) struct ReturnSupervisor {
-    /// The supervisor's pid.
+    /// The pid of the helper process that chooses where the job's programs run.
     pid: u32,
     channel: UnixStream,
     /// A random token for bypassing afield's interception of `execve`. The seccomp filter lets a system call
@@ -134,8 +134,8 @@ fn is_far(session: &Session) -> bool {
 }
 
 impl ReturnSupervisor {
-    /// Wraps the socket to a supervisor process that has started the job as its child. The supervisor chooses
-    /// where the job's programs run.
+    /// Wraps the socket to a job's supervisor, the process that chooses where its programs run. Used when the
+    /// supervisor has started the job as its own child.
     pub(crate) fn of_parent(parent: ParentSupervisor, channel: OwnedFd) -> Self {
         Self {
             pid: parent.pid,
@@ -144,9 +144,9 @@ impl ReturnSupervisor {
         }
     }
 
-    /// Lets this supervisor intercept the `execve` calls of a process that is migrating home. The supervisor
-    /// can then start the process's new programs on the node. Interception needs a seccomp filter; if
-    /// installing the filter fails, the programs run at home.
+    /// Lets a helper process intercept the `execve` calls of `pid`, which is migrating home. The helper can
+    /// then start the new programs on the node. Interception needs a seccomp filter; if installing the filter
+    /// fails, the programs run at home.
     pub(crate) fn supervise(&self, agent: &Agent, pid: u32, command: &str, restore: &mut Restore) {
         match self.install_filter(pid, restore) {
             Ok(Some(listener)) => {

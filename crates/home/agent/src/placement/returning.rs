@@ -107,8 +107,7 @@ impl Agent {
         }
     }
 
-    /// Returns the supervisor process that decides where a job's programs run, if one is connected to the
-    /// agent.
+    /// Returns the connection to the process that decides where `job`'s programs run, if any.
     fn supervisor_of(&self, job: &Job) -> Option<Arc<Supervisor>> {
         job.supervisor.clone().or_else(|| self.supervisor_above(job.pid))
     }

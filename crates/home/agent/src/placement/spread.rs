@@ -1,4 +1,5 @@
-//! Reports node status and programs' resource usage to the supervisor of a `--spread` job.
+//! Reports node status and resource usage to the process that schedules a `--spread` job. That process, the
+//! supervisor, chooses a machine for each of the job's programs.
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
@@ -28,11 +29,11 @@ use crate::stats::events;
 use crate::stats::explain::Job;
 use crate::{Agent, now_ms, recovery};
 
-/// Maximum number of a process's ancestors searched for the supervisor of its `--spread` job.
+/// Maximum number of ancestors to search for the process that schedules a `--spread` job.
 const ANCESTORS_MAX: usize = 256;
 
-/// Maximum number of bytes queued for the supervisor process of a `--spread` job, which may be stopped.
-/// Further messages are dropped.
+/// Maximum number of bytes queued for the process that schedules a `--spread` job. That process may be
+/// stopped and not reading. Messages beyond the limit are dropped.
 const PENDING_MAX: usize = 256 << 10;
 
 /// A connection to the supervisor of a `--spread` job, the process that decides where each of the job's
@@ -106,15 +107,15 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Used(used));
     }
 
-    /// Notifies the supervisor of a `--spread` job that program `pid` executed an instruction that its node's
-    /// CPU does not support.
+    /// Reports that program `pid` executed an instruction that its node's CPU does not support. The report
+    /// goes to the process that schedules the program's `--spread` job.
     pub fn tell_missing_instruction(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::MissingInstruction(pid));
     }
 
-    /// Reports a guest's resource usage, including its children's, to the `--spread` job's supervisor
-    /// process. Called when the guest exits or migrates home. The supervisor adds this usage to the child
-    /// totals that the guest's ancestors see.
+    /// Reports a guest's resource usage to the process that schedules its `--spread` job. Called when the
+    /// guest exits or migrates home. The usage includes that of the guest's children, and is added to the
+    /// child totals that the guest's ancestors see.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         // Processes above the supervisor are outside the job, and their usage is not corrected.
@@ -127,13 +128,14 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Charge { lineage, usage });
     }
 
-    /// Notifies the supervisor of a `--spread` job that program `pid` must run at home, because it shares
-    /// memory or IPC objects.
+    /// Reports that program `pid` must run at home, because it shares memory or IPC objects. The report goes
+    /// to the process that schedules the program's `--spread` job.
     pub fn tell_shares(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
-    /// Notifies a `--spread` job's supervisor process that program `pid` has migrated home.
+    /// Reports that program `pid` has migrated home. The report goes to the process that schedules the
+    /// program's `--spread` job.
     pub fn report_returned(&self, pid: u32) {
         let _ = self.send(&ToSupervisor::Returned(pid));
     }
@@ -143,8 +145,8 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Node { index, state });
     }
 
-    /// Reports the CPU time of a `--spread` job's running programs to the job's supervisor process. Covers
-    /// only the programs on the node of `session`.
+    /// Reports the CPU time of a `--spread` job's running programs on one node. `session` is the connection
+    /// to that node. The report goes to the process that schedules the job.
     pub(super) fn report_progress(&self, session: &Session) {
         events::report_traffic(session, self);
         let is_its = |deputy: &Arc<DeputyEntry>| {
@@ -203,9 +205,9 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Kills the slow program `pid` because a second copy has finished first. A `--spread` job's supervisor
-    /// process starts such copies speculatively. Does nothing unless `requester` is that supervisor's pid.
-    /// Also does nothing if the program is frozen, or if its side effects cannot be undone.
+    /// Kills the slow program `pid` because a second copy has finished first. The process that schedules a
+    /// `--spread` job starts such copies speculatively. Does nothing unless `requester` is that process's
+    /// pid. Also does nothing if the program is frozen, or if its side effects cannot be undone.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;
@@ -226,8 +228,8 @@ impl Agent {
         }
     }
 
-    /// Keeps sessions with `nodes` open for a `--spread` job. Reports the nodes' status to the job's
-    /// supervisor process until that disconnects.
+    /// Keeps connections to `nodes` open for a `--spread` job. Reports the nodes' status to process `pid`,
+    /// which schedules the job, until that process disconnects.
     pub(crate) fn spread(
         self: &Arc<Self>,
         pid: u32,
@@ -295,7 +297,7 @@ impl Agent {
         }
     }
 
-    /// Returns the connection to the `--spread` supervisor process with this pid, if there is one.
+    /// Returns the connection to process `pid`, if that process schedules a `--spread` job.
     pub(crate) fn supervisor(&self, pid: u32) -> Option<Arc<Supervisor>> {
         lock(&self.state).supervisors.get(&pid).cloned()
     }

@@ -1,4 +1,4 @@
-//! The agent's per-deputy state.
+//! The state that home's daemon keeps for each deputy.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::File;
@@ -56,7 +56,8 @@ pub struct DeputyEntry {
     /// Sequence numbers of the commands that await the deputy's acknowledgement, oldest first. These commands
     /// have no reply, so home's daemon asks separately whether they have been executed.
     pending_confirmations: Mutex<VecDeque<u64>>,
-    /// Receive buffer of the deputy's channel, normally read by the session's event loop.
+    /// Buffer for messages received from the deputy. It is normally read by the event loop that serves the
+    /// guest's node.
     pub incoming: Mutex<Incoming>,
     /// The deputy's mutable state.
     pub status: Mutex<EntryStatus>,
@@ -91,7 +92,7 @@ pub struct EntryStatus {
     /// Whether the guest has got past the `execve` that starts its program on the node.
     pub started: bool,
     /// Whether the guest has dumped core. The deputy then dumps core too, so that the parent sees the correct
-    /// wait status. The agent deletes the deputy's dump afterwards.
+    /// wait status. Home's daemon deletes the deputy's dump afterwards.
     pub dumps: bool,
     /// The deputy's exit is expected, so the node need not be asked to kill the guest.
     pub ending: bool,
@@ -141,8 +142,8 @@ pub struct EntryStatus {
     /// Whether the deputy has received the memory region shared with its guest's node. Only a node that runs
     /// on the home machine has such a region.
     pub has_area: bool,
-    /// The handles of this deputy's copies of descriptors passed between guests. When the guest uses a
-    /// received descriptor that is not listed here, the agent sends the deputy a duplicate.
+    /// The ids of this deputy's copies of descriptors passed between guests. When the guest uses a received
+    /// descriptor that is not listed here, home's daemon sends the deputy a duplicate.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -294,9 +295,9 @@ impl DeputyEntry {
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Records that the agent needs the deputy to acknowledge command number `order`. Commands have no reply,
-    /// so the agent must ask for an acknowledgement separately. Returns `true` if the caller must ask now,
-    /// and `false` if the deputy has already been asked.
+    /// Records that home's daemon needs the deputy to acknowledge command number `order`. Commands have no
+    /// reply, so the daemon must ask for an acknowledgement separately. Returns `true` if the caller must ask
+    /// now, and `false` if the deputy has already been asked.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);
@@ -308,7 +309,7 @@ impl DeputyEntry {
 
     /// Records the deputy's acknowledgement of a command, and returns the command's sequence number. The
     /// deputy has now executed that command and all earlier ones. Acknowledgements arrive in the order in
-    /// which the agent requested them.
+    /// which home's daemon requested them.
     pub fn confirm(&self) -> Option<u64> {
         let order = lock(&self.pending_confirmations).pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);

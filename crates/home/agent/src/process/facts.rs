@@ -29,7 +29,7 @@ const WATCHED_MAX: usize = 64;
 /// UTS namespace.
 const NAMES: [&str; 2] = ["/proc/sys/kernel/hostname", "/proc/sys/kernel/domainname"];
 
-/// Watches the parent pids, resource limits and host names that a session's node has cached.
+/// Watches for changes to the parent pids, resource limits and host names that a node caches.
 #[derive(Debug, Default)]
 pub struct Facts {
     any: AtomicBool,
@@ -173,7 +173,7 @@ fn read(file: &File) -> std::io::Result<String> {
     Ok(String::from_utf8_lossy(&text[..length]).into_owned())
 }
 
-/// Returns a process's parent, if it is visible in the agent's pid namespace.
+/// Returns the parent of process `pid`, if the parent is visible in the caller's pid namespace.
 fn parent_of(pid: u32) -> Option<u32> {
     let parent = proc::stat_field(pid, 4)?.parse().ok()?;
     (parent != 0).then_some(parent)

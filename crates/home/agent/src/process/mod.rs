@@ -1,4 +1,4 @@
-//! The agent's state for each guest and its deputy.
+//! The state that home's daemon keeps for each guest and its deputy.
 
 pub(crate) mod deputies;
 pub(crate) mod exiting;

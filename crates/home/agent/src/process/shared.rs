@@ -1,8 +1,8 @@
 //! Descriptors held at home that guests pass to each other.
 //!
 //! Guests can pass a descriptor over a node-local socket that home cannot see. Before the message is sent,
-//! the sender's deputy gives the agent a duplicate, and the agent passes a duplicate to each deputy whose
-//! guest uses it.
+//! the sender's deputy gives home's daemon a duplicate. The daemon then passes a duplicate to each deputy
+//! whose guest uses the descriptor.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -28,7 +28,8 @@ const FETCH_ID: u64 = 3 << 61;
 /// Maximum time to wait for a deputy to send a descriptor.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The agent's duplicates of descriptors passed between guests, by handle.
+/// Duplicates of the descriptors that guests pass to each other. Home's daemon holds them for the receivers'
+/// deputies, keyed by the id that the node uses.
 #[derive(Debug, Default)]
 pub struct SharedObjects {
     objects: Mutex<HashMap<u64, OwnedFd>>,

@@ -46,13 +46,13 @@ const WINDOW_MAX: u32 = 8;
 /// has depth 0. Each pre-forked deputy has at most one child.
 const DEPTH_MAX: usize = 2;
 
-/// Maximum number of pre-forked deputies per session.
+/// Maximum number of pre-forked deputies for each connection to a node.
 const SPARES_MAX: usize = 64;
 
 /// Time after which unused pre-forked deputies are terminated.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 
-/// A session's pre-forked deputies.
+/// The deputies forked in advance for future children of one node's guests.
 #[derive(Debug, Default)]
 pub struct Spares {
     by_pid: Mutex<HashMap<u32, Spare>>,

@@ -1,4 +1,4 @@
-//! The deputies of a session's guests, by pid.
+//! The deputies of one node's guests, by pid.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -9,7 +9,7 @@ use crate::process::deputies::DeputyEntry;
 
 type ByPid = HashMap<u32, Arc<DeputyEntry>>;
 
-/// The deputies whose guests run on the session's node or are migrating to it.
+/// The deputies whose guests run on one node or are migrating to that node.
 #[derive(Debug, Default)]
 pub struct DeputyTable {
     registered: Mutex<ByPid>,

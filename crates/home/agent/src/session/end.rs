@@ -1,4 +1,4 @@
-//! Whether a session has ended, and why.
+//! Records whether home's connection to a node has ended, and why.
 
 use std::sync::Mutex;
 
@@ -6,12 +6,12 @@ use afield_home_sys::thread::lock;
 
 use super::deputy_table::LockedDeputies;
 
-/// Why a session ended.
+/// The reason why home's connection to a node ended.
 #[derive(Debug, Clone)]
 pub struct EndReason {
-    /// The reason why the session ended, worded for the user.
+    /// The reason why the connection to the node ended, worded for the user.
     pub why: String,
-    /// The agent is shutting down, so jobs must not try to start again.
+    /// Whether home's daemon is shutting down. If so, jobs must not try to start again.
     pub stopped: bool,
 }
 
@@ -21,7 +21,7 @@ pub struct EndReason {
 pub struct EndState(Mutex<Option<EndReason>>);
 
 impl EndState {
-    /// Marks the session with a node as ended. Returns `false` if it had already ended.
+    /// Marks the connection to a node as ended. Returns `false` if it had already ended.
     ///
     /// The deputy table must be locked, so that no deputy misses the end: the event loop notifies those
     /// already registered, and later ones are refused.

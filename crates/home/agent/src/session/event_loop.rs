@@ -1,4 +1,5 @@
-//! A session's event loop: one thread that reads all deputy channels and forwards their messages to the link.
+//! The event loop that forwards deputies' messages to a node. Each connection to a node has one such thread,
+//! which reads the sockets of all its deputies.
 
 use std::mem::MaybeUninit;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ use crate::process::group_signals;
 use crate::process::shared;
 use crate::process::spares;
 
-/// Interval between polls for deputies stopped by another process, for which the agent gets no notification.
+/// Interval between checks for deputies stopped by another process. Home's daemon must poll, because it is
+/// not notified of such stops.
 const WATCH_PERIOD: Duration = Duration::from_millis(100);
 
 /// Interval between attempts to send a node its pending I/O updates. These updates carry read-ahead data,
@@ -33,7 +35,8 @@ const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 /// Interval at which the file service closes unused descriptors.
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 
-/// Maximum time to spend notifying deputies that the session has ended.
+/// Maximum time to wait during cleanup after a node's guests are lost. It covers finishing their file
+/// requests and notifying their deputies.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between checks that every guest still has a deputy.
@@ -42,7 +45,8 @@ const OWNERS_PERIOD: Duration = Duration::from_secs(15);
 const EVENTS: usize = 64;
 
 impl Session {
-    /// Runs the event loop until the session ends.
+    /// Runs the event loop that forwards deputies' messages to the node. Returns when the connection to the
+    /// node ends.
     pub(crate) fn run_event_loop(self: &Arc<Self>) {
         let mut watched = Instant::now();
         let mut trimmed = Instant::now();
@@ -416,9 +420,9 @@ impl Session {
         }
     }
 
-    /// Cleans up an ended session in the order that a kernel uses at process exit, so that no partial state
-    /// is visible. File requests in progress complete first, then files are closed and their locks released,
-    /// and finally the deputies exit.
+    /// Cleans up after the connection to a node has ended. File requests in progress complete first, then
+    /// files are closed and their locks released, and finally the deputies exit. A kernel uses the same order
+    /// at process exit, so that no partial state is visible.
     fn shut_down(&self) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         self.serving.wait_idle(deadline);

@@ -11,7 +11,7 @@ use crate::process::placeholders::Placeholders;
 use crate::process::shared::SharedObjects;
 use crate::process::spares::Spares;
 
-/// The tables in which home tracks the guests of one session. Each table has its own lock.
+/// The tables in which home tracks one node's guests. Each table has its own lock.
 #[derive(Debug, Default)]
 pub(crate) struct GuestTables {
     /// Home's duplicates of descriptors that guests pass to each other over Unix sockets.

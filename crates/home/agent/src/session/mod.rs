@@ -70,7 +70,7 @@ use crate::recovery::{self, Recovery};
 use crate::stats::explain::{EndedJobs, Job};
 use streams::LinkPiggyback;
 
-/// The reason why a session ended.
+/// An error or event that ends home's connection to a node.
 #[derive(Debug, Error)]
 pub enum SessionError {
     /// The link failed or was closed.
@@ -97,24 +97,24 @@ pub enum SessionError {
     /// A system call failed.
     #[error("{0}")]
     Io(#[from] std::io::Error),
-    /// The node closed the session, for the given reason.
+    /// The node closed its connection to home, for the given reason.
     #[error("{0}")]
     ClosedByNode(String),
-    /// The agent is shutting down.
+    /// Home's daemon is shutting down.
     #[error("the agent was stopped")]
     Stopped,
     /// Home closed the connection because it had no guests on the node. For example, home does this instead
     /// of reconnecting after losing contact.
     #[error("no contact")]
     Abandoned,
-    /// The session reached its idle timeout.
+    /// The connection to the node reached its idle timeout.
     #[error("it was idle")]
     Idle,
 }
 
 impl SessionError {
-    /// Returns whether the error only means that sending to the node has failed. Such an error does not end
-    /// the session, because frames that the node sent earlier, such as a guest's exit, must still be read.
+    /// Returns whether the error only means that sending to the node has failed. Such an error does not close
+    /// the connection, because frames that the node sent earlier, such as a guest's exit, must still be read.
     fn is_send_failure(&self) -> bool {
         matches!(
             self,
@@ -160,13 +160,13 @@ pub struct Embedded {
 
 /// Home's connection to one node, and the state of the jobs that run there.
 ///
-/// There is no lock on the whole session: each field has its own synchronization, and the methods coordinate
+/// There is no lock on the whole struct: each field has its own synchronization, and the methods coordinate
 /// changes to several fields.
 #[derive(Debug)]
 pub struct Session {
     /// The node's name as the user first gave it.
     pub name: String,
-    /// The agent's runtime directory.
+    /// The directory for the sockets and other runtime files of home's daemon.
     pub runtime: RuntimeDir,
     /// The node's handshake message.
     pub welcome: Welcome,
@@ -190,7 +190,7 @@ pub struct Session {
     pub(crate) deputies: DeputyTable,
     pub(crate) guests: GuestTables,
     pub(crate) pending: PendingRequests,
-    /// Unique number of this session within the agent.
+    /// The id of this connection to a node, unique within home's daemon.
     pub(crate) number: u64,
     /// The memory contents received from the node for guests that are migrating away from it.
     pub(crate) memory: ReceivedChunks,
@@ -206,21 +206,21 @@ pub struct Session {
     /// State for recovering from a node failure. It logs guests' file changes so that they can be undone, and
     /// rejects further changes once home considers a guest lost.
     pub(crate) recovery: Recovery,
-    /// The agent that owns this session.
+    /// The global state of home's daemon, which owns this connection to a node.
     pub(crate) agent: OnceLock<Weak<Agent>>,
     end_state: EndState,
     pub(crate) serving: ActiveFileRequests,
 }
 
-/// The next session number to assign.
+/// The id to assign to the next connection to a node.
 static SESSION_NEXT: AtomicU64 = AtomicU64::new(1);
 
-/// The next handle, the id by which a node refers to a descriptor held at home. Handles are unique across
-/// sessions, so that they stay valid when a guest migrates.
+/// The next handle, the id by which a node refers to a descriptor held at home. Handles are unique across all
+/// nodes, so that they stay valid when a guest migrates.
 static HANDLE_NEXT: AtomicU64 = AtomicU64::new(1);
 
 impl Session {
-    /// Creates a session on a link whose handshake is complete.
+    /// Creates home's state for a new connection to a node. The handshake on `connection` must be complete.
     pub fn new(
         name: String,
         runtime: RuntimeDir,
@@ -446,8 +446,8 @@ impl Session {
         HANDLE_NEXT.fetch_add(count, Ordering::Relaxed)
     }
 
-    /// Registers a deputy whose guest runs on this session's node. If the session has already ended,
-    /// registers nothing and returns why it ended.
+    /// Registers a deputy whose guest runs on this node. If the connection to the node has already ended,
+    /// registers nothing and returns the reason.
     pub fn register(&self, entry: &Arc<DeputyEntry>) -> Result<Option<String>, SessionError> {
         let old = {
             let mut deputies = self.deputies.lock();
@@ -478,8 +478,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Registers the deputy of a guest that migrates to this session's node from another node. If the session
-    /// has already ended, registers nothing and returns why it ended.
+    /// Registers the deputy of a guest that migrates to this node from another one. If the connection to this
+    /// node has already ended, registers nothing and returns the reason.
     pub(crate) fn adopt(&self, entry: &Arc<DeputyEntry>) -> Option<String> {
         let mut deputies = self.deputies.lock();
         if let Some(reason) = self.end_state.reason() {
@@ -502,7 +502,7 @@ impl Session {
         self.streams.left(entry.pid);
     }
 
-    /// Removes a deputy from the session by pid.
+    /// Removes deputy `pid` from home's table for this node, and returns the deputy's entry.
     pub fn unregister(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
         let entry = self.take_out(&mut self.deputies.lock(), pid)?;
         self.files.end_start(pid);
@@ -545,7 +545,7 @@ impl Session {
         self.deputies.all()
     }
 
-    /// Lists the session's processes for `afield ps`.
+    /// Lists the guests on this node for `afield ps`.
     pub fn processes(&self) -> Vec<Process> {
         self.all_deputies()
             .iter()
@@ -671,7 +671,8 @@ impl Session {
             .write_frame(Kind::HandleReply, id, &[head.as_bytes()])?)
     }
 
-    /// Replies with success to a guest's descriptor operation that the agent executed in place of the deputy.
+    /// Sends the node a success reply to descriptor operation `id`. Used when home's daemon has executed the
+    /// operation in place of the deputy.
     pub fn complete_operation(&self, id: u64) -> Result<(), SessionError> {
         self.fail_operation(id, 0)
     }
@@ -682,21 +683,21 @@ impl Session {
         Ok(self.writer.write_frame(Kind::FileReply, id, &[&reply])?)
     }
 
-    /// Formats the message shown to users when the session ends.
+    /// Formats the message that tells users that this node is gone, and `why`.
     pub fn gone(&self, why: &str) -> String {
         format!("node {} is gone: {why}", self.name)
     }
 
-    /// Returns a user-readable reason why the session ended.
+    /// Returns a message for the user that explains why the connection to the node ended.
     pub fn close_message(&self) -> String {
         let why = self.end_state.reason().map(|reason| reason.why);
         self.gone(&why.unwrap_or_default())
     }
 
-    /// Ends the session by closing the connection to the node. The event loop does the remaining cleanup.
+    /// Permanently closes the connection to the node. The event loop does the remaining cleanup.
     ///
-    /// Does nothing if the session has already ended, or if `error` is only a failure to send. After a failed
-    /// send, the reading threads end the session when they reach end of file.
+    /// Does nothing if the connection is already closed, or if `error` is only a failure to send. After a
+    /// failed send, the reading threads close the connection when they reach end of file.
     pub fn end(&self, error: &SessionError) {
         if error.is_send_failure() {
             return;
@@ -714,7 +715,8 @@ impl Session {
         self.poller.wake();
     }
 
-    /// Notifies a deputy that the session has ended, which means that its guest is gone or will never start.
+    /// Notifies a deputy that the connection to its node has ended. The deputy's guest is therefore gone, or
+    /// will never start.
     pub(crate) fn dismiss(&self, entry: &DeputyEntry) {
         let Some(EndReason { why, stopped }) = self.end_state.reason() else {
             return;
@@ -733,7 +735,7 @@ impl Session {
         let _ = self.send_message(entry, 0, &message, None);
     }
 
-    /// Returns whether the session has ended.
+    /// Returns whether the connection to the node has ended permanently.
     pub fn is_over(&self) -> bool {
         self.end_state.is_set()
     }

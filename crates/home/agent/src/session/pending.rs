@@ -140,7 +140,7 @@ impl PendingRequests {
         })
     }
 
-    /// Interrupts the agent's threads that wait for file locks on behalf of guests.
+    /// Interrupts home's threads that wait for file locks on behalf of guests.
     pub fn interrupt_lock_waits(&self) {
         for request in lock(&self.outstanding).values() {
             if let Outstanding::File(waiting) = request {
@@ -157,7 +157,8 @@ impl PendingRequests {
     }
 }
 
-/// Counts the file requests that are being executed, so that an ending session can let them finish.
+/// Counts the file requests that home is executing for a node. When the connection to the node ends, home
+/// waits for these requests to finish.
 #[derive(Debug, Default)]
 pub struct ActiveFileRequests(AtomicUsize);
 

@@ -1,4 +1,4 @@
-//! The descriptors on which a session's event loop waits.
+//! Waits for events on the descriptors that home uses to serve one node's guests.
 
 use std::mem::MaybeUninit;
 use std::os::fd::{BorrowedFd, OwnedFd};
@@ -14,7 +14,7 @@ use crate::process::deputies::DeputyEntry;
 const WAKE_KEY: u64 = u64::MAX;
 const STREAMS_KEY: u64 = u64::MAX - 1;
 
-/// An event that wakes a session's event loop.
+/// A readiness event for the thread that forwards deputies' messages to a node.
 #[derive(Debug)]
 pub enum Ready {
     /// A socket or pipe has changed state. Home's daemon watches it in order to read ahead or buffer writes

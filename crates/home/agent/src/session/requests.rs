@@ -45,7 +45,7 @@ const REPORTED_CALLS_MAX: usize = 512;
 const NOTICES_MAX: usize = 16;
 
 impl Session {
-    /// Reads requests from the node and serves them until the session ends. Several threads run this loop,
+    /// Reads requests from the node and serves them until the connection ends. Several threads run this loop,
     /// taking turns to read.
     pub(crate) fn read_link(self: &Arc<Self>) {
         let mut reply = Vec::new();
@@ -77,7 +77,7 @@ impl Session {
     }
 
     /// Returns the node's next FUSE request that can be served concurrently. All frames before it are handled
-    /// here, in arrival order. Returns `None` once the session has ended.
+    /// here, in arrival order. Returns `None` once the connection to the node has ended.
     fn next_file_request(self: &Arc<Self>) -> Option<Frame> {
         self.turns.next(|frame| {
             if self.is_over() {
@@ -168,7 +168,7 @@ impl Session {
         Ok(None)
     }
 
-    /// Queues an event log entry for each mailbox message listed in `payload`. The node reports these
+    /// Queues an event log entry for each inter-process message listed in `payload`. The node reports these
     /// messages because they reached its guests without passing through home.
     fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
         let messages = <[DirectMessage]>::ref_from_bytes(payload);
@@ -605,7 +605,7 @@ impl Session {
     }
 
     /// Sends the resource usage of the exiting guest `pid` to its parent's deputy. The parent may run on any
-    /// node. Returns `true` only if the parent runs on this session's node.
+    /// node. Returns `true` only if the parent runs on the same node as `pid`.
     fn send_usage(
         &self,
         parent: u32,
@@ -731,8 +731,8 @@ fn is_harmless(number: u32, option: u64) -> bool {
     number == nr::PRCTL && !rights.contains(&(option as i32))
 }
 
-/// Returns the pid of the deputy that will execute the node's request in `frame`. Returns `None` if the agent
-/// executes any part of the request itself.
+/// Returns the pid of the deputy that will execute the node's request in `frame`. Returns `None` if home's
+/// daemon executes any part of the request itself.
 fn deputy_of(frame: &Frame) -> Option<u32> {
     match frame.kind {
         Kind::Call => wire::split::<CallHeader>(&frame.payload, "call")

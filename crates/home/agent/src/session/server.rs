@@ -23,9 +23,9 @@ use crate::migration::vacate;
 use crate::process::deputies::DeputyEntry;
 use crate::process::spares;
 
-/// Implements the `Home` RPC interface for one session.
+/// Serves one node's calls to the `Home` RPC interface.
 pub(crate) struct Server<'a> {
-    /// The session whose node makes the calls.
+    /// Home's connection to the calling node.
     pub session: &'a Arc<Session>,
 }
 
@@ -280,8 +280,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Forwards a node's mailbox `event` to the thread that serves mailboxes at home. `end` identifies a
-    /// direct mailbox connection, whose messages bypass home.
+    /// Forwards a node's `event` to the thread that serves mailboxes (message queues) at home. `end`
+    /// identifies the affected connection, whose messages bypass home.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

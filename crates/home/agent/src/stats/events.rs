@@ -82,13 +82,13 @@ pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
     }
 }
 
-/// Logs the move of a process from home to the session's node.
+/// Logs that a process has migrated from home to a node.
 pub(crate) fn left_home(session: &Session, deputy: &DeputyEntry) {
     let text = format!("to {} from home", session.name);
     session.journal.record(Kind::Move, deputy.pid, text);
 }
 
-/// Logs that a guest continues from a checkpoint on the session's node.
+/// Logs that a guest has been restored from a checkpoint onto a node.
 pub(crate) fn restored(session: &Session, deputy: &DeputyEntry) {
     let text = format!("from a checkpoint: {}", lock(&deputy.status).command);
     log(session, Kind::Start, deputy, &text);

@@ -111,14 +111,14 @@ struct Ended {
     ended_ms: u64,
 }
 
-/// A session's most recently ended jobs, oldest first.
+/// The jobs that ended most recently on one node, oldest first.
 #[derive(Debug, Default)]
 pub struct EndedJobs(Mutex<VecDeque<Ended>>);
 
 impl EndedJobs {
     /// Adds a removed deputy's round-trip statistics to the totals of its job. If this was the job's last
     /// deputy, also records the job as ended. `others` yields the job of each remaining deputy. The caller
-    /// must hold the lock on the session's table of deputies.
+    /// must hold the lock on home's table of deputies for this node.
     pub(crate) fn merge_tally(&self, entry: &DeputyEntry, mut others: impl Iterator<Item = u32>) {
         let job = &entry.job_record;
         {
@@ -158,8 +158,8 @@ impl EndedJobs {
     }
 }
 
-/// Returns the round-trip statistics of a process and its job, or `None` if it does not belong to this
-/// session.
+/// Returns the round-trip statistics of process `pid` and its job. Returns `None` if `session`, a connection
+/// to one node, has no record of `pid`.
 pub(crate) fn in_session(session: &Session, pid: u32) -> Option<Explained> {
     let link = session.writer.status();
     // No deputy is removed while the table is locked, so each is counted exactly once.

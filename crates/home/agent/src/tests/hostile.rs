@@ -250,7 +250,7 @@ fn guests_without_deputies_are_ended() {
     assert_eq!(deputy.frame().unwrap().id, 1);
 }
 
-/// A job that joins a session whose node has closed the link is notified of the failure.
+/// A job submitted after its node has closed the connection is notified of the failure.
 #[test]
 fn late_client_is_notified() {
     let coherence = Coherence::start().unwrap();

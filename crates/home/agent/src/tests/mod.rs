@@ -1,4 +1,4 @@
-//! Tests of a session with a mock node and mock deputies.
+//! Tests of home's side of a node connection, using a mock node and mock deputies.
 
 mod hostile;
 
@@ -32,7 +32,7 @@ use super::stats::explain;
 use super::*;
 use crate::process::spares;
 
-/// A mock node at the other end of a session.
+/// A mock node, connected to the home-side code under test.
 struct Node {
     session: Arc<Session>,
     reader: Reader,
@@ -525,7 +525,7 @@ impl Node {
         i64::from_le_bytes(*frame.payload.first_chunk().unwrap())
     }
 
-    /// Asserts that the session ends and the deputy is given a reason containing `why`.
+    /// Asserts that home disconnects this mock node and gives `deputy` a reason containing `why`.
     fn expect_refusal(mut self, mut deputy: MockDeputy, why: &str) {
         let mut message = deputy.next_message().1;
         // The valid part of the input may have produced notices first.

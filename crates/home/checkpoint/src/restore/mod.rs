@@ -4,8 +4,8 @@
 //! *skeleton*: a process with the saved descriptors, working directory and limits (`skeleton`).
 //!
 //! At home, a *loader* process uses ptrace to restore memory and threads into the skeletons (`loader`). For a
-//! restore on a node, the loader asks the agent instead, and the skeletons become deputies. The command
-//! itself becomes either a skeleton or their ancestor, depending on which pids are needed (`ids`).
+//! restore on a node, the loader leaves this step to home's daemon, and the skeletons become deputies. The
+//! command itself becomes either a skeleton or their ancestor, depending on which pids are needed (`ids`).
 
 mod descriptors;
 mod files;
@@ -56,7 +56,7 @@ pub struct Options {
     /// removes what was appended after the checkpoint.
     pub keep_files: bool,
     pub runtime: RuntimeDir,
-    /// Arguments that start afield as the agent.
+    /// The command-line arguments that make afield run as home's daemon.
     pub agent_arguments: Vec<OsString>,
     /// Periodic checkpoints to take of the restored processes.
     pub schedule: Option<Schedule>,

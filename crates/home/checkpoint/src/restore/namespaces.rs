@@ -66,8 +66,8 @@ pub(super) fn mount_proc(purpose: &str) -> Result<(), Error> {
     mount().map_err(|error| unavailable(purpose, error))
 }
 
-/// Returns a separate runtime directory for use inside a restore's pid namespace. An agent started there sees
-/// different pids, so it must not replace the user's main agent.
+/// Returns a separate runtime directory for use inside a restore's pid namespace. An afield daemon started
+/// there sees different pids, so it must not replace the user's main daemon.
 pub(super) fn runtime(outer: &RuntimeDir) -> Result<RuntimeDir, Error> {
     outer.prepare().map_err(ClientError::from)?;
     Ok(outer.of_own_view())

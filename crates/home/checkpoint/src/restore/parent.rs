@@ -145,7 +145,7 @@ fn is_being_restored(pid: u32) -> bool {
 ///
 /// If the restore created new namespaces, this function forks and returns only in the child. The child runs
 /// inside the namespaces, with `/` as its working directory. The result then includes the runtime directory
-/// for an agent in those namespaces.
+/// for an afield daemon in those namespaces.
 ///
 /// The caller must be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {

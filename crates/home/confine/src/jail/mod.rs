@@ -38,8 +38,8 @@ pub struct Jail {
 }
 
 impl Jail {
-    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the agent's socket
-    /// directory. The access rules in `view` must hide that directory from the job.
+    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the socket directory
+    /// of home's daemon. The access rules in `view` must hide that directory from the job.
     pub fn create(view: View, runtime: &Path) -> io::Result<Jail> {
         let directory = resolve(&std::path::absolute(runtime)?)
             .path
@@ -51,8 +51,8 @@ impl Jail {
         Ok(Jail { view, directory })
     }
 
-    /// Removes the directory that holds the sandboxed job's socket to the agent. Processes that outlive the
-    /// job stay sandboxed.
+    /// Removes the directory that holds the sandboxed job's socket to home's daemon. Processes that outlive
+    /// the job stay sandboxed.
     pub fn remove(&self) {
         // Both the supervisor and the agent do this, because either may be killed.
         let _ = fs::remove_dir_all(&self.directory);

@@ -21,9 +21,9 @@ pub(super) fn is_job_server(file: BorrowedFd<'_>) -> bool {
         .is_some_and(|server| Some(server.id) == file_id(file))
 }
 
-/// Returns whether an inherited file's I/O must go through the deputy, bypassing the agent's buffering. This
-/// holds for the `make` jobserver's pipe. It also holds while the deputy replays the file's earlier input to
-/// a restarted program.
+/// Returns whether I/O on an inherited file must go through the deputy. Home's daemon must not buffer such a
+/// file. This holds for the `make` jobserver's pipe. It also holds while the deputy replays the file's
+/// earlier input to a restarted program.
 pub(crate) fn needs_deputy(file: BorrowedFd<'_>) -> bool {
     let outstanding = || Some(journal()?.stream(file_id(file)?, true)?.outstanding());
     is_job_server(file) || outstanding() > Some(0)
@@ -152,9 +152,9 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
-    /// Answers a restarted program's read or write with the `outcome` from its earlier run. The agent must
-    /// not read ahead on a pipe while recorded input remains. Once that input is used up, this re-enables
-    /// read-ahead, unless child processes may share the pipe.
+    /// Answers a restarted program's read or write with the `outcome` from its earlier run. Home's daemon
+    /// must not read ahead on a pipe while recorded input remains. Once that input is used up, this
+    /// re-enables read-ahead, unless child processes may share the pipe.
     pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
         if operation.op == HandleOp::Read
             && self.root.is_some()

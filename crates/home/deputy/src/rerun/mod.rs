@@ -26,7 +26,8 @@ use crate::{Loss, move_to_high_fd};
 pub use agent_starter::keep_agent_running;
 use initial::InitialState;
 
-/// The prefix of the error message for a job that was lost because the agent died, rather than a node.
+/// The prefix of a job's error message when home's daemon has died. It distinguishes this case from the loss
+/// of a node.
 pub const AGENT_DIED: &str = "the agent died";
 
 /// Time that a child deputy has to finish its calls and exit before it is killed.

@@ -71,11 +71,11 @@ pub struct Job {
     /// The policy for restarting the job if its node or home's daemon fails. With `None`, the side effects
     /// that a restart must undo or replay are not recorded.
     pub rerun: Option<Policy>,
-    /// The agent's runtime directory.
+    /// The directory that holds the sockets of home's daemon.
     pub runtime: RuntimeDir,
-    /// The command-line arguments for starting the agent, for example `["agent"]`. They are used if no agent
-    /// is running, with `--runtime-dir` and its value appended. With `None`, the agent must already be
-    /// running, and ssh never prompts the user.
+    /// The command-line arguments for starting home's daemon, for example `["agent"]`. They are used if no
+    /// daemon is running, with `--runtime-dir` and its value appended. With `None`, the daemon must already
+    /// be running, and ssh never prompts the user.
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
@@ -149,13 +149,13 @@ impl RunError {
     }
 }
 
-/// Starts an agent if none is running, and waits until it is listening.
+/// Starts home's daemon if it is not running, and waits until it is listening.
 pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result<(), StartError> {
     start::connect(runtime, Some(agent_arguments)).map(drop)
 }
 
-/// Runs the job in the calling process. The job is submitted to the agent, which is started if necessary. The
-/// process then becomes the guest's deputy and exits when the guest does, with the same status.
+/// Runs the job in the calling process. The job is submitted to home's daemon, which is started if necessary.
+/// The process then becomes the guest's deputy and exits when the guest does, with the same status.
 ///
 /// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors: the
 /// caller must not have opened anything without close-on-exec or ignored `SIGPIPE`. Errors are printed to
@@ -186,7 +186,7 @@ pub fn run(job: &Job) -> AlternativeStart {
 pub enum Stopped {
     /// The program was not executed, because of this error.
     NotStarted(String),
-    /// The program's node or agent was lost, for the given reason. The program may be started again.
+    /// The program's node or home's daemon was lost, for the given reason. The program may be started again.
     Lost(String),
 }
 
@@ -359,9 +359,9 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Starts the job's program on the node, retrying where that is safe. Returns only on error.
     ///
-    /// The connection to the node may close, or the agent may exit, just as the job is submitted. Retrying is
-    /// then safe, because the node reports the `execve` before the program can do anything. A job with a
-    /// restart policy is left to the caller to retry, since it may run on another machine.
+    /// The connection to the node may close, or home's daemon may exit, just as the job is submitted.
+    /// Retrying is then safe, because the node reports the `execve` before the program can do anything. A job
+    /// with a restart policy is left to the caller to retry, since it may run on another machine.
     ///
     /// Another guest's thread may already have the job's pid on the node. The job is then retried in another
     /// sandbox on that node.
@@ -608,9 +608,9 @@ impl RootDeputySetup {
     }
 }
 
-/// Turns a closed connection to the agent into an error that allows resubmitting the job. Other errors are
-/// unchanged. Use only before the agent has accepted the job; after that, the job may already be running on a
-/// node.
+/// Turns a closed connection to home's daemon into an error that allows resubmitting the job. Other errors
+/// are unchanged. Use only before the daemon has accepted the job; after that, the job may already be running
+/// on a node.
 fn before_acceptance(error: RunError) -> RunError {
     match error {
         RunError::Channel(ChannelError::Closed) => {
@@ -620,7 +620,7 @@ fn before_acceptance(error: RunError) -> RunError {
     }
 }
 
-/// Waits for the agent's next control message.
+/// Waits for the next control message from home's daemon.
 fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError> {
     let frame = incoming.wait_frame(channel.as_fd())?;
     if frame.kind != Kind::Control {
@@ -629,8 +629,8 @@ fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError
     Ok(wire::decode(&frame.payload)?)
 }
 
-/// Waits for the agent's next control message. As with `ppoll`, the signal mask is `mask` during the wait, so
-/// a signal can still kill this process.
+/// Waits for the next control message from home's daemon. As with `ppoll`, the signal mask is `mask` during
+/// the wait, so a signal can still kill this process.
 fn next_unless_killed(
     channel: &OwnedFd,
     incoming: &mut Incoming,

@@ -1,8 +1,8 @@
-//! Entry point for a process that migrates from home to a node: it executes afield in place of its program
-//! and becomes the deputy.
+//! Entry point for a process that migrates from home to a node. The process executes afield in place of its
+//! program and becomes the deputy.
 //!
-//! The agent triggers the exec once the node has the complete process image (`outbound` in `afield_agent`).
-//! All signals are blocked on entry.
+//! Home's daemon triggers the exec once the node has the complete process image (`outbound` in
+//! `afield_agent`). All signals are blocked on entry.
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -19,8 +19,8 @@ use super::descriptors::Inventory;
 use super::{RootDeputySetup, Title};
 use crate::{Terminal, move_to_high_fd};
 
-/// The afield subcommand that a process migrating from home executes to become a deputy. Its argument is the
-/// descriptor number of the channel to the agent.
+/// The afield subcommand that turns a process into a deputy. A process executes it when migrating from home
+/// to a node. The argument is the descriptor number of a socket to home's daemon.
 pub const SUBCOMMAND: &str = "stand-in";
 
 /// The state that home's daemon sends to a process whose program has migrated to a node, so that the process
@@ -35,7 +35,7 @@ pub struct DeputyHandoff {
     /// The command name that `ps` is to show for the deputy.
     pub name: Vec<u8>,
     pub arguments: Vec<u8>,
-    /// The agent's runtime directory.
+    /// The runtime directory of home's daemon. The deputy writes its own core dump there.
     pub runtime: Vec<u8>,
 }
 

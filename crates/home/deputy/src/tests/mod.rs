@@ -1,4 +1,5 @@
-//! Test harness that runs a deputy in a separate process, with the test acting as the agent.
+//! Test harness that runs a deputy in a separate process. The test acts as home's daemon, which normally
+//! relays the node's requests.
 
 mod calls;
 mod mirror;
@@ -70,7 +71,7 @@ extern "C" fn become_deputy() {
     MainLoop::new(incoming).serve(deputy.unwrap()).fail()
 }
 
-/// The agent's side of the connection to a deputy under test.
+/// A mock of home's daemon, connected to the deputy under test.
 struct FakeAgent {
     pid: u32,
     channel: OwnedFd,
@@ -334,7 +335,7 @@ impl FakeAgent {
         }
     }
 
-    /// Simulates a guest fork that uses `spare` as the child's deputy.
+    /// Simulates a fork by the guest. The pre-forked deputy `spare` becomes the child's deputy.
     fn activate(&mut self, spare: &mut Self) {
         spare.send_message(&ToDeputy::Begin, None);
         self.send_message(&ToDeputy::Activate { pid: spare.pid }, None);

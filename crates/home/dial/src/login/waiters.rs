@@ -235,7 +235,8 @@ impl Waiters {
         lock(&self.state).is_pending = is_pending;
     }
 
-    /// Returns an error if the agent is stopping or every waiting client has given up on the login.
+    /// Returns an error if logging in to the node should be abandoned. That is the case if home's daemon is
+    /// stopping, or if every waiting client has given up.
     pub fn check(&self) -> Result<(), String> {
         if self.stopping.load(Ordering::Relaxed) {
             return Err("the agent was stopped".to_owned());

@@ -1,8 +1,8 @@
 //! The chain of layers between the file service and home's file system.
 //!
-//! The file service decodes each request into calls of the [`Layer`] interface. They pass through a session's
-//! layers in the order of their [`Level`], and become system calls at the end. Without layers, the system
-//! calls are made directly.
+//! The file service decodes each FUSE request from a node into calls of the [`Layer`] interface. The calls
+//! pass through the layers for that node's connection in the order of their [`Level`], and become system
+//! calls at the end. Without layers, the system calls are made directly.
 //!
 //! Inode IDs, handles, caching, prefetching, locks and write-behind stay in the file service, above all
 //! layers. A layer that only checks or observes requests passes files on as they are. One that redirects or

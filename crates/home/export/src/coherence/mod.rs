@@ -132,7 +132,8 @@ const CASEFOLD: u32 = 0x4000_0000;
 /// if `Coherence` has been dropped.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Lets the cache invalidation code use the descriptors and attributes of a session's inodes.
+/// Provides descriptors and attributes for the inodes that one node caches. Home's cache invalidation code
+/// uses this interface.
 pub trait InodeAccess: Send + Sync {
     /// Calls `inspect` with the inode's cached `O_PATH` descriptor. Returns false if there is none; never opens
     /// a file.
@@ -201,7 +202,7 @@ struct Record {
     watchers: Vec<Watcher>,
 }
 
-/// The state needed to send cache invalidations to one session's node.
+/// The state that home needs to send file cache invalidations to one node.
 struct Listener {
     log: Log,
     end: Arc<NextSequence>,
@@ -245,7 +246,7 @@ impl Listener {
 /// Maps recently opened files to the pids that opened them.
 type Opened = HashMap<Key, HashSet<i32>>;
 
-/// A non-blocking callback that sends pending invalidations to a session's node.
+/// A non-blocking callback that sends pending file cache invalidations to a node.
 type Notifier = Arc<dyn Fn() + Send + Sync>;
 
 /// Tracks whether a node's requests may have modified files since home last read fanotify events. Home uses
@@ -271,9 +272,9 @@ pub struct Coherence {
     group: OwnedFd,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
-    /// The agent's pid, by which it recognizes the fanotify events that it has caused itself.
+    /// The pid of this process, used to recognize the fanotify events that it caused itself.
     pid: i32,
-    /// Whether the agent runs as root.
+    /// Whether this process runs as root.
     root: bool,
     /// The sequence number for the next fanotify mark. It serves as a logical clock, with which home checks
     /// that it began watching an inode before reading it.
@@ -299,7 +300,7 @@ impl fmt::Debug for Coherence {
 }
 
 impl Coherence {
-    /// Creates the fanotify group and starts the thread that notifies idle sessions.
+    /// Creates the fanotify group and starts the thread that sends cache invalidations to idle nodes.
     pub fn start() -> io::Result<Arc<Self>> {
         let coherence = Self::new()?;
         let weak = Arc::downgrade(&coherence);
@@ -599,12 +600,12 @@ fn folds_case(directory: BorrowedFd<'_>) -> bool {
         .is_ok_and(|flags| flags.bits() & CASEFOLD != 0)
 }
 
-/// Returns true if `pid` is an afield agent.
+/// Returns whether process `pid` is an instance of home's afield daemon, judging by its name.
 fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns which nodes may have caused the pending fanotify events, by session number. A node is included if
+/// Returns which nodes may have caused the pending fanotify events, by connection id. A node is included if
 /// home is modifying or has modified files for it. With `forget`, later calls ignore the modifications
 /// completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
@@ -693,7 +694,7 @@ impl Coherence {
     }
 }
 
-/// Main loop of the thread that sends invalidations to idle sessions.
+/// Main loop of the thread that sends file cache invalidations to idle nodes.
 fn watch(group: &OwnedFd, mounts: &File, coherence: &Weak<Coherence>) {
     let mut left = false;
     let mut pause = PAUSE;

@@ -1,4 +1,4 @@
-//! The per-session interface to cache coherence: watching inodes and delivering invalidations.
+//! Keeps one node's file cache coherent by watching inodes and delivering invalidations.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -49,14 +49,14 @@ impl Coherence {
     }
 }
 
-/// A session's subscription to changes in the files that its node caches. Dropping it unsubscribes.
+/// A node's subscription to changes in the files that it caches. Dropping this value unsubscribes.
 #[derive(Debug)]
 pub struct Session {
     pub(super) coherence: Arc<Coherence>,
     number: u32,
     end: Arc<NextSequence>,
     author: Arc<WriteActivity>,
-    /// Whether the session's guests may have differing credentials.
+    /// Whether the guests on this node may have different credentials from each other.
     mixed_credentials: AtomicBool,
 }
 
@@ -114,7 +114,7 @@ impl Session {
         }
     }
 
-    /// Invalidates a watched inode's attributes in all sessions, including this one.
+    /// Invalidates a watched inode's cached attributes on all nodes, including this one.
     pub fn invalidate_attributes(&self, mark: &Mark) {
         let mut state = self.coherence.lock();
         notify_watchers(&mut state, &mark.key, None, |node| Change::Attributes {
@@ -301,7 +301,7 @@ impl Session {
         mark.search() == Search::All
     }
 
-    /// Returns whether the session's guests may have differing permissions on files.
+    /// Returns whether file permissions may differ between the guests on this node.
     pub fn has_mixed_credentials(&self) -> bool {
         self.mixed_credentials.load(Ordering::SeqCst)
     }
@@ -327,16 +327,16 @@ impl Session {
         work()
     }
 
-    /// Sets the callback that sends pending file cache invalidations to this session's node. The thread that
-    /// reads fanotify events calls it, so it must not block.
+    /// Sets the callback that sends pending file cache invalidations to this node. The callback must not
+    /// block, because it runs on the thread that reads fanotify events.
     pub fn set_notifier(&self, teller: impl Fn() + Send + Sync + 'static) {
         if let Some(listener) = self.coherence.lock().listeners.get_mut(&self.number) {
             listener.notifier = Some(Arc::new(teller));
         }
     }
 
-    /// Returns the hook that the link calls before sending each frame, to send this session's pending cache
-    /// invalidations first.
+    /// Returns a hook that sends pending file cache invalidations to the node. The connection calls the hook
+    /// before sending each frame, so that the invalidations arrive first.
     pub fn piggyback(&self) -> Arc<dyn Piggyback> {
         Arc::new(InvalidationSource {
             coherence: Arc::clone(&self.coherence),

@@ -39,7 +39,7 @@ impl InodeAccess for TestInodes {
     }
 }
 
-/// Test fixture: a session and a temporary directory.
+/// Test fixture: a temporary directory and one node's subscription to file changes.
 struct Home {
     session: Session,
     piggyback: Arc<dyn Piggyback>,

@@ -14,7 +14,7 @@ use crate::files::PathDescriptor;
 /// immutable flag before every message to that node.
 const DIRECTORIES_MAX: usize = 4;
 
-/// The directories that a session's node caches as writable, by inode ID.
+/// The directories that one node caches as writable, by inode ID.
 #[derive(Debug, Default)]
 pub struct WritableDirectories(Vec<(u64, Arc<PathDescriptor>)>);
 

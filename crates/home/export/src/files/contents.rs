@@ -197,7 +197,8 @@ struct Job {
     file: OwnedFd,
 }
 
-/// The hash cache and hashing queue, shared by all sessions.
+/// Home's cache of file content hashes, and its queue of files to hash. Both are shared by all connections to
+/// nodes.
 #[derive(Debug)]
 struct Digests {
     table: Mutex<Table>,

@@ -229,7 +229,7 @@ impl FileService {
         ))
     }
 
-    /// Makes this session's node drop all that it caches of an inode.
+    /// Tells the node to drop everything that it has cached for `inode`.
     fn invalidate(&self, inode: u64) {
         if let Some(session) = self.coherence() {
             session.notify_other(&*self.inodes, Change::Contents { inode });

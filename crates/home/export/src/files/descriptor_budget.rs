@@ -1,4 +1,5 @@
-//! Divides the agent's limit on open files among the descriptor caches of all its sessions.
+//! Divides the open-file limit of home's afield daemon among its descriptor caches. The daemon has one cache
+//! for each connection to a node.
 //!
 //! While descriptors are plentiful, any cache may grow to its own maximum. Once they become scarce, each is
 //! held to an equal share, so that hundreds of nodes cannot exhaust them together. Close to the limit, caches

@@ -29,7 +29,7 @@ struct Device {
     watchable: Option<Option<FileSystem>>,
 }
 
-/// The file systems seen in a session.
+/// The file systems at home that the file server has encountered while serving one node.
 #[derive(Debug)]
 pub struct Devices {
     /// Device number of the root file system.

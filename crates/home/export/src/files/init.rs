@@ -1,4 +1,4 @@
-//! The FUSE `INIT` settings that the file service expects the session to negotiate.
+//! The FUSE `INIT` settings that home's file server expects a node to negotiate.
 
 use afield_abi::fuse::init_flag;
 

@@ -317,7 +317,8 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 pub struct InodeTable {
     /// The file-system layers through which all operations on these inodes pass.
     pub chain: Chain,
-    /// The session that owns this inode table. The file server asks it about the guests on the node.
+    /// The connection to the node that uses this inode table. Home's file server queries the connection for
+    /// information about the node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],

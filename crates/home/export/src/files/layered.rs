@@ -17,8 +17,8 @@ use super::{FileService, Result};
 use crate::chain::{File, Intent, Level, Next};
 use crate::coherence::InodeAccess;
 
-/// The inode tables of the sessions that share a stack of file-system layers. There is one session for each
-/// node on which a job runs.
+/// The inode tables of all file servers that share a stack of file-system layers. Home runs one file server
+/// for each of a job's nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Peers(RwLock<Vec<Weak<InodeTable>>>);
 
@@ -37,7 +37,7 @@ impl Peers {
 
 /// Lets home's file server ask about the guests that run on the node that it serves.
 pub trait Occupancy: Send + Sync {
-    /// Returns true if any guest runs on the session's node.
+    /// Returns true if any guest is running on the node being served.
     fn has_guests(&self) -> bool;
 
     /// Returns true if guest `pid` is a compiler driver, such as `gcc`, in a job started with `--spread`.
@@ -45,7 +45,8 @@ pub trait Occupancy: Send + Sync {
 }
 
 impl FileService {
-    /// Lets this file server ask `session` about the guests on the node being served.
+    /// Gives this file server access to information about the node's guests. `session` is home's connection
+    /// to that node.
     pub fn set_owner(&self, session: Weak<dyn Occupancy>) {
         let _ = self.inodes.owner.set(session);
     }

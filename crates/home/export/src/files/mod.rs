@@ -176,7 +176,7 @@ pub enum Outcome {
     Wait(LockWait),
 }
 
-/// The file service for one session.
+/// Home's file server, which executes the FUSE requests from one connection to a node.
 #[derive(Debug)]
 pub struct FileService {
     inodes: Arc<InodeTable>,
@@ -441,8 +441,8 @@ impl FileService {
         self.session.is_some() && self.inodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }
 
-    /// Closes descriptors that have not been used recently. Call every few seconds, so that an idle session
-    /// does not keep mounts busy or deleted files allocated.
+    /// Closes descriptors that have not been used recently. Call every few seconds, so that an idle node does
+    /// not keep home's mounts busy or deleted files allocated.
     pub fn trim(&self) {
         self.inodes.trim();
     }

@@ -51,7 +51,7 @@ impl Validity {
 }
 
 impl FileService {
-    /// Returns the session's subscription to file changes, if caching is enabled.
+    /// Returns the node's subscription to changes in home's files, or `None` if caching is disabled.
     pub fn coherence(&self) -> Option<&coherence::Session> {
         self.session.as_ref()
     }
@@ -123,9 +123,9 @@ impl FileService {
         }
     }
 
-    /// Returns true if only this session's guests can have `file` open for writing. One check after reading
-    /// the file is enough: if another writer closed the file before the check, that close triggered a cache
-    /// invalidation.
+    /// Returns true if only the guests served by this file server can have `file` open for writing. One check
+    /// after reading the file is enough: if another writer closed the file before the check, that close
+    /// triggered a cache invalidation.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
@@ -345,9 +345,9 @@ impl FileService {
         }
     }
 
-    /// Detects a guest whose uid or gid differs from the file server's. The session is then marked as having
-    /// mixed credentials. The node normally reuses one guest's opens and lookups for other guests, which
-    /// assumes that all have the same permissions.
+    /// Detects a guest whose uid or gid differs from the file server's. The connection to the node is then
+    /// marked as having mixed credentials. The node normally reuses one guest's opens and lookups for other
+    /// guests, which assumes that all have the same permissions.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()

@@ -1,7 +1,8 @@
-//! Working directories.
+//! Tracks guests' working directories at home.
 //!
 //! A deputy has the same working directory as its guest. The node's kernel sends an access check before
-//! changing directory; the session flags that request, so that home updates the deputy when it replies.
+//! changing directory; the node's FUSE server flags that request, so that home updates the deputy when it
+//! replies.
 //!
 //! A job starts in its shell's working directory even if no path resolves to it, because it was removed or an
 //! ancestor is not searchable. The node's kernel must still walk a path to it. Until the job's program is

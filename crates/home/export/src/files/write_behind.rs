@@ -1,14 +1,15 @@
-//! Write-behind: decides whether a session may acknowledge writes before home has executed them.
+//! Write-behind: decides whether a node may acknowledge writes before home has executed them.
 //!
 //! If such a write fails, the error is reported late: on the next call on the file, at `fsync` or at `close`.
 //! So that programs do not see errors later than they would natively, write-behind is allowed only where
 //! failure is unlikely: on file systems with known failure modes, and while free space far exceeds what all
-//! sessions can have in flight.
+//! nodes can have in flight.
 //!
-//! These writes run on the thread that reads the link, so all later messages from that node wait for them.
-//! This makes a write visible to any process that learns of it, but must not take longer than a copy into
-//! home's page cache. After a slower write (saturated disk, frozen file system), home replies immediately and
-//! revokes the lease. Writes then block only their own callers until they are fast again.
+//! These writes run on the thread that reads the node's connection, so all later messages from that node wait
+//! for them. This makes a write visible to any process that learns of it, but must not take longer than a
+//! copy into home's page cache. After a slower write (saturated disk, frozen file system), home replies
+//! immediately and revokes the node's write-behind lease. Writes then block only their own callers until they
+//! are fast again.
 //!
 //! The write-behind lease requires a local file system of a known type, at least 1 GiB available, and no
 //! detectable quota for the file's owner, group or project. It lasts 2 s and is renewed by writes. A write
@@ -46,7 +47,8 @@ impl WriteTimer {
     }
 }
 
-/// Minimum free space for write-behind, in bytes. A session has at most 16 MiB in flight.
+/// Minimum free disk space at home for allowing write-behind, in bytes. Each connection to a node has at most
+/// 16 MiB of writes in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Minimum file system block size for write-behind, in bytes. File systems with smaller blocks have a lower
@@ -59,7 +61,8 @@ pub fn allows_write_behind(file: impl AsFd) -> bool {
         && !sys::has_quota(file.as_fd())
 }
 
-/// Returns true for a local file system with far more free space than all sessions can have in flight.
+/// Returns true for a known local file system with enough free space for write-behind. The free space must
+/// far exceed the writes that all nodes can have in flight.
 pub(super) fn has_ample_blocks(figures: &rustix::fs::StatFs) -> bool {
     is_known(figures.f_type as u32)
         && figures.f_bsize >= BLOCK_BYTES_MIN

@@ -21,7 +21,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
 /// Maximum number of attempts to stop all of a job's processes when freezing it. An attempt can fail because
-/// the job's supervisor or a migration is briefly tracing a process.
+/// afield is briefly tracing a process, for example to migrate it.
 const ATTEMPTS_MAX: u32 = 10;
 
 struct Job<'a> {

@@ -109,7 +109,7 @@ impl Freezer {
         self.ask(pid, |reply| Command::Thaw(Some(holder), reply))
     }
 
-    /// Thaws every job, so that processes at home survive the agent's exit.
+    /// Thaws every job, so that processes at home survive the exit of the afield daemon.
     pub fn thaw_all(&self) {
         let pids: Vec<u32> = lock(&self.jobs).keys().copied().collect();
         for pid in pids {

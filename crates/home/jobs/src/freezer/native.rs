@@ -103,7 +103,7 @@ pub(super) fn has_ended(pid: u32) -> bool {
         && proc::stat_field(pid, 20).is_none_or(|threads| threads == "1")
 }
 
-/// Returns whether a process executes afield, as deputies and job supervisors do.
+/// Returns whether process `pid` runs the same afield executable as this process. Deputies do, for example.
 pub(super) fn is_afield(pid: u32) -> bool {
     proc::link(&format!("{pid}/exe")).ok() == proc::link("self/exe").ok()
 }

@@ -1,8 +1,8 @@
 //! An undo log of a program's changes to home's files.
 //!
-//! The agent logs each change before making it ([`RecordingLayer`]). If the program's node is lost, the
-//! deputy reverts the changes, newest first ([`undo`]). The agent may have died between logging a change and
-//! making it, so each undo step first checks the file system.
+//! Home's afield daemon logs each change before making it ([`RecordingLayer`]). If the program's node is
+//! lost, the deputy reverts the changes, newest first ([`undo`]). The daemon may have died between logging a
+//! change and making it, so each undo step first checks the file system.
 //!
 //! The log holds a copy of each file that the program truncates or removes, since a restarted program may
 //! need that file as input. Home cannot tell which files were read, because a node may serve reads from its

@@ -153,8 +153,8 @@ impl Rollback {
     /// Undoes the creation of a file by removing it. Does nothing if the path now holds another process's
     /// file.
     ///
-    /// Set `is_last` if the creation is the undo log's last entry. That means that the agent died before
-    /// logging the new inode, so whichever file is at `path` is removed.
+    /// Set `is_last` if the creation is the undo log's last entry. That means that home's afield daemon died
+    /// before logging the new inode, so whichever file is at `path` is removed.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

@@ -120,7 +120,7 @@ pub enum Holder {
     Agent,
 }
 
-/// The agent's record of a connection, pipe, terminal or file that guests have open at home, including any
+/// Home's record of a connection, pipe, terminal or file that guests have open at home. Includes any
 /// read-ahead and write-behind state.
 #[derive(Debug, Default)]
 struct Entry {
@@ -140,8 +140,8 @@ struct Entry {
     /// The ID of the node's latest I/O request on this open file. Home includes it in each state update, so
     /// that the node knows which requests the update reflects.
     after: u64,
-    /// True once the agent has asked a deputy for this open file's descriptor. The agent needs the descriptor
-    /// to start read-ahead or write-behind.
+    /// True once home's afield daemon has asked a deputy for this open file's descriptor. The daemon needs
+    /// the descriptor to start read-ahead or write-behind.
     wanted: bool,
     flow: Option<Box<Flow>>,
 }
@@ -189,8 +189,8 @@ struct StreamTable {
     scratch: Vec<u8>,
 }
 
-/// Home's read-ahead and write buffering state for the sockets, pipes, terminals and files that one session's
-/// guests have open.
+/// Home's read-ahead and write-behind state for one node. It covers the sockets, pipes, terminals and files
+/// that the node's guests have open.
 #[derive(Debug)]
 pub struct Streams {
     table: Mutex<StreamTable>,
@@ -487,7 +487,7 @@ impl Streams {
     }
 
     /// Starts read-ahead and write-behind on a guest's socket, pipe, terminal or file. The deputy has passed
-    /// the descriptor `file` to the agent for this purpose.
+    /// the descriptor `file` to home's afield daemon for this purpose.
     ///
     /// `course` is the deputy's last snapshot of the file's state. If the state now differs, an event
     /// occurred during the handover, and the node is notified.
@@ -814,7 +814,7 @@ impl Streams {
         known.dirty = left;
     }
 
-    /// Wakes the agent's event loop for this node. The loop sends the node pending updates, such as
+    /// Wakes the event loop at home that serves this node. The loop sends the node pending updates, such as
     /// read-ahead data and how much guests may write. It also forwards the requests that were queued behind
     /// buffered writes.
     pub fn wake_event_loop(&self) {

@@ -1,8 +1,8 @@
 //! Keeps a guest's I/O requests from overtaking its earlier writes.
 //!
-//! If a guest writes more to a connection than home's kernel accepts, the agent buffers the rest. Later
-//! writes and closes on that connection wait until the buffer has drained. All other requests proceed, since
-//! the peer may not read until the guest has read.
+//! If a guest writes more to a connection than home's kernel accepts, home's afield daemon buffers the rest.
+//! Later writes and closes on that connection wait until the buffer has drained. All other requests proceed,
+//! since the peer may not read until the guest has read.
 
 use std::sync::Weak;
 
@@ -38,7 +38,7 @@ pub struct Exit {
 }
 
 impl StreamTable {
-    /// Returns true if the agent has unwritten output from guest `pid` or its exited children.
+    /// Returns true if home still buffers unwritten output from guest `pid` or its exited children.
     fn owes_output(&self, pid: u32) -> bool {
         let mut flows = self.entries.values().filter_map(|entry| entry.flow.as_ref());
         flows.any(|flow| flow.output.is_some() && !flow.is_drained() && flow.writers.contains(&pid))

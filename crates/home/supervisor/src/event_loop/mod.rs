@@ -1,5 +1,5 @@
-//! The main loop of a job's supervisor process: intercepts each `execve`, chooses a machine for the program,
-//! and finally exits with the job's status.
+//! The main loop of the process that assigns a job's programs to machines. The loop intercepts each `execve`,
+//! chooses a machine for the program, and finally exits with the job's status.
 //!
 //! The `execve` blocks while the machine is chosen, and most programs are short, so non-essential work is
 //! deferred until a program has run for a while ([`programs`](super::programs)).
@@ -64,8 +64,9 @@ pub enum Supervised {
     /// The job starts at home as this process's child, and is supervised from the start. This includes all
     /// the child's descendants. The fields are the child's pid and the listener of the job's seccomp filter.
     Child(u32, OwnedFd),
-    /// The job started on a node, and is not a child of this process. Each of its processes is supervised
-    /// only after migrating home, which the agent reports on this channel.
+    /// The job started on a node, and is not a child of this process. A guest's `execve` calls are handled
+    /// here only after the guest has migrated home. Home's afield daemon reports each such migration on this
+    /// channel.
     Returned(ReturnChannel),
     /// The job starts on a node, with this process's child as its first deputy. Each of the job's processes
     /// is supervised only after it has migrated home.
@@ -92,14 +93,14 @@ impl Listener {
     }
 }
 
-/// The state of a process that the job's supervisor is tracing. The supervisor attaches with ptrace only
-/// briefly, in order to send the process to a node.
+/// The state of a process at home that afield is tracing. afield attaches with ptrace only briefly, in order
+/// to send the process to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
     /// The process is still in its own `execve` of `path`. Once that call succeeds, the process will be
     /// patched to execute afield, which starts the program on a node.
     Executing { path: Vec<u8>, is_compiler: bool },
-    /// The supervisor will stop tracing the process at its next ptrace stop.
+    /// afield will detach from the traced process at the next ptrace stop.
     Detaching,
     /// The process has been patched to execute afield, which will start its program on a node. Holds the
     /// state to restore if that `execve` fails.
@@ -135,8 +136,8 @@ pub struct Supervisor {
     /// True if the job's top-level command, such as `make`, must start at home. If that command ran on a
     /// node, the programs that it starts could not be distributed over machines.
     child_stays: bool,
-    /// The channel on which the agent reports that a process has migrated home. `None` if no more such
-    /// reports can arrive for this job.
+    /// The channel on which home's afield daemon reports that a process has migrated home. `None` if no more
+    /// such reports can arrive for this job.
     pub(crate) returning: Option<ReturnChannel>,
     /// The listeners of all seccomp filters still in use.
     listeners: Vec<Listener>,
@@ -151,13 +152,13 @@ pub struct Supervisor {
     pub(crate) agent: Option<Connection>,
     agent_next: Option<Instant>,
     /// The path through which the job's processes can execute the afield binary. The path is valid as long as
-    /// the supervisor process runs.
+    /// the current process runs.
     program: CString,
     context: ProcessContext,
     nodes: Vec<Node>,
     pub(crate) placing: Placer,
     /// The resource usage reported for programs that ran on nodes, by pid. Each entry is kept until the
-    /// supervisor sees the process exit.
+    /// program's exit is observed at home.
     used: HashMap<u32, RemoteUsage>,
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
@@ -171,8 +172,9 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Creates the supervisor of a job. `agent` is the result of connecting to home's afield daemon, or
-    /// `None` to connect on demand. The caller must be single-threaded and have all signals blocked.
+    /// Creates a job's supervisor, which assigns the job's programs to machines. `agent` is the result of
+    /// connecting to home's afield daemon, or `None` to connect on demand. The caller must be single-threaded
+    /// and have all signals blocked.
     pub fn new(
         spread: Spread,
         job: Supervised,
@@ -377,8 +379,8 @@ impl Supervisor {
         Ok(status)
     }
 
-    /// Runs one iteration of the supervisor's event loop. Returns the job's wait status if the job has
-    /// exited.
+    /// Runs one iteration of the event loop that assigns a job's programs to machines. Returns the job's wait
+    /// status if the job has exited.
     fn step(&mut self) -> io::Result<Option<i32>> {
         let now = Instant::now();
         let next = self.running.next_sample();
@@ -478,7 +480,7 @@ impl Supervisor {
     }
 
     /// Records the exits of programs that ended before their resource usage was first sampled. Such exits do
-    /// not wake the supervisor.
+    /// not wake this process's event loop.
     fn finish_unsampled(&mut self) {
         for ended in self.running.exited_unsampled() {
             self.finish(ended);

@@ -9,15 +9,15 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use super::{AGENT, Supervisor};
 use crate::agent::Connection;
 
-/// Maximum number of stored resource usage reports from nodes. A program's report is kept until the job's
-/// supervisor sees the program exit.
+/// Maximum number of stored resource usage reports from nodes. A program's report is kept until the program's
+/// exit is observed at home.
 const USED_MAX: usize = 16 << 10;
 
 /// Interval between attempts to connect to home's afield daemon.
 const AGENT_PAUSE: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Connects to the agent, unless a connection has already been attempted.
+    /// Connects to home's afield daemon, unless a connection has already been attempted.
     pub(crate) fn connect_first(&mut self) {
         if self.agent.is_none() && self.agent_next.is_none() {
             self.connected(Connection::open(&self.spread));

@@ -32,7 +32,7 @@ pub struct Machine {
 /// The event with which a program began running on a machine: an `execve`, a fork or a migration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A process at home called `execve`, and the job's supervisor chose this machine for the program.
+    /// A process at home called `execve`, and afield's scheduler chose this machine for the program.
     Placed,
     /// A guest forked, and the child has not executed a program of its own.
     Forked,
@@ -93,7 +93,7 @@ pub struct Ledger {
     /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
     pub finished: Option<Vec<Run>>,
     pub moves: u64,
-    /// The byte counters of each connection to a node, by session id. Each pair holds the first and the
+    /// The byte counters of each connection to a node, by connection ID. Each pair holds the first and the
     /// latest reading; the difference is reported as the job's traffic.
     links: HashMap<u64, (Traffic, Traffic)>,
     /// Total payload bytes of the guests' requests to home. This is reported as the job's traffic when the

@@ -1,8 +1,8 @@
 //! Tells the user where the programs of an `afield run --spread` job run, through a status line, a final
 //! summary, a timeline file and the event log.
 //!
-//! The job's supervisor process passes what it observes to the [`Reporter`]. Nothing here influences which
-//! machine runs a program.
+//! The event loop that assigns programs to machines passes its observations to the [`Reporter`]. Nothing here
+//! influences which machine runs a program.
 
 mod ledger;
 mod reason;
@@ -258,7 +258,7 @@ impl Reporter {
         self.line_due.into_iter().chain(self.log_due).min()
     }
 
-    /// Sends buffered log entries to the agent and updates the status line, when due.
+    /// Sends buffered log entries to home's afield daemon and updates the status line, when due.
     ///
     /// Also polls for the exits of processes that have migrated home. The caller is not notified of some of
     /// these, such as the exit of a guest's child. `is_watched` returns true for the pids that need no

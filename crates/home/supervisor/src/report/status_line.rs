@@ -5,7 +5,7 @@
 //! background or a program has the terminal in raw mode. The resulting `SIGWINCH` makes that program redraw.
 //!
 //! A helper process in its own process group does the drawing. A blocked terminal therefore cannot stall the
-//! supervisor, and the terminal is restored even if the job is killed with `SIGKILL`.
+//! scheduling of the job's programs, and the terminal is restored even if the job is killed with `SIGKILL`.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -26,13 +26,13 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the status line stays hidden after the terminal was resized or used in raw mode.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
-/// Maximum time that the supervisor waits for the terminal to be restored.
+/// Maximum time to wait for the status line's helper process to restore the terminal.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum height of a terminal that can spare a row.
 const ROWS_MIN: u16 = 5;
 
-/// The supervisor's handle of the process that draws the status line. Dropping it restores the terminal.
+/// A handle to the helper process that draws a job's status line. Dropping the handle restores the terminal.
 #[derive(Debug)]
 pub struct StatusLine {
     helper: u32,

@@ -1,4 +1,4 @@
-//! Weekly time windows in which a home may start sessions and jobs on this node.
+//! Weekly time windows in which a home may connect to this node and start jobs.
 
 use std::fmt;
 use std::str::FromStr;

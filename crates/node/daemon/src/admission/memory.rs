@@ -1,7 +1,7 @@
 //! Sheds guests when they exceed their home's memory limit, or when the machine runs short of memory.
 //!
-//! An unprivileged node has no cgroup to bound its guests, so usage is polled. Under pressure all guests of
-//! the session are paused, and home is asked to take the largest away. A guest is killed only if it cannot
+//! An unprivileged node has no cgroup to bound its guests, so usage is polled. Under pressure all guests in
+//! the sandbox are paused, and home is asked to take the largest away. A guest is killed only if it cannot
 //! leave and the limit is exceeded.
 
 use std::sync::Arc;
@@ -86,7 +86,7 @@ struct Watcher<'a> {
     is_paused: bool,
 }
 
-/// Watches memory for the life of the session, polling more often as it becomes scarce.
+/// Polls guests' memory usage, more often as memory becomes scarce. Never returns.
 pub fn watch(supervisor: &SupervisorState, limit_bytes: Option<u64>) {
     let mut watcher = Watcher {
         supervisor,

@@ -55,7 +55,7 @@ pub struct Limits {
     pub guests: Option<u32>,
     /// Whether guests compete for CPUs with local programs, instead of running at idle priority.
     pub competes: bool,
-    /// Time windows in which sessions and jobs may start. Empty means always.
+    /// Time windows in which the home may connect and start jobs. Empty means always.
     pub hours: Vec<Hours>,
     /// The node's devices that the home's jobs may use.
     pub devices: afield_devices::Grant,

@@ -76,7 +76,7 @@ impl Admissions {
         }
     }
 
-    /// Returns the limits for a new session of this home, or the reason for refusing it.
+    /// Returns the resource limits of a newly connected home, or the reason for refusing it.
     pub(crate) fn admit(&self, key: Fingerprint) -> Result<Limits, String> {
         match self.is_unsafe {
             // The details are not for a peer that may be a stranger.
@@ -85,8 +85,8 @@ impl Admissions {
         }
     }
 
-    /// Returns a message if a home's `key` has been removed from `authorized_homes`. That home's sessions
-    /// must then end. Returns `None` just after the file has changed, since an editor may still be saving it.
+    /// Returns a message if a home's `key` has been removed from `authorized_homes`. That home must then be
+    /// disconnected. Returns `None` just after the file has changed, since an editor may still be saving it.
     pub(crate) fn revocation(&self, key: Fingerprint) -> Option<String> {
         self.current
             .admit(key)

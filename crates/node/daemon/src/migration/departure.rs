@@ -148,7 +148,7 @@ pub(super) fn end(supervisor: &SupervisorState, pid: u32) {
     }
 }
 
-/// A migrating guest's IDs, signal settings and device numbers, copied from the session's guest registry.
+/// A migrating guest's IDs, signal settings and device numbers, copied from the node's table of guests.
 #[derive(Debug, Clone)]
 pub(super) struct DepartingGuest {
     pub pid: u32,

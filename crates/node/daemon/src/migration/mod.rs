@@ -95,7 +95,7 @@ impl Step {
 /// unacknowledged memory chunks, and few other steps.
 const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 
-/// Tracks a session's guest migrations to and from this node.
+/// Tracks the migrations of a home's guests to and from this node.
 #[derive(Debug)]
 pub struct Moves {
     supervisor: Arc<SupervisorState>,
@@ -127,7 +127,7 @@ struct Worker {
 }
 
 impl Moves {
-    /// Creates the state that tracks a session's migrations.
+    /// Creates the state that tracks guest migrations to and from this node.
     pub fn new(
         supervisor: Arc<SupervisorState>,
         spawner: Sender<Task>,

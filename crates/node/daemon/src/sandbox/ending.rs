@@ -1,4 +1,5 @@
-//! Tears down a sandbox when its session ends, even after a crash.
+//! Tears down a sandbox when its session process exits or crashes. That process serves the guests' FUSE
+//! requests from outside the sandbox.
 //!
 //! Each FUSE connection has two `/dev/fuse` descriptors, and the session process reads requests from one of
 //! them. Closing a descriptor aborts the requests that were read from it. Closing both aborts the connection.
@@ -24,21 +25,22 @@ use zerocopy::FromBytes;
 
 use super::{SandboxError, Step};
 
-/// The read ends of two pipes that signal the end of a session. The process that forked the sandbox's init
-/// waits for EOF on them. Once the session has ended, that process fails the remaining FUSE requests.
+/// The read ends of two pipes that signal the exit of the sandbox's FUSE server. A helper process waits for
+/// EOF on them. Once the server has exited, the helper fails the remaining FUSE requests.
 #[derive(Debug)]
 pub struct SessionEnd {
-    /// The read end of a pipe, for detecting that the session process has exited. That process holds the
-    /// write end, so its exit causes EOF.
+    /// The read end of a pipe, for detecting that the sandbox's FUSE server has exited. The server process
+    /// holds the write end, so its exit causes EOF.
     session_alive: OwnedFd,
     /// A pipe that reaches EOF when the thread that sends FUSE cache invalidations has exited.
     notifier_alive: OwnedFd,
 }
 
 impl SessionEnd {
-    /// Creates two pipes for detecting the end of a session. Returns the read ends as `Self`, followed by the
-    /// two write ends. The session must hold the first write end, and its FUSE invalidation thread the
-    /// second.
+    /// Creates two pipes for detecting the exit of the sandbox's FUSE server.
+    ///
+    /// Returns the read ends as `Self`, followed by the two write ends. The server process must hold the
+    /// first write end, and its cache invalidation thread the second.
     pub fn new() -> Result<(Self, OwnedFd, OwnedFd), SandboxError> {
         let (life, lives) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
         let (telling, tells) = pipe_with(PipeFlags::CLOEXEC).step("pipe")?;
@@ -52,9 +54,8 @@ impl SessionEnd {
         ))
     }
 
-    /// Waits for the session with home to end, then answers FUSE requests on `devices` with errors. Returns
-    /// once the thread that invalidates the kernel's FUSE caches has exited, or all FUSE connections are
-    /// closed.
+    /// Waits for the sandbox's FUSE server to exit, then fails the requests on `devices`. Returns once the
+    /// thread that invalidates the kernel's FUSE caches has exited, or all FUSE connections are closed.
     ///
     /// # Errors
     ///

@@ -1,9 +1,9 @@
 //! Sets up a job's first guest between `fork` and `execve`.
 //!
-//! The sandbox's init forks the guest, which reports to the node's session process over a socket. The guest
+//! The sandbox's init forks the guest, which reports to the node's server process over a socket. The guest
 //! first sends `H` (hello), to which the kernel attaches the guest's pid. Once traced, the guest sets up
 //! everything that a program inherits. It then sends `F` with the descriptor number of its seccomp listener,
-//! and waits for the session to take the listener. Finally it calls `execve`, which closes the socket. On
+//! and waits for the server to take the listener. Finally it calls `execve`, which closes the socket. On
 //! failure it sends `E` and an error.
 //!
 //! In a pre-copy migration, the new process starts with only the guest's mapped files and a second socket
@@ -26,7 +26,8 @@ use rustix::event::epoll::{self, CreateFlags};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Tells the node's session process why a guest could not be started.
+/// Reports why a guest could not be started. `answers` leads to the node's server process, outside the
+/// sandbox.
 pub(super) fn report(answers: &UnixStream, error: &SpawnError) {
     if let Ok(mut text) = afield_link::wire::encode(error) {
         text.insert(0, b'E');
@@ -251,8 +252,9 @@ fn open_all(
 /// Reopens a migrating guest's descriptors, sends them to the guest's new process, and exits. In a pre-copy
 /// migration, that process is created before the guest's final descriptors are known.
 ///
-/// `answers` leads to the node's session process, which supplies a socket to the new process and is notified
-/// of any failure. Descriptors are sent in numerical order, with a dummy for each unused number.
+/// `answers` leads to the node's server process, outside the sandbox. The server supplies a socket connected
+/// to the new process, and is notified of any failure. Descriptors are sent in numerical order, with a dummy
+/// for each unused number.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {
@@ -323,8 +325,8 @@ fn send_and_wait(answers: &UnixStream, message: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Sends `message` from this process in the sandbox to the node's session process, and waits for an answer.
-/// Returns the descriptor attached to the answer, if any.
+/// Sends `message` out of the sandbox to the node's server process, and awaits an answer. Returns the
+/// descriptor attached to the answer, if any.
 fn send_and_receive(answers: &UnixStream, message: &[u8]) -> io::Result<Option<OwnedFd>> {
     write_all(answers, message)?;
     let received = sockets::receive_with(answers, &mut [0])?;

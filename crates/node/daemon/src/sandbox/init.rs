@@ -29,9 +29,9 @@ struct Device {
     mounted: OwnedFd,
 }
 
-/// Forks the sandbox's init process into new namespaces. Then waits for the session to end, and answers the
-/// remaining FUSE requests with errors. Runs in a helper process that is already in the sandbox's user
-/// namespace.
+/// Forks the sandbox's init process into new namespaces. Then waits for the sandbox's FUSE server to exit,
+/// and answers the remaining FUSE requests with errors. Runs in a helper process that is already in the
+/// sandbox's user namespace.
 pub(super) fn stage(
     hello: &Hello,
     loan: &Loan,
@@ -101,8 +101,8 @@ fn enter(
     Ok(devices.into_iter().map(|device| device.mounted).collect())
 }
 
-/// The main function of the sandbox's init process. Returns when the session with home has ended, or on
-/// error.
+/// The main function of the sandbox's init process. Returns when the process that created the sandbox has
+/// exited, or on error.
 fn run_init(
     hello: &Hello,
     loan: &Loan,
@@ -156,8 +156,8 @@ fn run_init(
     serve(channel, &places, clocks)
 }
 
-/// The main loop of the sandbox's init process. Executes commands from the node's session process and reaps
-/// children, until the session ends.
+/// The main loop of the sandbox's init process. Reaps children, and executes commands from the process that
+/// created the sandbox, until `channel` closes.
 fn serve(
     mut channel: &UnixStream,
     places: &SandboxDirectories,

@@ -1,8 +1,8 @@
-//! Creates the sandbox in which one session's guests run. [`init`] then manages it from inside.
+//! Creates the sandbox in which a home's guests run. [`init`] then manages it from inside.
 //!
 //! A time namespace applies only to children, so an intermediate process, the *stage*, is needed. The stage
 //! enters the user namespace, sets up the clocks and FUSE devices, and forks init. `CLONE_PARENT` makes init
-//! a child of the session process, so that init dies with the session.
+//! a child of the process that serves the home, so that init dies with that process.
 //!
 //! Guests hold ambient capabilities in their user namespace. These let guests choose pids and bypass the
 //! node's file permission checks; home checks permissions instead. `SECBIT_NOROOT` and
@@ -65,8 +65,8 @@ pub enum SandboxError {
 }
 
 impl SandboxError {
-    /// Adds advice to the error about system settings that may have made the setup step fail. Runs in the
-    /// session, outside the sandbox.
+    /// Adds advice to the error about system settings that may have made the setup step fail. Runs outside
+    /// the sandbox.
     fn with_advice(self) -> Self {
         use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
         let Self::Step { mut step, source } = self else {
@@ -111,15 +111,15 @@ pub struct Sandbox {
     pub segments: Option<Segments>,
     /// The directory that lists the sandbox's POSIX message queues.
     pub queues: Option<OwnedFd>,
-    /// The write end of a pipe, held open for as long as the session lasts. When it closes, a helper process
-    /// cleans up the sandbox.
+    /// The write end of a pipe, held open for as long as the sandbox is in use. When the pipe closes, a
+    /// helper process cleans up the sandbox.
     _life: OwnedFd,
     /// The request socket for the helper process that makes the kernel refresh file attributes. `None` once
     /// the socket has been sent to the sandbox's init, which starts the helper.
     revalidator: Option<UnixStream>,
-    /// The socket on which the session sends commands to the sandbox's init process.
+    /// The socket for sending commands to the sandbox's init process.
     pub commands: UnixStream,
-    /// Pid of init in the session's pid namespace.
+    /// Pid of the sandbox's init process, as seen from outside the sandbox.
     pub init: u32,
     /// The user and group IDs of home that the sandbox maps. They determine which file owners guests see.
     pub ids: Ids,
@@ -129,7 +129,7 @@ pub struct Sandbox {
 
 impl Sandbox {
     /// Creates the sandbox for a home's guests. The calling process must have a single thread, which must
-    /// live as long as the session.
+    /// live as long as the sandbox.
     ///
     /// Returns just before the sandbox's init process mounts the file systems; from then on the caller must
     /// answer FUSE requests. [`Sandbox::wait_until_mounted`] reports whether mounting succeeded.
@@ -296,7 +296,8 @@ impl Sandbox {
     }
 }
 
-/// A command from the session to the sandbox's init. Each is sent with its own socket for further messages.
+/// A command to the sandbox's init from the process that created the sandbox. Each command is sent with its
+/// own socket for further messages.
 #[derive(Debug, Serialize, Deserialize)]
 enum Command {
     /// Tells the sandbox's init process to fork a new guest. The guest reports its startup progress, or an

@@ -1,4 +1,4 @@
-//! Starts real sessions for tests that act as home.
+//! Starts real node processes for tests that act as home.
 
 // Each test binary uses only some of these helpers.
 #![allow(dead_code)]
@@ -13,8 +13,8 @@ use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Spawn, Welcome};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The environment variable that tells the session process under test which descriptor is its connection to
-/// the mock home.
+/// The environment variable that passes a socket's descriptor number to the node process under test. The
+/// socket is connected to the mock home.
 const SESSION: &str = "AFIELD_TEST_SESSION";
 
 pub fn hello() -> Hello {
@@ -35,15 +35,15 @@ pub fn hello() -> Hello {
     }
 }
 
-/// Starts a node session in a new process, and connects to it. The new process reruns the calling test, and
-/// turns into the session when it reaches this call.
+/// Starts a node in a new process, and connects to it as home. The new process reruns the calling test, and
+/// becomes the node when it reaches this call.
 pub fn start() -> (Child, Reader, Writer) {
     let (ours, child) = start_raw();
     let (reader, writer) = stream::split(Socket::Unix(ours)).unwrap();
     (child, reader, writer)
 }
 
-/// Starts a session process, and returns it with the test's end of the connecting socket.
+/// Starts a node process, and returns it with the test's end of the connecting socket.
 pub fn start_raw() -> (UnixStream, Child) {
     use std::os::fd::AsRawFd;
     session_in_this_process();
@@ -73,7 +73,8 @@ pub fn welcome(reader: &mut Reader) -> Welcome {
     wire::decode(&frame.payload).unwrap()
 }
 
-/// Body of the session process. Forks, because a session must be single-threaded and the test runner is not.
+/// Runs the node under test and exits, if this process was started for that purpose. Forks first, because the
+/// node must start single-threaded and the test runner has several threads.
 fn session_in_this_process() {
     let Ok(number) = std::env::var(SESSION) else {
         return;

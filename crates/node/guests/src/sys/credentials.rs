@@ -32,8 +32,8 @@ const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
     | 1 << CAP_CHECKPOINT_RESTORE;
 
 /// Sets the calling thread's fsuid and fsgid to those of a guest. Accessing guest memory may fault in a file
-/// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a session
-/// running as root.
+/// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a node
+/// daemon running as root.
 pub fn assume_fs_ids(guest: i32) -> io::Result<()> {
     let status = afield_link::machine::read_proc(format!("/proc/{guest}/status"))?;
     for (name, call) in [("Gid:", libc::SYS_setfsgid), ("Uid:", libc::SYS_setfsuid)] {

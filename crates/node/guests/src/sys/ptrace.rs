@@ -1,4 +1,5 @@
-//! ptrace(2) wrappers for the tracer thread. Thread IDs are in the session's pid namespace.
+//! ptrace(2) wrappers for the thread that traces guests. Thread IDs are as seen from outside the guests' pid
+//! namespace.
 
 use std::io;
 

@@ -1,4 +1,4 @@
-//! Seccomp user notifications, the kernel interface of the syscall supervisor.
+//! Wrappers for seccomp user notifications, with which the node intercepts guests' system calls.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -13,7 +13,7 @@ use afield_abi::filter::SockFilter;
 pub struct Notification {
     /// The kernel's ID for the pending call.
     pub id: u64,
-    /// The waiting thread, in the session's pid namespace.
+    /// The ID of the intercepted thread, as seen from outside the guests' pid namespace.
     pub tid: u32,
     /// Always zero.
     pub flags: u32,
@@ -124,7 +124,7 @@ impl Listener {
         }
     }
 
-    /// Returns the ID by which the session and init refer to this listener.
+    /// Returns the ID that names this seccomp listener in requests to the sandbox's init process.
     pub fn number(&self) -> u32 {
         self.number
     }

@@ -56,8 +56,8 @@ pub fn kill(process: i32, signal: i32) -> io::Result<()> {
     super::check(unsafe { libc::kill(process, signal) }.into()).map(drop)
 }
 
-/// Blocks all signals in the calling thread and the threads it spawns. Sessions receive signals through a
-/// signalfd.
+/// Blocks all signals in the calling thread and the threads it spawns. The process receives signals through a
+/// signalfd instead.
 pub fn block_all() -> io::Result<()> {
     // SAFETY: `sigfillset` initialises the set, and the old set may be null.
     let result = unsafe {

@@ -1,9 +1,10 @@
-//! Direct connection between two nodes of the same home, for mailbox messages that bypass home.
+//! A direct connection between two nodes of the same home. It lets guests use mailboxes (afield's message
+//! queues) without a detour through home.
 //!
 //! Home asks one node to listen for the other. The node listens for a few seconds, on the address at which
 //! home reaches it, and accepts only the ephemeral key that the peer generated and reported to home. This
-//! excludes other sessions too: the connection terminates in the process that serves this home. If the nodes
-//! cannot reach each other, messages are routed through home.
+//! excludes other homes on the same nodes too: the connection terminates in the process that serves this
+//! home. If the nodes cannot reach each other, messages are routed through home.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -61,8 +62,8 @@ pub(super) struct Channel {
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 struct Head {
-    /// The number of the mailbox connection to deliver this message to. The value 0 instead announces
-    /// that the sending node is ready.
+    /// Home's ID for the guest socket that is to receive this message. The value 0 instead announces that the
+    /// sending node is ready.
     end: U64,
     mark: U64,
     number: U64,
@@ -73,7 +74,7 @@ struct Head {
 /// A message received from the peer node.
 #[derive(Debug)]
 pub(super) struct PeerMessage {
-    /// The message's destination: the number that home assigned to a guest's connection to an afield mailbox.
+    /// Home's ID for the guest socket that is to receive this message.
     pub end: u64,
     /// The sequence number that must arrive through home before this message is delivered. The sending node
     /// sends the number after its earlier file changes, so the receiving guest is certain to see those
@@ -168,10 +169,10 @@ impl Channel {
     }
 }
 
-/// The address and key with which peer nodes reach and authenticate this session.
+/// The address and key with which other nodes reach and authenticate this process.
 #[derive(Debug, Default)]
 pub(super) struct PeerIdentity {
-    /// The address at which home reaches this session.
+    /// The IP address at which home reaches this node.
     address: OnceLock<IpAddr>,
     /// Ephemeral key for node-to-node connections; `None` if no randomness was available.
     identity: OnceLock<Option<Identity>>,
@@ -193,7 +194,8 @@ impl PeerIdentity {
     }
 }
 
-/// Starts listening for the peer node with key `from`. Returns the listening address and this session's key.
+/// Starts listening for the peer node with key `from`. Returns the listening address and the fingerprint of
+/// this process's own key.
 pub fn listen(
     supervisor: &Arc<SupervisorState>,
     number: u64,

@@ -1,5 +1,6 @@
-//! The timer thread for mailbox sockets that the node serves in place of home. It enforces `SO_RCVTIMEO`, and
-//! [reports to home which messages were read](super::traffic).
+//! The timer thread for guests' sockets to mailboxes (afield's message queues). When the node serves such a
+//! socket in place of home, this thread enforces `SO_RCVTIMEO`, and [reports to home which messages were
+//! read](super::traffic).
 //!
 //! A read may first wait on the node and later be forwarded to home. Home's kernel would start the timeout
 //! again, so this thread cancels the read at its original deadline.
@@ -39,8 +40,8 @@ impl State {
         }
     }
 
-    /// Times out guests' reads on mailbox sockets whose `SO_RCVTIMEO` deadline has passed. Returns the
-    /// earliest remaining deadline.
+    /// Times out guests' reads from afield mailboxes (message queues) once their `SO_RCVTIMEO` deadline has
+    /// passed. Returns the earliest remaining deadline.
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let mut waiting = Vec::new();
         for socket in self.sockets.values_mut() {
@@ -69,8 +70,8 @@ impl State {
     }
 }
 
-/// Starts the thread that times out guests' reads on mailbox sockets, and returns the channel for scheduling
-/// its wakeups. The thread lives as long as the session.
+/// Starts the thread that times out guests' reads from afield mailboxes (message queues). Returns the channel
+/// for scheduling the thread's wakeups. The thread runs until `supervisor` is dropped.
 pub(super) fn start(supervisor: &Arc<SupervisorState>) -> Sender<Instant> {
     let (sender, receiver) = channel();
     let supervisor = Arc::downgrade(supervisor);

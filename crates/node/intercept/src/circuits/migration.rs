@@ -27,8 +27,10 @@ fn handles_of(leader: i32) -> io::Result<Vec<u64>> {
     Ok(handles.collect())
 }
 
-/// Hands a guest's mailbox sockets back to home before the guest migrates. Blocks until home is serving them
-/// again. On failure, returns the reason why the guest cannot leave yet.
+/// Hands a guest's message-queue sockets back to home before the guest migrates. The node may have been
+/// answering calls on these sockets in place of home.
+///
+/// Blocks until home is serving them again. On failure, returns the reason why the guest cannot leave yet.
 pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refusal> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(());
@@ -41,8 +43,8 @@ pub fn depart(supervisor: &Arc<SupervisorState>, leader: i32) -> Result<(), Refu
     }
 }
 
-/// Lets this node serve the afield mailbox sockets of guest `pid` again, after the guest's migration was
-/// aborted.
+/// Allows this node to serve guest `pid`'s message-queue sockets again after an aborted migration. The
+/// sockets were handed back to home when the migration began.
 pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return;
@@ -59,8 +61,9 @@ pub fn abort_departure(supervisor: &SupervisorState, pid: u32) {
     }
 }
 
-/// Describes a migrating guest's mailbox sockets for the destination node. The guest must be stopped. Sockets
-/// that only home may serve are omitted, such as those shared with other guests.
+/// Describes a migrating guest's connections to afield mailboxes (message queues), for the destination node.
+/// The guest must be stopped. Sockets that only home may serve are omitted, such as those shared with other
+/// guests.
 pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::Result<Vec<MailConnection>> {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return Ok(Vec::new());
@@ -96,7 +99,8 @@ pub fn describe(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> io::
     Ok(described.collect())
 }
 
-/// Starts tracking the afield mailbox sockets of guest `pid`, which has just migrated to this node.
+/// Starts tracking guest `pid`'s connections to afield mailboxes (message queues). The guest has just
+/// migrated to this node.
 pub fn arrive(supervisor: &SupervisorState, pid: u32, connections: Vec<MailConnection>) {
     if connections.is_empty() || supervisor.mount.leases.is_some() {
         return;

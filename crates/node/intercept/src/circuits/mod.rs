@@ -1,11 +1,12 @@
-//! Circuits: mailbox messages between guests that bypass home ([`afield_coordination::circuits`]).
+//! Circuits: mailbox messages between guests that bypass home ([`afield_coordination::circuits`]). A mailbox
+//! is a named message queue that programs reach through a Unix socket.
 //!
 //! Like its other sockets, a guest's mailbox connection lives at home, where the deputy reads and writes it.
-//! While home has *lent* the connection to the node, the session answers in place of the deputy: the guest's
+//! While home has *lent* the connection to the node, the node answers in place of the deputy: the guest's
 //! writes go to the circuit's other endpoint, and its reads (blocking, non-blocking or polled) return what
 //! that endpoint sent. Any other request that affects messages is held until home has taken the connection
 //! back, and is then forwarded along with any blocked reads. Requests are intercepted just before they would
-//! be sent home, so the FUSE server, the syscall supervisor and the tracer are unaware of circuits.
+//! be sent home, so the FUSE server, the seccomp notification handler and the tracer are unaware of circuits.
 //!
 //! **Starting a loan.** Home lends a connection when it sees nothing in flight on it. The loan takes effect
 //! on the node once the guest has no unanswered requests either. A read that is blocked at home is cancelled
@@ -16,10 +17,11 @@
 //! are woken when a message arrives, and also when the connection returns home, because home does not know
 //! about them. Writers never block.
 //!
-//! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on the
-//! embedded node, which is no closer than home. A socket's state migrates with its guest ([`migration`]).
+//! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on a
+//! node on home's own machine, which is no closer than home. A socket's state migrates with its guest
+//! ([`migration`]).
 //!
-//! A circuit's endpoints are either in one session or in sessions on two nodes (`channel`).
+//! A circuit's endpoints are either in one sandbox or on two nodes (`channel`).
 
 mod channel;
 mod clock;
@@ -51,38 +53,38 @@ use self::state::{Socket, Stage, State};
 use self::traffic::{Traffic, uncounted};
 use crate::{SupervisorState, calls};
 
-/// Maximum number of mailbox sockets that a session tracks. Calls on any further mailbox sockets always go to
-/// home.
+/// Maximum number of tracked guest sockets that are connected to afield mailboxes (message queues). Calls on
+/// any further such sockets always go to home.
 const SOCKETS_MAX: usize = 4096;
 
-/// Maximum time to wait for home to resume serving a mailbox socket. A socket served by the node must be
-/// handed back before it can pass to another process or node.
+/// Maximum time to wait for home to resume serving a guest's message-queue socket. A socket served by the
+/// node must be handed back before it can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Mailbox work to do after the mailbox state has been unlocked.
+/// Work on guests' message-queue sockets, deferred until the socket table is unlocked.
 ///
-/// The variants identify a guest's call by its frame id. They identify a connection, to a mailbox or to
-/// another node, by the number that home assigned.
+/// The variants identify a guest's call by its frame id. They identify a connection, to a queue or to another
+/// node, by the number that home assigned.
 #[derive(Debug)]
 enum Task {
-    /// Answer a guest's call on a mailbox socket without involving the deputy. Holds the call's frame kind
-    /// and id, and the encoded reply.
+    /// Answer a guest's call on a message-queue socket without involving the deputy. Holds the call's frame
+    /// kind and id, and the encoded reply.
     Answer(Kind, u64, Vec<u8>),
-    /// Ask home to interrupt a guest's forwarded call on a mailbox socket. Holds the call's frame id.
+    /// Ask home to interrupt a guest's forwarded call on a message-queue socket. Holds the call's frame id.
     Cancel(u64),
-    /// Tell home that the node now serves the mailbox connection with this number. This also confirms that
-    /// all earlier messages on the connection have arrived.
+    /// Tell home that the node now answers calls on the message-queue connection with this number. This also
+    /// confirms that all earlier messages on the connection have arrived.
     Lent(u64),
-    /// Ask home to resume serving the mailbox connection with this number. Home had delegated the
+    /// Ask home to resume serving the message-queue connection with this number. Home had delegated the
     /// connection's reads and writes to the node.
     RequestRecall(u64),
-    /// Hand a mailbox connection back to home. The fields are the connection's number and the state that home
-    /// needs to resume serving it.
+    /// Hand a guest's message-queue connection back to home, which had delegated it to the node. The fields
+    /// are the connection's number and the state that home needs to resume serving it.
     Returned(u64, EndpointState),
-    /// Tell home that a guest has read a message from an afield mailbox. Holds the connection number and the
-    /// message's size in bytes. The report must reach home before anything that the guest does next.
+    /// Tell home that a guest has read from an afield mailbox (message queue). Holds the connection number
+    /// and the message's size in bytes. The report must reach home before anything that the guest does next.
     ReportRead(u64, u32),
-    /// Forward a guest's call on a mailbox socket to home. Holds the kind, id and payload of the frame
+    /// Forward a guest's call on a message-queue socket to home. Holds the kind, id and payload of the frame
     /// to send.
     Send(Kind, u64, Vec<u8>),
     /// Ask home to relay a sequence number to a peer node. The peer delays later node-to-node messages until
@@ -93,36 +95,36 @@ enum Task {
     ChannelClosed(u64),
     /// Send the messages queued on this connection to another node.
     Flush(Arc<Channel>),
-    /// Wake the guest threads that are polling the mailbox socket with this handle.
+    /// Wake the guest threads that are polling the message-queue socket with this handle.
     Wake(u64),
-    /// At this time, wake the thread that times out guests' reads on mailbox sockets.
+    /// At this time, wake the thread that times out guests' reads from afield mailboxes (message queues).
     WakeAt(Instant),
 }
 
-/// A session's state for passing mailbox messages directly between guests. Such messages bypass home, whether
-/// the guests are on the same node or on different nodes.
+/// The node's state for passing messages directly between guests that share an afield mailbox (message
+/// queue). Such messages bypass home, whether the guests are on the same node or on different nodes.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// The count of frames exchanged with home, and the unsent reports of guests' mailbox reads.
+    /// The count of frames exchanged with home, and unsent reports of guests' message-queue reads.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
-    /// True once any guest has connected a socket to an afield mailbox. While it is false, guests'
-    /// calls are forwarded to home without locking `state`.
+    /// True once any guest has connected a socket to an afield mailbox (message queue). While it is false,
+    /// guests' calls are forwarded to home without locking `state`.
     in_use: AtomicBool,
     state: Mutex<State>,
-    /// Signalled when home has taken back a mailbox connection that this node served.
+    /// Signalled when home resumes serving a message-queue socket that it had delegated to this node.
     returned: Condvar,
     /// Sends wakeup times to the timer thread.
     clock: OnceLock<Sender<Instant>>,
 }
 
 impl Circuits {
-    /// Records the address at which home reaches this session.
+    /// Records the IP address at which home reaches this node.
     pub fn set_address(&self, address: IpAddr) {
         self.presence.set_address(address);
     }
 
-    /// Returns the key with which peer nodes authenticate this session.
+    /// Returns the key fingerprint by which other nodes authenticate this process.
     pub fn key(&self) -> Result<Fingerprint, String> {
         self.presence.key()
     }
@@ -147,8 +149,8 @@ impl Circuits {
     }
 }
 
-/// The kind of thread that is handling a mailbox operation. Some threads must not access guest memory or send
-/// to home.
+/// The kind of thread that is handling an operation on a guest's message-queue socket. Some threads must not
+/// access guest memory or send to home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ThreadKind {
     /// The calling thread may both access guest memory and send to home, so it need not hand such work to
@@ -161,7 +163,8 @@ enum ThreadKind {
     Link,
 }
 
-/// Starts tracking a socket that a guest is about to connect, if `address` is the path of an afield mailbox.
+/// Starts tracking a guest's socket if `address` is the path of an afield mailbox (message queue). Called
+/// just before the socket connects.
 pub fn track_connect(
     supervisor: &SupervisorState,
     handle: u64,
@@ -184,10 +187,11 @@ pub fn track_connect(
     }
 }
 
-/// Handles a guest's file operation, such as a read, on a mailbox socket. The node answers the operation
-/// itself where possible.
+/// Handles a guest's file operation, such as a read, on a message-queue socket. The node answers the
+/// operation itself where possible.
 ///
-/// Returns false if the file is not a mailbox socket. The caller must then send the operation to home.
+/// Returns false if the file is not a socket connected to an afield mailbox (message queue). The caller must
+/// then send the operation to home.
 pub fn intercept_operation(
     supervisor: &Arc<SupervisorState>,
     header: &HandleHeader,
@@ -225,10 +229,10 @@ pub fn intercept_operation(
     true
 }
 
-/// Handles a guest's system call on a mailbox socket, in place of the usual forwarding. The node answers the
-/// call itself where possible.
+/// Handles a guest's system call on a socket connected to an afield mailbox (message queue). Where possible,
+/// the node answers the call itself instead of forwarding it.
 ///
-/// Returns false if `handle` is not a mailbox socket. The caller must then forward the call to home.
+/// Returns false if `handle` is not such a socket. The caller must then forward the call to home.
 pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &[u8], id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -259,10 +263,11 @@ pub fn intercept_call(supervisor: &Arc<SupervisorState>, handle: u64, payload: &
     true
 }
 
-/// Interrupts the mailbox socket operation `id`. Called when the waiting guest thread gets a signal.
+/// Interrupts operation `id` on a socket connected to an afield mailbox (message queue). Called when the
+/// waiting guest thread gets a signal.
 ///
 /// Returns false if the caller must still ask home to cancel the operation, for example because it is not on
-/// a mailbox socket.
+/// such a socket.
 pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return false;
@@ -273,8 +278,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) -> bool {
     is_here
 }
 
-/// Processes `frame` if it is home's reply to a call on a mailbox socket. Returns true if the reply only
-/// confirms a cancellation by the node, and so must not reach the guest.
+/// Processes `frame` if it is home's reply to a call on a guest's message-queue socket. Returns true if the
+/// reply only confirms a cancellation by the node, and so must not reach the guest.
 pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool {
     let is_answer = matches!(frame.kind, Kind::CallReply | Kind::HandleReply);
     if !is_answer || !supervisor.circuits.in_use.load(Ordering::Acquire) {
@@ -291,8 +296,8 @@ pub fn intercept_reply(supervisor: &Arc<SupervisorState>, frame: &Frame) -> bool
     is_own
 }
 
-/// Handles home's offer to delegate a guest's mailbox socket to this node. If the node accepts, it answers
-/// the socket's reads and writes, and messages bypass home.
+/// Handles home's offer to delegate a guest's message-queue socket to this node. If the node accepts, it
+/// answers the socket's reads and writes, and messages bypass home.
 pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket, way: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -300,7 +305,7 @@ pub fn lend(supervisor: &Arc<SupervisorState>, number: u64, wanted: &MailSocket,
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Hands mailbox connection `number` back to home, at home's request. The node stops answering the
+/// Hands message-queue connection `number` back to home, at home's request. The node stops answering the
 /// connection's reads and writes, and sends home the remaining state.
 pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
@@ -342,8 +347,9 @@ fn close_channel(supervisor: &Arc<SupervisorState>, way: u64) {
     run_tasks(supervisor, state, ThreadKind::Unrestricted);
 }
 
-/// Handles home's confirmation that it has taken back mailbox connection `number`, including its
-/// buffered messages. Forwards to home the guests' calls that were held during the handover.
+/// Finishes handing message-queue connection `number` back to home. Called when home confirms that it has
+/// taken over the connection and its buffered messages. Guests' calls that waited during the handover are now
+/// forwarded to home.
 pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     supervisor.circuits.traffic.discount();
     supervisor.with_memory(Box::new(move |supervisor| {
@@ -366,8 +372,8 @@ pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     }));
 }
 
-/// Hands the mailbox sockets in `handles` back to home permanently. Called before a guest passes them to
-/// another process. Returns false if the handover takes longer than `RETURN_TIME_MAX`.
+/// Permanently hands the message-queue sockets in `handles` from the node back to home. Called before a guest
+/// passes them to another process. Returns false if the handover takes longer than `RETURN_TIME_MAX`.
 ///
 /// Must not be called on the thread that accesses guest memory, because that thread takes part in the
 /// handover.
@@ -378,8 +384,8 @@ pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) ->
     take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Hands the mailbox sockets in `handles` back to home. Blocks until home serves them again, and returns
-/// false on timeout.
+/// Hands the message-queue sockets in `handles` from the node back to home. Blocks until home serves them
+/// again, and returns false on timeout.
 ///
 /// `change` is first applied to each socket. It must set a flag that stops the node from taking the socket
 /// over again.
@@ -409,7 +415,7 @@ fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn
     true
 }
 
-/// Unlocks the mailbox state and runs the queued tasks in order.
+/// Unlocks `state`, and runs the tasks that were queued under the lock, in order.
 ///
 /// `thread` says whether the calling thread may access guest memory and send to home. Work that the thread
 /// may not do is passed to a worker thread.
@@ -429,7 +435,7 @@ fn run_tasks(supervisor: &Arc<SupervisorState>, mut state: MutexGuard<'_, State>
     }
 }
 
-/// Schedules a wakeup at `time` for the thread that handles mailbox timeouts, starting the thread if
+/// Schedules a wakeup at `time` for the thread that handles message-queue timeouts. Starts the thread if
 /// necessary. Returns an error message on failure.
 fn wake_at(supervisor: &Arc<SupervisorState>, time: Instant) -> Option<String> {
     let clock = supervisor.circuits.clock.get_or_init(|| clock::start(supervisor));

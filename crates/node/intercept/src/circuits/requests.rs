@@ -1,5 +1,5 @@
-//! Classifies guests' calls on sockets connected to afield mailboxes, and builds the replies to calls that
-//! the node answers itself.
+//! Classifies guests' calls on sockets connected to mailboxes (afield's message queues). Also builds the
+//! replies to calls that the node answers itself.
 
 use std::time::{Duration, Instant};
 
@@ -10,11 +10,12 @@ use afield_link::message::{self, BufferSizes, Incoming};
 use afield_link::wire::{self, CallHeader, CallReply, HandleHeader, HandleOp, HandleReply, reply_flags};
 use zerocopy::IntoBytes;
 
-/// Maximum size of a message that guests can exchange through an afield mailbox while bypassing home.
+/// Maximum size of a message sent directly between guests that share an afield mailbox (message queue).
+/// Larger messages go through home.
 pub(super) const BODY_BYTES_MAX: usize = 192 << 10;
 
-/// The `send` and `recv` flags that the node can emulate on a mailbox socket. A call with any other flag goes
-/// to home.
+/// The `send` and `recv` flags that the node can emulate on a guest's message-queue socket. A call with any
+/// other flag goes to home.
 const PLAIN_SEND: i32 = libc::MSG_NOSIGNAL | libc::MSG_DONTWAIT;
 const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_CMSG_CLOEXEC
@@ -28,12 +29,12 @@ const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
 const SO_RCVTIMEO_NEW: i32 = 66;
 const SO_SNDTIMEO_NEW: i32 = 67;
 
-/// The poll events that the node reports for a writable mailbox socket.
+/// The poll events that the node reports for a guest's writable message-queue socket.
 const WRITABLE: u32 = (libc::POLLOUT | libc::POLLWRNORM) as u32;
 const READABLE: u32 = (libc::POLLIN | libc::POLLRDNORM) as u32;
 
-/// A guest's read, write or other operation on a socket connected to an afield mailbox. Includes the
-/// encoded request, in case it must be forwarded to home.
+/// A guest's read, write or other operation on a socket connected to an afield mailbox (message queue).
+/// Includes the encoded request, in case it must be forwarded to home.
 #[derive(Debug)]
 pub(super) struct Request {
     pub kind: Kind,
@@ -52,7 +53,7 @@ pub(super) struct Request {
 /// A socket's receive timeout; `None` blocks indefinitely.
 pub(super) type ReceiveTimeout = Option<Duration>;
 
-/// The parameters of a guest's read from a socket connected to an afield mailbox.
+/// The parameters of a guest's read from a socket connected to an afield mailbox (message queue).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Read {
     capacity: usize,
@@ -64,34 +65,34 @@ pub(super) struct Read {
     pub peeks: bool,
 }
 
-/// The kind of call that a guest makes on a socket connected to an afield mailbox. It determines whether the
-/// node can answer the call.
+/// The kind of call that a guest makes on a message-queue socket. The kind determines whether the node can
+/// answer without home.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
     Write(Vec<u8>),
     Read(Read),
     /// Poll for these events (`POLL*`).
     Poll(u32),
-    /// A call, such as `getsockname`, that does not affect the messages on a mailbox socket. Such a call goes
-    /// to home even while the node answers the socket's reads and writes.
+    /// A call, such as `getsockname`, that does not affect a socket's queued messages. Such a call goes to
+    /// home even while the node answers the socket's reads and writes.
     Passthrough,
-    /// Set a mailbox socket's receive timeout (`SO_RCVTIMEO`). This is forwarded to home even while the node
-    /// serves the connection.
+    /// Set the receive timeout (`SO_RCVTIMEO`) of a guest's message-queue socket. This call goes to home even
+    /// while the node answers the socket's reads and writes.
     SetTimeout(ReceiveTimeout),
     Close,
     /// Switch the socket to blocking (true) or non-blocking mode.
     SetBlocking(bool),
-    /// An operation on a mailbox socket that only home can execute. If the node is serving the socket,
-    /// it first hands it back to home, and may serve it again later.
+    /// An operation on a message-queue socket that only home can execute. If home has delegated the socket to
+    /// the node, the node first hands it back. The socket may be delegated again later.
     NeedsRecall,
-    /// An operation that permanently hands a mailbox socket back to home. The operation may share the socket,
-    /// or enable a feature that the node does not emulate. It therefore runs only after the handover.
+    /// An operation after which only home may serve a guest's message-queue socket. The operation may share
+    /// the socket, or enable a feature that the node does not emulate. It therefore runs only after the node
+    /// has handed the socket back.
     EndsLending,
 }
 
 impl RequestKind {
-    /// Classifies a guest's read, write, poll or other file operation on a socket connected to an afield
-    /// mailbox.
+    /// Classifies a guest's read, write, poll or other file operation on a message-queue socket.
     pub fn of(header: &HandleHeader, data: &[u8]) -> Self {
         let argument = header.argument.get();
         match HandleOp::from_wire(header.op.get()) {
@@ -120,8 +121,8 @@ impl RequestKind {
         }
     }
 
-    /// Classifies a guest's system call, such as `setsockopt`, on a socket connected to an afield mailbox.
-    /// `header` and `buffers` are the call as encoded for home.
+    /// Classifies a guest's system call, such as `setsockopt`, on a message-queue socket. `header` and
+    /// `buffers` are the call as encoded for home.
     pub fn of_call(header: &CallHeader, buffers: &[u8]) -> Self {
         match header.number.get() {
             nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Passthrough,
@@ -184,14 +185,15 @@ fn limit_of(header: &CallHeader, buffers: &[u8]) -> RequestKind {
     })
 }
 
-/// Returns the poll events of a mailbox socket while the node answers its calls. The socket is always
+/// Returns the poll events of a message-queue socket while the node answers its calls. The socket is always
 /// writable, and is readable if `has_next` is true.
 pub(super) fn ready(has_next: bool) -> u32 {
     if has_next { WRITABLE | READABLE } else { WRITABLE }
 }
 
 impl Read {
-    /// Encodes the reply that completes a guest's read on a mailbox socket with the message `body`.
+    /// Encodes the reply to a guest's read from an afield mailbox (message queue). `body` is the message to
+    /// return.
     pub fn answer(self, body: &[u8]) -> Vec<u8> {
         let data = &body[..body.len().min(self.capacity)];
         let wants_length = self.flags.is_some_and(|flags| flags & libc::MSG_TRUNC != 0);
@@ -219,7 +221,7 @@ impl Read {
 }
 
 impl Request {
-    /// Encodes the reply that fails a guest's call on a mailbox socket with `EINTR`.
+    /// Encodes the reply that fails a guest's call on a message-queue socket with `EINTR`.
     pub fn interrupted(&self) -> Vec<u8> {
         let result = -i64::from(libc::EINTR);
         match self.kind {
@@ -234,8 +236,8 @@ impl Request {
     }
 }
 
-/// Encodes the node's reply to a guest's file operation on a mailbox socket. `result` is the return value or
-/// a negated errno.
+/// Encodes the node's reply to a guest's file operation on a message-queue socket. `result` is the return
+/// value or a negated errno.
 pub(super) fn answer(result: i64) -> Vec<u8> {
     answer_with(result, 0)
 }
@@ -250,8 +252,8 @@ fn answer_with(result: i64, notes: u32) -> Vec<u8> {
     head.as_bytes().to_vec()
 }
 
-/// Returns `NAME/ROLE` if `address` is a UNIX socket path ending in `mail/NAME/ROLE`, through which programs
-/// connect to the afield mailbox `NAME`.
+/// Returns `NAME/ROLE` if `address` is a UNIX socket path ending in `mail/NAME/ROLE`. Programs connect to
+/// such a path to use the mailbox (afield message queue) `NAME`.
 pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     let (family, path) = address.split_first_chunk::<2>()?;
     let path = path.split(|byte| *byte == 0).next()?;
@@ -263,8 +265,8 @@ pub(super) fn mailbox_path(address: &[u8]) -> Option<String> {
     is_one.then(|| format!("{name}/{role}"))
 }
 
-/// Returns the role that a client has in an afield mailbox, given the file name of the socket that it
-/// connects to: `send`, `receive`, `call` or `serve`.
+/// Parses a socket's file name as the role of a message-queue client. An afield mailbox (message queue) has
+/// one socket per role: `send`, `receive`, `call` and `serve`.
 pub(super) fn role_of(name: &str) -> Option<Role> {
     match name {
         "send" => Some(Role::Sender),

@@ -1,5 +1,5 @@
-//! Tracks guests' sockets that are connected to mailboxes, and decides whether the
-//! node or home answers each operation on them.
+//! Tracks guests' sockets that are connected to mailboxes (afield's message queues). Decides whether the node
+//! or home answers each operation on these sockets.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use super::channel::{PeerMessage, PeerRoute};
 use super::requests::{Read, ReceiveTimeout, Request, RequestKind, answer, ready, role_of};
 use crate::SupervisorState;
 
-/// The node's state for a guest's socket that is connected to a mailbox.
+/// The node's state for a guest's socket connected to a mailbox (an afield message queue).
 #[derive(Debug)]
 pub(super) struct Socket {
     /// The process that connected the socket.
     pub pid: u32,
-    /// The last two components of the socket's address: the mailbox's name and the client's role, as in
-    /// `jobs/send`.
+    /// The last two components of the socket's address, as in `jobs/send`. They name an afield mailbox
+    /// (message queue) and the client's role.
     pub place: String,
     /// The guest's calls on this socket that were forwarded to home and still await a reply.
     pub pending: Vec<PendingRequest>,
@@ -32,26 +32,25 @@ pub(super) struct Socket {
     pub is_blocking: bool,
     /// Receive timeout (`SO_RCVTIMEO`).
     pub limit: ReceiveTimeout,
-    /// True if all calls on this mailbox socket must go to home. Set once the socket may be shared with
+    /// True if all calls on this message-queue socket must go to home. Set once the socket may be shared with
     /// another process, or uses a feature that the node does not emulate.
     pub is_unlendable: bool,
-    /// True if the guest that owns this mailbox socket is about to migrate, so that calls on the socket must
-    /// go to home.
+    /// True if the guest that owns this socket is about to migrate. Calls on the socket must then go to home.
     pub is_leaving: bool,
     /// The owning process has closed the socket, but home does not know yet.
     pub is_closed: bool,
     pub lent: Option<Loan>,
 }
 
-/// A guest's call on a mailbox socket, forwarded to home and awaiting a reply.
+/// A guest's call on a message-queue socket, forwarded to home and awaiting a reply.
 #[derive(Debug)]
 pub(super) struct PendingRequest {
     pub request: Request,
     /// True once the guest's call has been written to the connection to home. Until then, home cannot be
     /// asked to cancel the call.
     pub is_sent: bool,
-    /// True if this forwarded read is being cancelled at home, because the node is taking over the mailbox
-    /// socket and will answer the read itself.
+    /// True if this forwarded read is being cancelled at home. Home is delegating the socket to the node,
+    /// which will answer the read itself.
     is_taken_back: bool,
     /// True if this forwarded call is being cancelled because a signal has interrupted the calling thread.
     is_cancelled: bool,
@@ -60,24 +59,24 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Returns whether home must be asked to cancel this forwarded mailbox call. The cause is a signal, a
+    /// Returns whether home must be asked to cancel this forwarded socket call. The cause is a signal, a
     /// timeout, or the node taking over the socket.
     fn needs_cancel(&self) -> bool {
         self.is_taken_back || self.is_cancelled || self.is_timed_out
     }
 }
 
-/// The stage of a mailbox socket's delegation from home to the node. While a socket is delegated, the node
-/// answers its reads and writes.
+/// The stage of a message-queue socket's delegation from home to the node. While a socket is delegated, the
+/// node answers its reads and writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// The node is waiting to take over the mailbox socket. Home has given permission, but has yet to answer
-    /// the guest's earlier calls.
+    /// The node is waiting to take over a message-queue socket's reads and writes. Home has given permission,
+    /// but has yet to answer the guest's earlier calls.
     Beginning,
     /// The node serves the connection, and its messages bypass home.
     Open,
-    /// Home is taking this mailbox connection back from the node. The guest's calls on it wait until the
-    /// handover is complete.
+    /// Home is taking back a message-queue socket that it had delegated to the node. The guest's calls on the
+    /// socket wait until the handover is complete.
     Recalled,
 }
 
@@ -87,26 +86,27 @@ pub(super) struct Loan {
     pub role: Role,
     pub stage: Stage,
     pub end: Endpoint,
-    /// The ID of the node-to-node connection that carries this mailbox socket's messages. It is 0 if the
-    /// sending and receiving guests are in the same session.
+    /// The ID of the node-to-node connection that carries this socket's messages. It is 0 if the sending and
+    /// receiving guests are in the same sandbox on this node.
     pub route: u64,
-    /// True once the other end of this mailbox connection has announced that it is ready. Only then may the
-    /// node send messages to that end directly, bypassing home.
+    /// True once the other end of this guest-to-guest connection has announced that it is ready. Only then
+    /// may the node send messages to that end directly, bypassing home.
     pub is_peer_open: bool,
-    /// True once the node has asked home to take back this mailbox connection.
+    /// True once the node has asked home to resume answering calls on this message-queue socket.
     pub is_recall_requested: bool,
-    /// The guest's reads that are blocked on the node until a message arrives on this mailbox socket. Calls
-    /// that wait for home to take the socket back are in `held` instead.
+    /// The guest's reads that are blocked on the node until a message arrives on this socket. Calls that wait
+    /// for home to take the socket back are in `held` instead.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// Guests' mailbox sockets, by handle. A handle is the id under which a deputy holds a socket open.
+    /// Guests' sockets that are connected to afield mailboxes (message queues), by handle. A handle is the id
+    /// under which a deputy holds a socket open.
     pub sockets: HashMap<u64, Socket>,
-    /// Maps home's mailbox connection numbers to keys in `sockets`. Contains only the connections that home
-    /// has delegated to this node.
+    /// Maps home's IDs for message-queue connections to keys in `sockets`. Contains only the connections that
+    /// home has delegated to this node.
     pub ends: HashMap<u64, u64>,
     /// Connections to peer nodes, by the number that home assigned.
     pub routes: HashMap<u64, PeerRoute>,
@@ -155,8 +155,8 @@ impl State {
         });
     }
 
-    /// Asks home to take back mailbox socket `handle`, if home has delegated the socket's reads and writes to
-    /// this node.
+    /// Asks home to resume serving message-queue socket `handle`. Does nothing unless home has delegated the
+    /// socket's reads and writes to this node.
     pub fn request_recall(&mut self, handle: u64) {
         if let Some(lent) = self
             .sockets
@@ -168,8 +168,8 @@ impl State {
         }
     }
 
-    /// Handles a guest's call on a socket connected to an afield mailbox: answers the call on the node,
-    /// queues it, or forwards it to home.
+    /// Handles a guest's call on a socket connected to an afield mailbox (message queue). The call is
+    /// answered on the node, made to wait, or forwarded to home.
     pub fn route_request(
         &mut self,
         supervisor: &SupervisorState,
@@ -239,8 +239,8 @@ impl State {
         self.request_recall(handle);
     }
 
-    /// Queues a guest's call on the mailbox socket `handle` for sending to home. If a reply is
-    /// expected, records the call as pending.
+    /// Queues a guest's call on socket `handle` for sending to home. If a reply is expected, records the call
+    /// as pending.
     fn send(&mut self, handle: u64, mut request: Request) {
         let frame = match request.read {
             // Keep the frame: a read may be pulled back to the node and sent again.
@@ -261,8 +261,8 @@ impl State {
         }
     }
 
-    /// Records that call `id` on a mailbox socket has been sent to home. Returns true if the call was
-    /// cancelled while it waited to be sent, so that the caller must now send a cancellation.
+    /// Records that call `id` on a guest's message-queue socket has been sent to home. Returns true if the
+    /// call was cancelled while it waited to be sent, so that the caller must now send a cancellation.
     pub fn note_sent(&mut self, id: u64) -> bool {
         let mut all = self.sockets.values_mut().flat_map(|socket| &mut socket.pending);
         let Some(asked) = all.find(|asked| asked.request.id == id) else {
@@ -272,7 +272,7 @@ impl State {
         asked.needs_cancel()
     }
 
-    /// Interrupts request `id` on a mailbox socket because its thread has a signal. A request waiting
+    /// Interrupts request `id` on a message-queue socket because its thread has a signal. A request waiting
     /// on the node fails with `EINTR`. Returns false if the caller must still send home a cancellation.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
@@ -299,7 +299,7 @@ impl State {
         false
     }
 
-    /// Processes home's reply to a guest's call on a mailbox socket.
+    /// Processes home's reply to a guest's call on a message-queue socket.
     ///
     /// Returns true if the reply only confirms a cancellation by the node, and so must not reach the guest.
     /// The node cancels a call when the call times out, or when the node takes over the socket.
@@ -341,7 +341,7 @@ impl State {
         is_own
     }
 
-    /// Handles home's offer to delegate a guest's mailbox socket to this node. If the node accepts, it
+    /// Handles home's offer to delegate a guest's message-queue socket to this node. If the node accepts, it
     /// answers the socket's reads and writes, and messages bypass home. The node declines unless exactly one
     /// socket matches `wanted`.
     pub fn lend(&mut self, supervisor: &SupervisorState, number: u64, wanted: &MailSocket, way: u64) {
@@ -383,8 +383,8 @@ impl State {
         self.try_to_begin(supervisor, handle);
     }
 
-    /// Starts serving mailbox socket `handle` on the node, if the socket is ready. Home must have delegated
-    /// the socket to the node and answered all earlier calls on it.
+    /// Starts answering calls on message-queue socket `handle` locally, if the socket is ready. Home must
+    /// have delegated the socket to the node and answered all earlier calls on it.
     fn try_to_begin(&mut self, supervisor: &SupervisorState, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -415,8 +415,9 @@ impl State {
         self.announce_open(supervisor, number);
     }
 
-    /// Tells the other end of mailbox connection `number` that this end is ready. The notification is an
-    /// empty packet. Once both ends are ready, they exchange their queued messages directly, bypassing home.
+    /// Tells the other end of guest-to-guest connection `number` that this end is ready. The notification is
+    /// an empty packet. Once both ends are ready, they exchange their queued messages directly, bypassing
+    /// home.
     fn announce_open(&mut self, supervisor: &SupervisorState, number: u64) {
         let nothing = Packet {
             number: 0,
@@ -429,7 +430,7 @@ impl State {
         }
     }
 
-    /// Sends `packet` to the other end of mailbox connection `number`, on this node or another. Does
+    /// Sends `packet` to the other end of guest-to-guest connection `number`, on this node or another. Does
     /// nothing until that end has announced that it is ready.
     fn send_to_peer(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         match self.lent(number).map(|lent| (lent.is_peer_open, lent.route)) {
@@ -451,7 +452,7 @@ impl State {
         self.tasks.push(Task::Flush(Arc::clone(&way.channel)));
     }
 
-    /// Delivers a packet to mailbox connection `number` on this node, and completes the guest's reads that
+    /// Delivers a packet to message-queue connection `number` on this node. Completes the guest's reads that
     /// were waiting for a message.
     fn deliver(&mut self, supervisor: &SupervisorState, number: u64, packet: Packet) {
         let Some(lent) = self.lent(number).filter(|lent| lent.stage == Stage::Open) else {
@@ -506,17 +507,17 @@ impl State {
         }
     }
 
-    /// Delivers a message from another node to a guest's mailbox socket. `way` is the node-to-node connection
-    /// on which the message arrived. The message is dropped unless home assigned that connection to the
-    /// socket.
+    /// Delivers a message from another node to a guest's message-queue socket. `way` is the node-to-node
+    /// connection on which the message arrived. The message is dropped unless home assigned that connection
+    /// to the socket.
     fn accept(&mut self, supervisor: &SupervisorState, way: u64, message: PeerMessage) {
         if self.lent(message.end).is_some_and(|lent| lent.route == way) {
             self.deliver(supervisor, message.end, message.packet);
         }
     }
 
-    /// Closes the node-to-node connection `number`. Also asks home to take over the mailbox sockets that were
-    /// using the connection.
+    /// Closes the node-to-node connection `number`. Also asks home to resume serving the guest sockets whose
+    /// messages used the connection.
     pub fn close_channel(&mut self, number: u64) {
         let Some(way) = self.routes.remove(&number) else {
             return;
@@ -573,8 +574,8 @@ impl State {
         }
     }
 
-    /// Records that calls on mailbox socket `handle` go to home again. Stops tracking the socket if the guest
-    /// has closed it.
+    /// Records that calls on message-queue socket `handle` go to home again. Stops tracking the socket if the
+    /// guest has closed it.
     pub fn end_loan(&mut self, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;
@@ -586,8 +587,8 @@ impl State {
         }
     }
 
-    /// Forwards to home the guest's calls on mailbox socket `handle` that were waiting on the node, such as
-    /// blocked reads. Returns false if there were none.
+    /// Forwards to home the calls on message-queue socket `handle` that were waiting on the node. These
+    /// include blocked reads. Returns false if there were none.
     pub fn send_held(&mut self, handle: u64) -> bool {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return false;

@@ -1,7 +1,7 @@
-//! Reports to home the messages that guests have read from afield mailboxes on the node, and counts the
+//! Tells home when guests read from mailboxes (afield's message queues) served by the node. Also counts the
 //! frames exchanged with home.
 //!
-//! Home needs the reports because it logs every message that is read. Guests do not wait for the logging:
+//! Home needs these reports because it logs every message that is read. Guests do not wait for the logging:
 //! reports are piggybacked on the next frame to home, so they precede anything the guest does afterwards. If
 //! no frame follows, the reports are sent after a short delay.
 
@@ -16,37 +16,38 @@ use afield_link::stream::{LinkError, Writer};
 use afield_link::wire::DirectMessage;
 use zerocopy::IntoBytes;
 
-/// Maximum delay before the node tells home that a guest has read a message from an afield mailbox.
+/// Maximum delay before the node reports a guest's message-queue read to home.
 const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// Maximum total size of the buffered reports of guests' mailbox reads. Once the buffer is full, each further
-/// report is sent to home immediately.
+/// Size limit for the buffered reports that tell home of guests' message-queue reads. Once the buffer is
+/// full, each further report is sent to home immediately.
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
     /// True while this thread's frames to home are not counted. Direct messages to other nodes are delayed so
-    /// that they cannot overtake counted frames. Frames that only manage mailbox connections need no such
-    /// ordering.
+    /// that they cannot overtake counted frames. Frames that only manage guests' message-queue connections
+    /// need no such ordering.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The bookkeeping for mailbox messages that bypass home. It counts the frames exchanged with home, which
-/// these messages must not overtake. It also buffers reports to home of the messages that guests have read.
+/// The bookkeeping for guest-to-guest messages that bypass home. It counts the frames exchanged with home,
+/// which these messages must not overtake. It also buffers reports to home of the messages that guests have
+/// read.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
     reports: Mutex<PendingReports>,
 }
 
-/// Unsent reports of the mailbox messages that guests have read. The messages went directly from guest to
-/// guest, so home learns of them only from these reports.
+/// Unsent reports of guests' reads from afield mailboxes (message queues). The messages went directly from
+/// guest to guest, so home learns of them only from these reports.
 #[derive(Debug, Default)]
 struct PendingReports {
-    /// Reports of mailbox messages that guests have read, encoded as [`DirectMessage`] records and not yet
-    /// sent to home.
+    /// Reports of guests' message-queue reads, not yet sent to home. They are encoded as [`DirectMessage`]
+    /// records.
     passed: Vec<u8>,
-    /// The deadline for reporting guests' mailbox reads to home. It stays set even if the reports are sent
-    /// early.
+    /// The deadline for reporting guests' message-queue reads to home. It stays set even if the reports are
+    /// sent early.
     due: Option<Instant>,
 }
 
@@ -61,14 +62,14 @@ impl Traffic {
     }
 
     /// Subtracts one from the count of frames exchanged with home. Direct messages to other nodes are delayed
-    /// so that they cannot overtake counted frames. A frame that only manages mailbox connections needs no
-    /// such ordering, because guests cannot observe it.
+    /// so that they cannot overtake counted frames. A frame that only manages message-queue connections needs
+    /// no such ordering, because guests cannot observe it.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
 
-    /// Queues a report telling home that a guest has read a mailbox message. `end` identifies the guest's
-    /// mailbox connection, and `bytes` is the message's size.
+    /// Buffers a report telling home that a guest has read from an afield mailbox (message queue). `end`
+    /// identifies the guest's connection to the queue, and `bytes` is the message's size.
     ///
     /// Returns the time at which to call [`flush_reports`](Self::flush_reports). Returns `None` if a flush is
     /// already scheduled, or if the report was sent at once.
@@ -96,8 +97,8 @@ impl Traffic {
         Ok(reports.due)
     }
 
-    /// Sends home the buffered reports of guests' mailbox reads, if their deadline has passed. Returns the
-    /// time at which to call this function again.
+    /// Sends home the buffered reports of guests' message-queue reads, if their deadline has passed. Returns
+    /// the time at which to call this function again.
     pub(super) fn flush_reports(&self, writer: &Writer, now: Instant) -> Option<Instant> {
         let mut reports = self.reports();
         if reports.due.is_some_and(|due| due <= now) {

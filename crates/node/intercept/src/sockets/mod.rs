@@ -1,12 +1,12 @@
 //! Socket messages: gathered from guest memory, sent or received at home, and scattered into guest memory.
 //!
-//! Node-local sockets (`socketpair`) are left to the node's kernel. The session only tracks descriptors of
-//! home objects sent over them, because the receiver's deputy needs those objects too.
+//! Node-local sockets (`socketpair`) are left to the node's kernel. afield only tracks descriptors of home
+//! objects sent over them, because the receiver's deputy needs those objects too.
 //!
 //! The seccomp filter cannot tell what a descriptor refers to, so the `send` and `recv` families are always
-//! intercepted. The session copies guest memory, and the deputy executes the call, non-blocking at first.
-//! Socket options whose value contains a pointer are rejected, because home's kernel would dereference it in
-//! the deputy. Packet filters are passed by value.
+//! intercepted. The node copies guest memory, and the deputy executes the call, non-blocking at first. Socket
+//! options whose value contains a pointer are rejected, because home's kernel would dereference it in the
+//! deputy. Packet filters are passed by value.
 
 mod layout;
 pub mod promotion;

@@ -4,9 +4,9 @@
 //! result is irrelevant, because home reports the conflict in its reply to the create. The lookup is
 //! therefore answered locally with `ENOENT`, and creation takes one round trip.
 //!
-//! A FUSE lookup does not state its purpose, so the session inspects the system call in which the caller is
-//! blocked. The name must be the last component of that call's path. This is certain if the path has only one
-//! component, or resolves to the directory through cached entries without symbolic links.
+//! A FUSE lookup does not state its purpose, so the FUSE server inspects the system call in which the caller
+//! is blocked. The name must be the last component of that call's path. This is certain if the path has only
+//! one component, or resolves to the directory through cached entries without symbolic links.
 //!
 //! A mount point is never reported as missing, because the kernel would detach the mount for all guests.
 

@@ -1,7 +1,7 @@
 //! FIFOs and devices in home's tree.
 //!
 //! The node's kernel would open these files itself. A lookup made for `open` therefore returns a regular file
-//! as a proxy, which the deputy opens; all other calls see the real file type. The session identifies the
+//! as a proxy, which the deputy opens; all other calls see the real file type. The FUSE server identifies the
 //! call by asking the kernel which system call the thread is blocked in. Such names are never cached.
 //!
 //! `fstat` on such a descriptor would show a regular file. The tracer stops the thread at system call exit

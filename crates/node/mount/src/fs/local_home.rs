@@ -2,13 +2,14 @@
 //! ([`streams`](super::handles)), and files that are read sequentially.
 //!
 //! A file is handed over after eight sequential reads of at least 64 KiB each, if it is read-only and home
-//! sends invalidations for it. The session then reads directly from home's page cache (`RWF_NOWAIT`) and
-//! forwards cache misses to home as before. It closes its descriptor before it asks home to close the file.
+//! sends invalidations for it. The node's FUSE server then reads directly from home's page cache
+//! (`RWF_NOWAIT`) and forwards cache misses to home as before. It closes its descriptor before it asks home
+//! to close the file.
 //!
 //! A direct read never returns older data than home would have: home's invalidations drop the node's cached
-//! pages, and wait for page reads in progress. For this to hold, a file is not read directly while this
-//! session has unconfirmed writes to it, or after home has reported a change, since home may have stopped
-//! watching it.
+//! pages, and wait for page reads in progress. For this to hold, a file is not read directly while the server
+//! has unconfirmed writes to it, or after home has reported a change, since home may have stopped watching
+//! it.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -33,7 +34,8 @@ const READS: u32 = 8;
 /// Minimum size of a read that counts as sequential.
 const READ_BYTES_MIN: u64 = 64 << 10;
 
-/// Maximum number of file descriptors, passed by a home on the same machine, that the session keeps open.
+/// Maximum number of home's files that the node keeps open for direct reads. A home on the same machine
+/// passes their descriptors to the node.
 const FILES_MAX: usize = 64;
 
 /// Maximum number of open files whose reads are tracked to detect sequential access.
@@ -115,7 +117,8 @@ impl State {
 }
 
 impl LocalHome {
-    /// Creates the state for a session. `fd_channel` is `None` if home cannot pass descriptors.
+    /// Creates the state for using descriptors passed by a home on the same machine. `fd_channel` is `None`
+    /// if home cannot pass descriptors.
     pub fn new(fd_channel: Option<FdChannel>) -> Self {
         let state = fd_channel.map(|fd_channel| State {
             fd_channel,

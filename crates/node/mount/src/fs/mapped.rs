@@ -2,14 +2,14 @@
 //!
 //! The kernel writes dirty mapped pages back at its own discretion, on `msync` and on unmapping. But a
 //! process that a guest communicates with must see the guest's earlier stores. So while such a mapping may
-//! exist, dirty pages are sent home before any externally visible operation: init calls `syncfs` (the session
-//! itself must hold no file in the sandbox's root), and the session forwards the resulting writes. Without
-//! such mappings this costs nothing.
+//! exist, dirty pages are sent home before any externally visible operation: the sandbox's init calls
+//! `syncfs` (the FUSE server's own process must hold no file in the sandbox's root), and the FUSE server
+//! forwards the resulting writes. Without such mappings this costs nothing.
 //!
-//! Forwarded system calls wait for the flush in the syscall supervisor. A file request cannot wait on the
-//! FUSE server thread, which must serve the writeback, so it is held until a dedicated thread has flushed.
-//! Requests are not held if they have no visible effect, or if they may lock pages or block writeback until
-//! they are answered: writes and other changes to files that may be mapped.
+//! Forwarded system calls wait for the flush in the seccomp notification handler. A file request cannot wait
+//! on the FUSE server thread, which must serve the writeback, so it is held until a dedicated thread has
+//! flushed. Requests are not held if they have no visible effect, or if they may lock pages or block
+//! writeback until they are answered: writes and other changes to files that may be mapped.
 //!
 //! Home truncates a written page at the file's current end, so the rest of the page never reaches the file,
 //! even if its size has changed at home.

@@ -2,7 +2,7 @@
 //!
 //! The kernel writes back whole pages. But processes at home may have modified other parts of the same pages,
 //! as databases with a shared mapped index do, and those changes must survive. So for files that may have
-//! shared writable mappings, the session keeps a copy of each page that the kernel caches, and sends home
+//! shared writable mappings, the FUSE server keeps a copy of each page that the kernel caches, and sends home
 //! only the differences on writeback. (Distributed shared memory systems use the same technique.)
 //!
 //! Pages beyond the snapshot limit are written back whole.

@@ -15,7 +15,8 @@ use crate::{Connection, Ticket};
 const LOG_BYTES_MAX: usize = 512 << 10;
 
 impl Hub {
-    /// Converts the pending outcomes of lock, mailbox, service and log requests into messages to clients.
+    /// Turns the results of clients' requests into reply messages. Covers requests for locks, mailboxes
+    /// (message queues), service names and the event log.
     pub(super) fn flush_outcomes(&mut self, now: Now) {
         while let Some((ticket, connection, outcome)) = self.locks.poll() {
             self.send_lock_outcome(now, ticket, connection, outcome);
@@ -215,7 +216,8 @@ impl Hub {
         }
     }
 
-    /// Returns a listing with one line per lock request, mailbox or service, as selected by `what`.
+    /// Lists the lock requests, mailboxes (message queues) or registered services, one per line. `what`
+    /// selects which of the three to list.
     pub(super) fn list(&self, now: Now, what: &str, home: Option<&str>) -> String {
         let mut text = String::new();
         let mut add = |line: LineWriter| {

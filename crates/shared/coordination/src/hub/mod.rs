@@ -69,8 +69,8 @@ struct Peer {
     pid: u32,
     /// The key that identifies the client's home machine, if the client is remote.
     home: Option<String>,
-    /// The mailbox to which this client's connection is bound, if any. It is set when the client connects to
-    /// a mailbox's own socket.
+    /// The name of the mailbox (message queue) to which this client is bound, if any. It is set when the
+    /// client connects to that queue's own socket.
     mailbox: Option<Arc<str>>,
     open: BTreeSet<Ticket>,
 }
@@ -105,7 +105,7 @@ enum RequestKind {
     },
 }
 
-/// The state of a coordination server: its clients, locks, mailboxes, services and event log.
+/// The state of a server for locks, mailboxes (message queues), service names and an event log.
 #[derive(Debug)]
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
@@ -165,8 +165,8 @@ impl Hub {
         self.flush_outcomes(now);
     }
 
-    /// Registers a new client of the coordination server. If `mailbox` is given, all the client's sends and
-    /// receives use that mailbox. This is the case when the client connected to the mailbox's own socket.
+    /// Registers a new client of this server. If `mailbox` names a message queue, all the client's sends and
+    /// receives use that queue. This is the case when the client connected to the queue's own socket.
     pub fn open(&mut self, connection: Connection, pid: u32, mailbox: Option<Arc<str>>) {
         let peer = Peer {
             pid,
@@ -227,9 +227,9 @@ impl Hub {
         time
     }
 
-    /// Returns whether two clients of `mailbox` can start exchanging messages directly, bypassing this
-    /// server. The receiver `back` must be waiting for a message, and the sender `front` must have no pending
-    /// request. See [`circuits`](crate::circuits).
+    /// Returns whether two clients of the message queue `mailbox` can start bypassing this server. The
+    /// receiver `back` must be waiting for a message, and the sender `front` must have no pending request.
+    /// See [`circuits`](crate::circuits).
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)

@@ -1,6 +1,6 @@
-//! Simulates two mailbox clients that switch at random between relayed and direct messaging. The mailbox
-//! server (the hub) does the relaying; a direct channel is called a circuit. Real clients switch when, for
-//! example, a third client connects or one of the two exits.
+//! Simulates two mailbox (message queue) clients that switch at random between relayed and direct messaging.
+//! Relayed messages pass through the queue's server. Real clients switch when, for example, a third client
+//! connects or one of the two exits.
 //!
 //! Each message must arrive exactly once and in order on either path, and each request must get its own
 //! reply. Some reads first poll the connection and sleep until woken.
@@ -22,28 +22,27 @@ struct Simulation {
     hub: Hub,
     now: u64,
     is_call: bool,
-    /// The state of both ends of the direct channel between the two clients. `None` while the mailbox server
-    /// relays their messages.
+    /// The state of both ends of the direct channel between the two clients. `None` while the mailbox
+    /// (message queue) server relays their messages.
     ends: Option<[Endpoint; 2]>,
     in_flight: [VecDeque<Packet>; 2],
-    /// Messages that have been sent to the mailbox server and that it has not read yet.
+    /// Messages that the simulated client has sent but the queue's server has not yet read.
     outbox: VecDeque<Vec<u8>>,
     inbox: [VecDeque<Vec<u8>>; 2],
-    /// Whether each of the two simulated mailbox clients is asleep in `poll`.
+    /// Whether each of the two simulated clients is asleep in `poll`.
     sleeps: [bool; 2],
     is_watched: [bool; 2],
     is_sending: bool,
     holds: Option<u64>,
-    /// Whether to discard the mailbox server's next message as a duplicate. The receiving client has already
-    /// read that message over the direct channel from the sender.
+    /// Whether to discard the next message from the queue's server as a duplicate. The receiving client has
+    /// already read that message over the direct channel from the sender.
     has_next: bool,
     /// Whether the simulation is draining and sends no new messages.
     is_ending: bool,
     written: u64,
     received: Vec<u64>,
     answered: u64,
-    /// The number of the mailbox request that is awaiting a reply. The receiving client has already read that
-    /// request.
+    /// The number of the RPC request that the receiving client has read but not answered.
     serving: Option<u64>,
     lent: u32,
     settled: u32,
@@ -108,7 +107,7 @@ impl Simulation {
         }
     }
 
-    /// Delivers a message from the mailbox server to a client's socket.
+    /// Simulates the arrival of a message from the server on a client's socket.
     fn arrive(&mut self, end: usize, body: Vec<u8>) {
         self.inbox[end].push_back(body);
         if std::mem::take(&mut self.is_watched[end]) {
@@ -116,7 +115,8 @@ impl Simulation {
         }
     }
 
-    /// Simulates a mailbox client's call to `poll`. The client goes to sleep if it has no message to read.
+    /// Simulates a mailbox (message queue) client's call to `poll`. The client goes to sleep if it has no
+    /// message to read.
     fn poll(&mut self, end: usize) {
         let is_ready = match &self.ends {
             Some(ends) => ends[end].has_next(),
@@ -133,7 +133,7 @@ impl Simulation {
         }
     }
 
-    /// Lets the mailbox server process the clients' pending messages and acknowledgements.
+    /// Lets the mailbox (message queue) server process the clients' pending messages and acknowledgements.
     fn hear(&mut self) {
         while !self.is_sending
             && let Some(body) = self.outbox.pop_front()
@@ -161,8 +161,8 @@ impl Simulation {
         }
     }
 
-    /// Closes the clients' direct channel, dropping all packets in flight, and hands the unfinished messages
-    /// to the mailbox server.
+    /// Closes the direct channel between the two clients, dropping all packets in flight. The mailbox
+    /// (message queue) server takes over the unread messages and unanswered requests.
     fn settle(&mut self) {
         let Some(mut ends) = self.ends.take() else {
             return;
@@ -278,7 +278,8 @@ fn messages_arrive_once_whichever_way_they_take() {
     run_all(100, 2000, run);
 }
 
-/// Simulates a million steps of mailbox clients that switch between relayed and direct messaging.
+/// Runs the mailbox (message queue) simulation for a million steps. Its two clients switch between sending
+/// through the server and sending directly.
 #[test]
 #[ignore = "long run"]
 fn messages_arrive_once_whichever_way_they_take_for_long() {
@@ -289,8 +290,8 @@ fn bytes(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// Mailbox messages survive the failure of either end of a direct channel. The messages in flight are
-/// recovered from the other end.
+/// Messages survive the failure of either end of a direct channel between two clients. The messages in flight
+/// are recovered from the other end.
 #[test]
 fn messages_survive_a_lost_endpoint() {
     let (mut sender, mut receiver) = (Endpoint::new(Role::Sender), Endpoint::new(Role::Receiver));
@@ -328,8 +329,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// A reply meant for a lost mailbox client must not go to the next client. In this test, the client
-/// disappears while the server is handling the request.
+/// An RPC reply meant for a lost caller must not go to the next caller. In this test, the caller disappears
+/// while the server is handling its request.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));
@@ -371,8 +372,8 @@ fn endpoint_rejects_impossible_input() {
     assert!(Endpoint::new(Role::Sender).handle_packet(packet(1, 0)).is_err());
 }
 
-/// A mailbox endpoint is woken whenever a message becomes readable. A server reads one request at a time, so
-/// replying to one request makes the next queued request readable.
+/// A mailbox (message queue) client is woken whenever a message becomes readable. An RPC server reads one
+/// request at a time, so replying to one request makes the next queued request readable.
 #[test]
 fn endpoint_signals_new_state() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

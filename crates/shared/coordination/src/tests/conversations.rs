@@ -1,4 +1,4 @@
-//! Tests the replies of the hub (the lock, mailbox and name server) to scripted requests.
+//! Tests how the server for locks, mailboxes (message queues) and service names replies to scripted requests.
 
 use crate::hub::{Hub, Now};
 use crate::{Connection, Time};

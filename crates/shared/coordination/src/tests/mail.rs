@@ -1,7 +1,7 @@
-//! Simulates mailboxes and the service registry over a faulty network.
+//! Simulates mailboxes (message queues) and the service registry over a faulty network.
 //!
 //! No acknowledged message may be lost, each sender's messages must arrive in order, and every duplicate must
-//! be flagged. A watcher must eventually know the exact set of services.
+//! be flagged. A client that watches the registry must eventually know the exact set of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +36,7 @@ const CLIENTS: [Role; 9] = [
 /// Length of the final fault-free phase, in which all clients catch up.
 const FAULT_FREE_TIME: Duration = Duration::from_secs(120);
 
-/// Minimum number of messages that the mailbox must store in each simulation run. With some seeds, network
+/// Minimum number of messages that the queue must store in each simulation run. With some seeds, network
 /// faults block almost all messages. The senders then make up the shortfall after the faults end.
 const KEPT_MIN: usize = 21;
 
@@ -44,7 +44,7 @@ const KEPT_MIN: usize = 21;
 struct Client {
     connection: Option<u64>,
     due: Time,
-    /// The number of the mailbox message that this client has received but not yet acknowledged.
+    /// The number of the message that this client has received but not yet acknowledged.
     held: Option<u64>,
     /// The last sequence number that this client received from each sender connection.
     last: BTreeMap<u64, u64>,
@@ -61,7 +61,7 @@ struct Simulation {
     hub: Hub,
     clients: Vec<Client>,
     owners: BTreeMap<u64, usize>,
-    /// Number of messages that the simulated clients have sent to the mailbox.
+    /// Number of messages that the simulated clients have sent to the queue.
     sent: u64,
     kept: BTreeSet<u64>,
     received: BTreeSet<u64>,
@@ -267,7 +267,7 @@ fn mail_and_names_outlast_a_bad_network() {
     run_all(10, 4000, run);
 }
 
-/// Runs the mailbox and registry simulation for a million steps.
+/// Simulates mailboxes (message queues) and the service registry over a faulty network for a million steps.
 #[test]
 #[ignore = "long run"]
 fn mail_and_names_outlast_a_bad_network_for_long() {

@@ -183,8 +183,8 @@ impl Simulation {
         }
     }
 
-    /// Checks a delivered mailbox message. `again` must be set if and only if the message was delivered
-    /// before, and new messages from one sender must arrive in order.
+    /// Checks a message that a queue has delivered to a client. `again` must be set if and only if the
+    /// message was delivered before, and new messages from one sender must arrive in order.
     fn check_message(&mut self, number: u64, again: bool) {
         assert_eq!(!self.seen.insert(number), again, "message {number}");
         let (sender, count) = self.sent[&number];

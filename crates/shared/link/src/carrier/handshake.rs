@@ -1,4 +1,4 @@
-//! Runs the session handshake on a connection, with a deadline.
+//! Runs the handshake between home and a node on a new connection, with a deadline.
 
 use std::io::{self, IoSlice};
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use crate::byte_stream::ByteStream;
 use crate::resume::ProtocolError;
 use crate::resume::handshake::{Handshake, Outcome};
 
-/// Error from the session handshake.
+/// Error from the handshake between home and a node.
 #[derive(Debug, thiserror::Error)]
 pub enum HandshakeError {
     /// The connection failed or timed out.
@@ -20,8 +20,8 @@ pub enum HandshakeError {
     Protocol(#[from] ProtocolError),
 }
 
-/// Runs the session handshake. `received` returns the number of frame fragments that this end has received so
-/// far.
+/// Runs the handshake between home and a node on `stream`. `received` returns the number of frame fragments
+/// that this end has received so far.
 pub fn run_handshake(
     stream: &dyn ByteStream,
     mut greeting: Handshake,

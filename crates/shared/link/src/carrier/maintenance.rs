@@ -1,4 +1,5 @@
-//! A session's maintenance thread: runs timers, finishes blocked writes and reconnects.
+//! The background thread that maintains the link between home and a node. It runs timers, finishes blocked
+//! writes and reconnects.
 
 use std::io;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ struct Dialler {
 }
 
 impl Shared {
-    /// Runs the maintenance loop until the session has ended and, if possible, the peer has been notified.
+    /// Runs timers, finishes blocked writes and reconnects until the home-node session ends. If possible,
+    /// notifies the peer of the end before returning.
     pub(super) fn run_maintenance(&self, dial: Option<Dial>) {
         let mut dialler = dial.map(|dial| Dialler {
             dial,

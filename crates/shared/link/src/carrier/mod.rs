@@ -1,4 +1,5 @@
-//! The I/O layer around the protocol state machine [`Core`]: runs one session over successive connections.
+//! Performs the I/O for [`Core`], the state machine of a home-node session. A session is a stream of frames
+//! that survives reconnections.
 //!
 //! Any thread may write: it queues its frame in the core and passes the core's output to the connection
 //! without blocking. Any thread may read, one at a time. A maintenance thread does the rest: it resumes
@@ -50,20 +51,20 @@ const READ_BYTES: usize = 256 << 10;
 const BULK_BYTES_MIN: usize = 32 << 10;
 const UNACKNOWLEDGED_BYTES_HIGH: usize = 1 << 20;
 
-/// Timeout for connection setup and the session handshake.
+/// Timeout for setting up a connection between home and a node, including the handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum number of reconnection attempts that a node authenticates concurrently for one session.
+/// Maximum number of reconnection attempts that a node authenticates concurrently for one home-node session.
 const CANDIDATES_MAX: usize = 8;
 
-/// The reason a session ended.
+/// The reason why a session between home and a node ended.
 #[derive(Debug, Error, Clone)]
 pub enum CloseReason {
-    /// One side closed the session.
+    /// Home or the node closed the link between them.
     #[error("the other side closed the link")]
     Closed,
-    /// The session is lost: it stayed disconnected for longer than the grace period, or reconnecting is
-    /// impossible.
+    /// The link between home and the node is permanently lost. Either the reconnection timeout expired, or
+    /// reconnecting is impossible.
     #[error("{0}")]
     Dead(String),
     /// The peer violated the protocol.
@@ -71,14 +72,14 @@ pub enum CloseReason {
     Protocol(#[from] ProtocolError),
 }
 
-/// A change in a session's connection state.
+/// A change in the state of the link between home and a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LinkEvent {
     /// The connection was lost; no frames flow in either direction.
     Down,
-    /// The session resumed on a new connection.
+    /// Home and the node have reconnected.
     Up,
-    /// The session ended, cleanly or not.
+    /// The link between home and the node has ended permanently, whether cleanly or not.
     Dead,
 }
 
@@ -93,8 +94,8 @@ pub enum RedialError {
     Permanent(String),
 }
 
-/// Callback that opens a new connection for a session by a deadline. Returns a stream that is ready for the
-/// session handshake.
+/// Callback that reconnects home to a node by a deadline. Returns a stream that is ready for the handshake
+/// that resumes their session.
 pub type Dial = Box<dyn FnMut(SessionId, Instant) -> Result<Arc<dyn ByteStream>, RedialError> + Send>;
 
 /// Connection state and statistics of a link.
@@ -112,8 +113,8 @@ pub struct Status {
     pub traffic: Traffic,
 }
 
-/// One end of a session between home and a node, which carries frames across reconnections. Clones share the
-/// same state.
+/// One end of a session between home and a node. The session carries frames and survives reconnections.
+/// Clones share the same state.
 #[derive(Clone)]
 pub struct Carrier {
     shared: Arc<Shared>,
@@ -139,7 +140,7 @@ struct Shared {
     ready: OwnedFd,
     /// Eventfd that wakes the threads waiting to read frames. Polling the socket is not enough, because
     /// another thread may already have read and queued the frames. The eventfd is readable while such frames
-    /// are queued, and after the session has ended.
+    /// are queued, and after the home-node session has ended.
     arrived: OwnedFd,
     /// Eventfd that wakes the thread that runs the link's timers and reconnects.
     wake: OwnedFd,
@@ -169,14 +170,14 @@ struct Inner {
     writer_is_polling: bool,
     close_reason: Option<CloseReason>,
     /// Whether the `arrived` eventfd is currently signalled. That eventfd tells the link's readers that
-    /// frames are queued or that the session has ended.
+    /// frames are queued or that the home-node session has ended.
     signalled: bool,
     /// Connection state changes not yet passed to the `on_event` callback. None are queued before that
     /// callback is registered.
     events: VecDeque<LinkEvent>,
     on_event: Option<OnEvent>,
     has_callback: bool,
-    /// Deadline for notifying the peer, if this end is closing the session.
+    /// Deadline for notifying the peer, if this end is closing the home-node session.
     closing_until: Option<Instant>,
     /// The reconnection callback, stored until the maintenance thread starts.
     dial: Option<Dial>,
@@ -187,12 +188,12 @@ struct Inner {
     disconnect_reason: String,
 }
 
-/// Maximum time spent notifying the peer that the session is closed.
+/// Maximum time spent notifying the peer that the home-node session is closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Carrier {
-    /// Starts a session at home on a stream that is ready for the session handshake. `dial` is used to
-    /// reconnect.
+    /// Runs home's side of the handshake for a new session with a node. `stream` must be ready for that
+    /// handshake. `dial` is used to reconnect.
     pub fn begin_at_home(
         stream: Arc<dyn ByteStream>,
         limits: Limits,
@@ -300,7 +301,7 @@ impl Carrier {
         Ok(())
     }
 
-    /// The session's public id.
+    /// Returns the public id of this session between home and a node.
     pub fn session(&self) -> SessionId {
         self.shared.session
     }
@@ -335,8 +336,8 @@ impl Carrier {
         }
     }
 
-    /// Sends a frame whose payload is the concatenation of `parts`. Blocks until there is queue space or the
-    /// session ends.
+    /// Sends a frame whose payload is the concatenation of `parts`. Blocks until the send queue has space or
+    /// the home-node session ends.
     pub fn write_frame(
         &self,
         class: Class,
@@ -503,7 +504,7 @@ impl Carrier {
     }
 
     /// Returns true if the link has nothing to read. Returns false if a frame is queued, bytes are waiting on
-    /// the connection, or the session has ended.
+    /// the connection, or the home-node session has ended.
     pub fn is_drained(&self) -> bool {
         let stream = {
             let inner = self.shared.lock();
@@ -525,8 +526,8 @@ impl Carrier {
         self.shared.ready.as_fd()
     }
 
-    /// Closes the session in both directions. Threads on this side see the close immediately; the peer sees
-    /// it after receiving all frames sent earlier.
+    /// Closes the home-node session in both directions. Threads on this side see the close immediately; the
+    /// peer sees it after receiving all frames sent earlier.
     pub fn shutdown(&self) {
         let mut inner = self.shared.lock();
         if inner.close_reason.is_some() {
@@ -538,8 +539,8 @@ impl Carrier {
         self.shared.end(&mut inner, CloseReason::Closed);
     }
 
-    /// Waits until the peer has been notified that the session is closing. The link stops trying to notify it
-    /// after one second, and this call waits at most two.
+    /// Waits until the peer has been notified that the home-node session is closing. Attempts to notify the
+    /// peer stop after one second, and this call waits at most two.
     pub fn finish(&self) {
         let inner = self.shared.lock();
         let waits = |inner: &mut Inner| inner.maintenance_started && !inner.finished;
@@ -549,7 +550,7 @@ impl Carrier {
             .wait_timeout_while(inner, 2 * CLOSE_TIMEOUT, waits);
     }
 
-    /// Tries to resume this session on a connection that the node has just accepted.
+    /// Tries to resume the node's session with home on a newly accepted connection.
     ///
     /// A new thread calls `secure` with a deadline to set up the transport, normally TLS. The thread then
     /// checks that the peer is home. The session keeps its current connection until both steps succeed.
@@ -575,7 +576,7 @@ impl Carrier {
 /// Error from sending or receiving a frame.
 #[derive(Debug, Error)]
 pub enum CarrierError {
-    /// The session has ended.
+    /// The session between home and the node has ended.
     #[error(transparent)]
     Ended(#[from] CloseReason),
     /// The frame is invalid.
@@ -798,7 +799,7 @@ impl Shared {
     }
 
     /// Resets the `arrived` eventfd if the link's readers have nothing left to handle. It stays signalled
-    /// while a received frame is queued, and after the session has ended.
+    /// while a received frame is queued, and after the home-node session has ended.
     fn clear_arrived(&self, inner: &mut Inner) {
         if inner.signalled && !inner.core.has_frame() && inner.close_reason.is_none() {
             let _ = rustix::io::read(&self.arrived, &mut [0; 8]);
@@ -828,7 +829,8 @@ impl Shared {
         self.wake();
     }
 
-    /// Marks the session as ended. Only the first reason is recorded.
+    /// Marks the session between home and the node as ended. If called more than once, keeps the first
+    /// reason.
     fn end(&self, inner: &mut Inner, why: CloseReason) {
         if inner.close_reason.is_some() {
             return;
@@ -840,7 +842,7 @@ impl Shared {
         self.wake();
     }
 
-    /// Switches the session to a new connection. Returns false if the connection is rejected.
+    /// Switches the home-node session to a new connection. Returns false if the connection is rejected.
     fn adopt(&self, stream: Arc<dyn ByteStream>, agreed: &ConnectionParameters) -> io::Result<bool> {
         let mut inner = self.lock();
         if inner.close_reason.is_some() {

@@ -1,4 +1,4 @@
-//! Tests both ends of a session over loopback, through a fault-injecting relay.
+//! Tests both ends of the home-node link over loopback, through a proxy that injects faults.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -87,7 +87,7 @@ fn quick(grace_ms: u64) -> Limits {
     }
 }
 
-/// Connects a new session through a test proxy. Returns home's end, the node's end and the proxy.
+/// Connects a home and a node through a test proxy. Returns home's end, the node's end and the proxy.
 fn pair(limits: &Limits) -> (Carrier, Carrier, Relay) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let relay = Relay::to(listener.local_addr().unwrap());

@@ -1,6 +1,6 @@
-//! The state machine for one side of the session handshake. Send the output of [`Handshake::begin`], then feed
-//! in messages of [`Handshake::next_message_bytes`] bytes until there is an outcome. No byte after the last message is
-//! consumed.
+//! The state machine for one side of the handshake between home and a node. Send the output of
+//! [`Handshake::begin`], then feed in messages of [`Handshake::next_message_bytes`] bytes until there is an
+//! outcome. No byte after the last message is consumed.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use super::proof::{Begin, Begun, Challenge, ConnectionParameters, Nonce, Proof, 
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
 
-/// One side's state in the session handshake.
+/// One side's state in the handshake between home and a node.
 #[derive(Debug)]
 pub struct Handshake {
     limits: Limits,
@@ -44,19 +44,20 @@ pub struct Step {
     pub outcome: Option<Outcome>,
 }
 
-/// The result of a completed session handshake.
+/// The result of a completed handshake between home and a node.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome {
     /// The connection parameters to pass to [`Core::up`](super::Core::up).
     pub agreed: ConnectionParameters,
-    /// The id and secret of a new session. Set only at home.
+    /// The id and secret that the node issued for its new session with home. Set only at home.
     pub new_session: Option<(SessionId, Secret)>,
-    /// How long home asks the node to keep a new session alive while disconnected. Set only on the node.
+    /// How long home asks the node to wait for a reconnection. Set only on the node, by the first
+    /// connection's handshake.
     pub grace: Option<Duration>,
 }
 
 impl Handshake {
-    /// Starts home's side of the handshake for a new session.
+    /// Starts home's side of the handshake for a new session with a node.
     pub fn home_new(limits: Limits) -> Self {
         Self {
             limits,
@@ -64,7 +65,7 @@ impl Handshake {
         }
     }
 
-    /// Starts home's side of the handshake that resumes a session. `received` is the number of frame
+    /// Starts home's side of the handshake for reconnecting to a node. `received` is the number of frame
     /// fragments that home has received so far.
     ///
     /// Each attempt must use a higher `epoch` than the last, starting at
@@ -77,7 +78,7 @@ impl Handshake {
         }
     }
 
-    /// Starts the node's side of the handshake for a new session.
+    /// Starts the node's side of the handshake for a new session with home.
     pub fn node_new(limits: Limits, session: SessionId, secret: Secret) -> Self {
         Self {
             limits,
@@ -85,7 +86,7 @@ impl Handshake {
         }
     }
 
-    /// Starts the node's side of resuming a session.
+    /// Starts the node's side of the handshake with a home that is reconnecting.
     pub fn node_resumes(limits: Limits, secret: Secret, nonce: Nonce) -> Self {
         Self {
             limits,

@@ -1,5 +1,5 @@
-//! The receive side of a session: checks sequence numbers, reassembles fragments, and queues complete frames
-//! until they are consumed.
+//! The receive side of the link between home and a node. It checks sequence numbers, reassembles fragments,
+//! and queues complete frames until they are consumed.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -20,13 +20,13 @@ struct Partial {
     length: usize,
 }
 
-/// Receive-side state of a session.
+/// Receive-side state of the link between home and a node. It persists across reconnections.
 #[derive(Debug)]
 pub struct Inbox {
     /// The bytes of a record (a frame fragment or control message) that has only partly arrived from the
     /// peer.
     part: Vec<u8>,
-    /// Number of frame fragments received from the peer in this session.
+    /// Number of frame fragments received from the peer, counted across reconnections.
     received: u64,
     /// Number of fragments acknowledged to the peer.
     acknowledged: u64,
@@ -35,8 +35,8 @@ pub struct Inbox {
     partial: HashMap<u32, Partial>,
     /// Complete frames that have not been consumed yet.
     ready: VecDeque<Frame>,
-    /// Total size of all frames that have begun to arrive in this session, consumed or not. Used to enforce
-    /// the receive window.
+    /// Total size of all frames that have begun to arrive, consumed or not. The count persists across
+    /// reconnections, and is used to enforce the receive window.
     begun_bytes: u64,
     taken_bytes: u64,
     credited_bytes: u64,
@@ -54,7 +54,7 @@ pub enum ControlRecord {
     Ping(u64),
     /// The reply to the ping with this number.
     Pong(u64),
-    /// The peer is closing the session.
+    /// The peer is closing the home-node session.
     Close,
 }
 

@@ -70,7 +70,7 @@ pub enum Class {
     Fence,
 }
 
-/// Buffer limits and timeouts for one end of a session.
+/// Buffer limits and timeouts for one end of the link between home and a node.
 #[derive(Debug, Clone)]
 pub struct Limits {
     /// The receive window in bytes. It limits the total size of received but unconsumed frames, including
@@ -97,7 +97,7 @@ pub struct Limits {
     pub ping_interval: Duration,
     /// Time without input after which a connection is considered lost.
     pub silence_max: Duration,
-    /// Time without a connection after which the session is dead.
+    /// How long home and the node may stay disconnected before they give up reconnecting.
     pub grace: Duration,
 }
 
@@ -145,21 +145,22 @@ pub enum ProtocolError {
     /// A handshake message is invalid.
     #[error("the other side's handshake is malformed")]
     Handshake,
-    /// The peer does not know the session secret.
+    /// The peer failed to authenticate when reconnecting. It does not know the secret that the node issued on
+    /// the first connection.
     #[error("the other side does not know the session's secret")]
     Secret,
 }
 
-/// The connection state of a session.
+/// The connection state of the link between home and a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
     /// Disconnected since the given time.
     Down(Time),
-    /// The session has a connection to the peer.
+    /// Home and the node are connected.
     Up,
-    /// The peer closed the session cleanly. Frames it sent earlier can still be read.
+    /// The peer closed the home-node session cleanly. Frames it sent earlier can still be read.
     Closed,
-    /// The session has ended because the reconnection timeout (`Limits::grace`) expired.
+    /// The home-node session has ended because the reconnection timeout (`Limits::grace`) expired.
     Dead,
 }
 
@@ -170,7 +171,7 @@ pub enum Timeout {
     Nothing,
     /// The connection timed out. The caller must drop it and call [`Core::down`].
     Lost,
-    /// The session has ended because the reconnection timeout (`Limits::grace`) expired.
+    /// The home-node session has ended because the reconnection timeout (`Limits::grace`) expired.
     Dead,
 }
 
@@ -189,11 +190,12 @@ pub struct Traffic {
     pub unacknowledged_bytes: usize,
     /// Total size of the frames queued for sending.
     pub waiting_bytes: usize,
-    /// Number of times the session resumed on a new connection.
+    /// Number of times that home and the node have reconnected.
     pub resumes: u64,
 }
 
-/// The state machine for one end of a resumable session.
+/// The state machine for one end of a session between home and a node. The session delivers frames reliably
+/// across reconnections.
 #[derive(Debug)]
 pub struct Core {
     limits: Limits,
@@ -208,14 +210,14 @@ pub struct Core {
     /// The first `control_sent` bytes have already been written.
     control: Vec<u8>,
     control_sent: usize,
-    /// How far this end has got in closing the session. 0: open; 1: closing was requested; 2: the close
-    /// message for the peer is queued.
+    /// How far this end has got in closing the home-node session. 0: open; 1: closing was requested; 2: the
+    /// close message for the peer is queued.
     closing: u8,
     traffic: Traffic,
 }
 
 impl Core {
-    /// Creates one end of a new session, initially disconnected.
+    /// Creates one end of a new home-node session, initially disconnected.
     pub fn new(limits: Limits, now: Time) -> Self {
         Self {
             phase: Phase::Down(now),
@@ -236,13 +238,13 @@ impl Core {
         &self.limits
     }
 
-    /// Returns the session's connection state.
+    /// Returns the connection state of the link between home and the node.
     pub fn phase(&self) -> Phase {
         self.phase
     }
 
-    /// Returns the number of frame fragments received in this session. After a reconnection, this count tells
-    /// the peer where to resume sending.
+    /// Returns the number of frame fragments received from the peer over all connections so far. After a
+    /// reconnection, this count tells the peer where to resume sending.
     pub fn received(&self) -> u64 {
         self.inbox.received()
     }
@@ -289,7 +291,7 @@ impl Core {
             + self.control.len()
     }
 
-    /// Switches the session to a new connection whose handshake is complete.
+    /// Switches the home-node session to a new connection whose handshake is complete.
     ///
     /// Returns false if the session has ended or the connection is outdated; the caller must then drop the
     /// connection. Home numbers its connection attempts, and each accepted connection must have a higher
@@ -415,7 +417,7 @@ impl Core {
     }
 
     /// Returns the time at which [`handle_timeout`](Self::handle_timeout) must next be called, or `None` if
-    /// the session has ended.
+    /// the home-node session has ended.
     pub fn next_timeout(&self) -> Option<Time> {
         match self.phase {
             Phase::Up => Some(self.keepalive.next()),

@@ -32,8 +32,8 @@ struct QueuedFrame {
     /// The reassembly id that each fragment of this frame carries. It lets the peer separate the fragments of
     /// interleaved bulk data frames. In-order frames use 0.
     slot: u32,
-    /// Number of in-order frames that this session queued before this frame. A bulk data frame must not
-    /// overtake them, so it waits until that many have reached the send buffer.
+    /// Number of in-order frames that were queued before this frame. A bulk data frame must not overtake
+    /// them, so it waits until that many have reached the send buffer.
     after: u64,
     /// Whether the frame was queued for in-order delivery rather than as bulk data. Only such frames are
     /// counted in `ordered_in` and `ordered_out`.
@@ -64,7 +64,7 @@ enum Next {
     Nothing,
 }
 
-/// Send-side state of a session.
+/// Send-side state of the link between home and a node. It persists across reconnections.
 #[derive(Debug)]
 pub struct Outbox {
     limits: Limits,
@@ -75,7 +75,7 @@ pub struct Outbox {
     /// The non-empty queues of bulk data frames, one per receiving process, in round-robin order.
     streams: VecDeque<Stream>,
     data_bytes: usize,
-    /// Total number of frames queued for in-order delivery since the session began.
+    /// Total number of frames ever queued for in-order delivery, counted across reconnections.
     ordered_in: u64,
     ordered_out: u64,
     slot_last: u32,
@@ -96,8 +96,8 @@ pub struct Outbox {
     /// One past the sequence number of the newest frame fragment ever completely sent. An acknowledgement
     /// beyond this point is a protocol error. Retransmitting after a reconnection does not lower the value.
     sent_end: u64,
-    /// Total size of all frames that this end has begun to send in this session. Used to stay within the
-    /// peer's receive window.
+    /// Total size of all frames that this end has begun to send. The count persists across reconnections, and
+    /// is used to stay within the peer's receive window.
     begun_bytes: u64,
     taken_bytes: u64,
     /// The peer's receive window in bytes.

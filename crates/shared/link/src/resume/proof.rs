@@ -1,4 +1,5 @@
-//! Handshake messages that create a session, or resume it by proving knowledge of its secret.
+//! Handshake messages that create or resume a session between home and a node. To resume after a lost
+//! connection, both sides prove that they know the session's secret.
 //!
 //! New session: home sends [`Begin`], and the node replies with [`Begun`], which carries the session id and
 //! secret.
@@ -19,7 +20,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 use super::{Limits, ProtocolError};
 use crate::preamble::SessionId;
 
-/// The secret shared by the two ends of a session.
+/// The shared secret with which home and a node authenticate each other when reconnecting.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 
@@ -32,10 +33,10 @@ impl std::fmt::Debug for Secret {
 /// An unpredictable random value for one handshake.
 pub type Nonce = [u8; 32];
 
-/// The connection parameters established by the session handshake.
+/// The connection parameters established by the handshake between home and a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionParameters {
-    /// The sequence number of home's connection attempt within the session. A connection with a higher number
+    /// The sequence number of home's attempt to connect to the node. A connection with a higher number
     /// replaces one with a lower number.
     pub epoch: u64,
     /// Number of frame fragments that the peer has received.
@@ -45,11 +46,11 @@ pub struct ConnectionParameters {
 }
 
 impl ConnectionParameters {
-    /// The epoch (connection attempt number) of a session's first connection.
+    /// The sequence number of home's first connection to a node. Reconnection attempts use higher numbers.
     pub const EPOCH_FIRST: u64 = 1;
 }
 
-/// Home's request for a new session.
+/// The handshake message in which home asks a node for a new session.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begin {
@@ -59,7 +60,8 @@ pub struct Begin {
     grace_ms: U64,
 }
 
-/// The node's reply that grants a new session.
+/// The handshake message in which a node grants home a new session. It carries the id and secret that home
+/// needs to reconnect.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Begun {
@@ -69,7 +71,7 @@ pub struct Begun {
     secret: [u8; 32],
 }
 
-/// Home's request to resume a session.
+/// Home's first handshake message when reconnecting to a node.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Resume {
@@ -80,8 +82,8 @@ pub struct Resume {
     nonce: Nonce,
 }
 
-/// The node's reply to a request to resume a session. It proves that the node knows the session secret, and
-/// carries a nonce for home's proof.
+/// The node's handshake reply to a home that is reconnecting. It proves that the node knows their shared
+/// secret, and carries a nonce for home's own proof.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Challenge {
@@ -92,8 +94,7 @@ pub struct Challenge {
     proof: [u8; 32],
 }
 
-/// The last handshake message when a session resumes, in which home proves that it knows the session's
-/// secret.
+/// The last handshake message when home reconnects to a node. It proves that home knows their shared secret.
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Proof {
@@ -115,7 +116,7 @@ fn expect(kind: U64, wanted: u64) -> Result<(), ProtocolError> {
 }
 
 impl Begin {
-    /// Creates home's request for a new session.
+    /// Creates the handshake message in which home asks a node for a new session.
     pub fn new(limits: &Limits) -> Self {
         Self {
             kind: U64::new(BEGIN),
@@ -124,8 +125,8 @@ impl Begin {
         }
     }
 
-    /// Validates home's request for a new session. Returns the connection parameters and how long home asks
-    /// the node to wait for a reconnection.
+    /// Validates home's request for a new session with this node. Returns the connection parameters and how
+    /// long home asks the node to wait for a reconnection.
     pub fn accept(&self) -> Result<(ConnectionParameters, Duration), ProtocolError> {
         expect(self.kind, BEGIN)?;
         let agreed = ConnectionParameters {
@@ -138,7 +139,7 @@ impl Begin {
 }
 
 impl Begun {
-    /// Creates the node's reply for a new session.
+    /// Creates the handshake message in which a node grants home a new session.
     pub fn new(limits: &Limits, session: SessionId, secret: Secret) -> Self {
         Self {
             kind: U64::new(BEGUN),
@@ -148,8 +149,8 @@ impl Begun {
         }
     }
 
-    /// Validates the node's reply to home's request for a new session. Returns the connection parameters,
-    /// session id and secret.
+    /// Validates the node's handshake reply on home's first connection. Returns the connection parameters,
+    /// and the id and secret that home needs to reconnect.
     pub fn accept(&self) -> Result<(ConnectionParameters, SessionId, Secret), ProtocolError> {
         expect(self.kind, BEGUN)?;
         let agreed = ConnectionParameters {
@@ -173,9 +174,9 @@ impl Resume {
         }
     }
 
-    /// Creates the node's reply to home's request to resume a session. The reply proves that the node knows
-    /// `secret` and challenges home with `nonce`. `received` is the number of frame fragments that the node
-    /// has received.
+    /// Creates the node's handshake reply to a home that is reconnecting. The reply proves that the node
+    /// knows `secret` and challenges home with `nonce`. `received` is the number of frame fragments that the
+    /// node has received.
     pub fn challenge(
         &self,
         limits: &Limits,
@@ -196,8 +197,8 @@ impl Resume {
         Ok(challenge)
     }
 
-    /// Checks that the node's `challenge` proves knowledge of the session's secret. Returns home's own proof
-    /// and the parameters of the new connection.
+    /// Authenticates the node when home reconnects. The node's `challenge` must prove knowledge of the shared
+    /// `secret`. Returns home's own proof and the parameters of the new connection.
     pub fn prove(
         &self,
         challenge: &Challenge,
@@ -224,8 +225,8 @@ impl Resume {
         Ok((proof, agreed))
     }
 
-    /// Checks, on the node, that home's `proof` shows knowledge of the session's secret. Returns the
-    /// parameters of the new connection.
+    /// Authenticates a home that is reconnecting to this node. Home's `proof` must show knowledge of the
+    /// shared `secret`. Returns the parameters of the new connection.
     pub fn accept(
         &self,
         challenge: &Challenge,

@@ -38,7 +38,7 @@ pub enum RecordKind {
     Ping = 3,
     /// The reply to a ping.
     Pong = 4,
-    /// Closes the session cleanly; no records follow.
+    /// Closes the home-node session cleanly; no records follow.
     Close = 5,
 }
 

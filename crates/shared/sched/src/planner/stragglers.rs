@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use super::{NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
 
-/// Assumed overhead of running a second copy of a slow program, in seconds. It covers opening a session with
-/// the other machine and applying the copy's file changes at home.
+/// Assumed overhead of running a second copy of a slow program, in seconds. It covers connecting to the other
+/// machine and applying the copy's file changes at home.
 const COPY_SECONDS: f64 = 0.5;
 
 /// Assumed number of round trips to home for a second copy of a slow program. The copy starts with no cached

@@ -47,7 +47,7 @@ impl BufferedMessages {
     }
 }
 
-/// The deputy of a migrating guest, and the session with the node that the guest leaves.
+/// A migrating guest's deputy, and home's connection to the source node.
 pub(in crate::migration) struct Migration<'a> {
     pub(in crate::migration) source: &'a Arc<Session>,
     pub(in crate::migration) deputy: Arc<DeputyEntry>,
@@ -103,7 +103,7 @@ impl Migration<'_> {
         Ok(target.poller.add(&self.deputy)?)
     }
 
-    /// Commits the migration: moves the deputy from the source node's session to the target's.
+    /// Commits a guest's migration between nodes by attaching its deputy to the target node's connection.
     pub(super) fn commit(&self, target: &Arc<Session>) -> Result<(), String> {
         let (pid, deputy) = (self.deputy.pid, &self.deputy);
         let _heard = lock(&deputy.incoming);

@@ -28,7 +28,7 @@ use crate::session::Session;
 
 pub(super) struct Guests<'a> {
     source: &'a Arc<Session>,
-    /// The session with the target node; `None` if the guests migrate home.
+    /// Home's connection to the target node; `None` if the guests migrate home.
     target: Option<&'a Arc<Session>>,
     aliases: Option<Aliases>,
     tracked: Option<u32>,

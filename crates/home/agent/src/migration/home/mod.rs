@@ -49,7 +49,7 @@ pub(crate) struct FailedCall {
 
 pub(super) struct Home<'a, 'b> {
     agent: &'a Agent,
-    /// The session with the node that the guests are leaving.
+    /// Home's connection to the node that the guests are leaving.
     session: &'a Arc<Session>,
     /// The deputy of the process named in the migration request. Other processes may migrate along because
     /// they share its memory.

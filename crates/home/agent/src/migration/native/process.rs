@@ -1,4 +1,5 @@
-//! A native process that the agent has stopped, and its replacement by a deputy.
+//! Stops a process running natively at home, and turns it into a deputy. This is part of migrating the
+//! process to a node.
 
 use std::os::fd::{OwnedFd, RawFd};
 use std::os::unix::ffi::OsStringExt;
@@ -54,7 +55,7 @@ fn deputy_program() -> Result<Vec<u8>, String> {
 pub(super) struct Process {
     pub(super) pid: u32,
     pub(super) held: StoppedProcess,
-    /// The descriptor number, in the stopped process, of its socket to the agent. `None` until the socket is
+    /// The stopped process's descriptor number for its socket to home's daemon. `None` until the socket is
     /// created.
     channel: Option<RawFd>,
 }
@@ -138,7 +139,8 @@ impl Process {
         }
     }
 
-    /// Creates a socket pair inside the process and returns the agent's end.
+    /// Creates a socket pair inside the stopped process, and returns one end. The process keeps the other end
+    /// to communicate with home's daemon.
     pub(super) fn make_channel(&mut self, process: &OwnedFd) -> Result<OwnedFd, String> {
         const PAGE_BYTES: u64 = 4096;
         let [ours, its] = self

@@ -69,13 +69,15 @@ use traces::{Operation, TraceEntry, Traces};
 /// batch.
 const PAYLOAD_BYTES: usize = 12 << 10;
 
-/// Minimum interval between prefetches of the same program or directory to one session.
+/// Minimum time before home prefetches a program's files or a directory again for the same node.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Maximum size of each per-session table of recently prefetched programs or directories.
+/// Maximum number of entries in a table of recently prefetched programs or directories. Each connection to a
+/// node has its own tables.
 const RECENT_MAX: usize = 1 << 14;
 
-/// Maximum number of files per session for which the prefetcher remembers which program opened them.
+/// Maximum size of the prefetcher's map from files to the programs that opened them. Each connection to a
+/// node has its own map.
 const OPENED_MAX: usize = 4096;
 
 /// Maximum number of path components that prefetching follows when it resolves a path or walks up a directory
@@ -95,15 +97,15 @@ const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .bits()
     | OPEN_FOR_EXECUTION;
 
-/// The file requests recorded from each program's earlier runs, shared by all sessions.
+/// The file requests recorded from each program's earlier runs, shared by the prefetchers for all nodes.
 static TRACES: LazyLock<Mutex<Traces>> = LazyLock::new(Mutex::default);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Loads from `path` an earlier agent's record of the file requests that each program made. Prefetching uses
-/// it to predict requests.
+/// Loads the saved history of each program's file requests from `path`. Prefetching uses the history to
+/// predict requests.
 ///
 /// # Errors
 ///
@@ -131,7 +133,7 @@ pub fn save_traces(path: &Path, known: u64) -> io::Result<u64> {
     }
 }
 
-/// A session's limits on the number and total size of the FUSE replies prefetched for each program.
+/// Limits on the number and total size of the FUSE replies prefetched for one program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefetchBudget {
     /// Maximum number of prefetched replies per program; 0 disables prefetch.
@@ -148,7 +150,7 @@ impl PrefetchBudget {
     };
 }
 
-/// Per-session prefetch state.
+/// Home's state for prefetching file data and metadata to one node.
 #[derive(Debug)]
 pub struct PrefetchState {
     budget: PrefetchBudget,
@@ -203,7 +205,7 @@ impl PrefetchState {
     }
 }
 
-/// Counts the file-modifying requests from this session's node, to detect those that race with a prefetch.
+/// Counts the file-modifying requests from one node, to detect those that race with a prefetch.
 #[derive(Debug, Default)]
 struct Changes {
     begun: AtomicU64,
@@ -314,8 +316,8 @@ impl FileService {
         }
     }
 
-    /// Converts a FUSE request to a form that names the file by path, so that it can be replayed in another
-    /// session.
+    /// Converts a FUSE request to a form that names the file by path. Unlike inode IDs, paths remain valid
+    /// when home replays the request to prefetch for another node.
     fn trace_entry(&self, request: &[u8], reply: &[u8]) -> Option<TraceEntry> {
         let mut request = Request::new(request).ok()?;
         let (header, body) = ReplyHeader::read_from_prefix(reply).ok()?;

@@ -75,7 +75,7 @@ enum Order {
     Named,
 }
 
-/// Per-session state for detecting sequential opens of files.
+/// State for detecting that a node's guests are opening a directory's files in sequence.
 #[derive(Debug, Default)]
 pub(super) struct SequentialState {
     /// Number of files to prefetch ahead of a guest that opens a directory's files in order.

@@ -1,5 +1,5 @@
-//! Saves the file requests recorded for each program to disk, so that a later agent can use them for
-//! prefetching.
+//! Saves the history of each program's file requests to disk. Prefetching can then use the history after
+//! home's afield daemon restarts.
 
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};

@@ -41,7 +41,7 @@ enum Step {
 /// Maps each directory to its subdirectories, in traversal order.
 type Directories = HashMap<u64, Vec<u64>>;
 
-/// Per-session state for detecting that a guest is walking a directory tree, as `find` does.
+/// State for detecting that a guest is walking a directory tree, as `find` does.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
     /// Inode ID of the directory at which the guest started to walk the tree.

@@ -44,8 +44,8 @@ pub fn prefetching_client() -> Client {
     client
 }
 
-/// Creates two clients that share one change monitor, as the sessions of one agent do. Both use the first
-/// client's directory, which contains a subdirectory named `inner`.
+/// Creates two test clients whose file servers share one fanotify monitor. They represent two nodes of the
+/// same home. Both use the first client's directory, which contains a subdirectory named `inner`.
 fn pair() -> (Client, Client) {
     let (mut one, mut other) = (Client::new(), Client::new());
     fs::create_dir(one.path("inner")).unwrap();

@@ -66,8 +66,8 @@ fn is_clear(streams: &Streams) -> bool {
     flow.is_some_and(|flow| flow.is_drained())
 }
 
-/// Writes to a peer that is not reading until the socket is full and the agent has to buffer data. Returns
-/// the number of bytes written.
+/// Writes to a socket until it is full and afield has to buffer the excess. The peer must not be reading.
+/// Returns the number of bytes written.
 fn fill(streams: &Streams, guest: &TcpStream) -> usize {
     let mut written = 0;
     loop {

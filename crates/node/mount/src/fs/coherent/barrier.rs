@@ -154,9 +154,9 @@ impl Barrier {
         true
     }
 
-    /// Runs the thread that invalidates the kernel's file caches, for the lifetime of the session. Calls
-    /// `tell` to apply each invalidation. If home's frames were held back for a batch of invalidations, calls
-    /// `open` afterwards to resume their delivery.
+    /// Runs the thread that invalidates the kernel's file caches, until shutdown. Calls `tell` to apply each
+    /// invalidation. If home's frames were held back for a batch of invalidations, calls `open` afterwards to
+    /// resume their delivery.
     pub fn run(&self, mut tell: impl FnMut(Invalidation), mut open: impl FnMut()) {
         let Some(works) = lock(&self.works).take() else {
             return;

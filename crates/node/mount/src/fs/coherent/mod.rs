@@ -79,7 +79,7 @@ use query_cache::InodeQuery;
 use state::{InFlightRequest, State};
 use touched::Modifications;
 
-/// Request ID bit that marks requests issued by the session rather than the kernel.
+/// Request ID bit that marks FUSE requests issued by afield itself rather than the kernel.
 const OWN_REQUEST: u64 = 1 << 62;
 
 /// `open` flags that do not affect the resulting open file at home.
@@ -93,7 +93,7 @@ const EXECUTION: u32 = afield_abi::fuse::OPEN_FOR_EXECUTION;
 /// watcher at home sees the close event that much later.
 const IDLE_TICKS_MAX: u64 = 5;
 
-/// A session's caches of home's file tree, and the state that keeps them coherent.
+/// The node's caches of home's file tree, and the state that keeps them coherent.
 #[derive(Debug)]
 pub struct Coherence {
     state: Mutex<State>,
@@ -588,7 +588,8 @@ impl Coherence {
         }
     }
 
-    /// Allocates an ID for a request issued by the session, whose reply the kernel does not expect.
+    /// Allocates an ID for a FUSE request that afield itself sends to home. The node's kernel expects no
+    /// reply to such a request.
     pub fn new_request_id(&self) -> u64 {
         OWN_REQUEST | self.next.fetch_add(1, Ordering::Relaxed)
     }
@@ -611,7 +612,8 @@ impl Coherence {
     }
 
     /// Tells home which prefetched files guests have opened, so that home prefetches them again next time.
-    /// Must also be called before a guest's exit is reported, because the exit may end the session.
+    /// Must also be called before a guest's exit is reported, because the exit may end the connection to
+    /// home.
     pub fn report_opened(&self, shared: &Shared) {
         let nodes = lock(&self.state).prefetched.take_opened();
         if !nodes.is_empty()
@@ -740,9 +742,9 @@ impl Coherence {
 }
 
 impl Files {
-    /// Runs the thread that invalidates the kernel's file caches, until the session ends. `by` holds the FUSE
-    /// devices to notify. Frames from home are queued during a slow invalidation; `open` is signalled when
-    /// their delivery can resume.
+    /// Runs the thread that invalidates the kernel's file caches, until shutdown. `by` holds the FUSE devices
+    /// to notify. Frames from home are queued during a slow invalidation; `open` is signalled when their
+    /// delivery can resume.
     pub fn run_notifier(&self, by: NotifierDescriptors, open: &Sender<()>) {
         let NotifierDescriptors {
             devices,

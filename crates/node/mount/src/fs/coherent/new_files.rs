@@ -2,14 +2,14 @@
 //!
 //! The kernel caches written data by page and reads partially written pages back from the server. A program
 //! that seeks back in its output, or reads what another has just written, would therefore wait for home to
-//! return data that came from this node. The session knows a file's entire contents if the file was empty
-//! when home opened it for a guest, home reports changes by other writers, and all writes are executed in
-//! link order.
+//! return data that came from this node. The node knows a file's entire contents if the file was empty when
+//! home opened it for a guest, home reports changes by other writers, and all writes are executed in the
+//! order sent.
 //!
 //! The limits are 1 MiB per file and 32 MiB in total. The owner can also open such a file for reading without
-//! waiting, if its mode and attributes allow it: the open is sent to home in link order (`OPEN_ASYNC`),
-//! and only requests that need home's file handle wait for the reply. The cache is disabled in a session
-//! whose guests use `inotify`, because they would miss read events.
+//! waiting, if its mode and attributes allow it: the open is sent to home in order with the writes
+//! (`OPEN_ASYNC`), and only requests that need home's file handle wait for the reply. The cache is disabled
+//! in a sandbox whose guests use `inotify`, because they would miss read events.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -32,7 +32,7 @@ pub struct NewFileCache {
     /// The last sequence number assigned to a cached file.
     last_sequence: u64,
     bytes: usize,
-    /// Caching of newly written files is disabled for the rest of the session.
+    /// True once caching of newly written files has been permanently disabled for this sandbox.
     is_disabled: bool,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Once home has opened an inode for reading and declared its contents cacheable, that handle serves all
 //! later opens of the same kind: permissions and data are the same, and home keeps no offset. Each guest open
-//! gets a session-local handle ([`LOCAL`]), which maps to the shared one until an operation (a lock) needs
-//! its own. A handle invalidated by a change at home or by a guest is not reused, and is closed with its last
+//! gets a node-local handle ([`LOCAL`]), which maps to the shared one until an operation (a lock) needs its
+//! own. A handle invalidated by a change at home or by a guest is not reused, and is closed with its last
 //! user.
 //!
 //! An unused file stays open at home for five seconds. Then home closes it, because a process there may be
@@ -14,8 +14,8 @@
 //!
 //! Handles are not suspended on mounts that a user may want to unmount (only `/`, `/home`, `/opt`, `/srv`,
 //! `/tmp`, `/usr` and `/var` count as permanent), or once half of the file service's descriptors are in use.
-//! If guests watch for reads with `inotify`, no unused file stays open. A session caches at most 65,536
-//! handles, of which 4,096 are open at home.
+//! If guests watch for reads with `inotify`, no unused file stays open. For each sandbox, the node caches at
+//! most 65,536 handles, of which 4,096 are open at home.
 
 use std::collections::{HashMap, HashSet};
 

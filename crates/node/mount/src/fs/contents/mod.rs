@@ -67,8 +67,8 @@ const READAHEAD_BYTES_MAX: usize = 16 << 20;
 /// in-memory cache, because evicted chunks can still be read from the disk cache.
 const STARTING_BYTES_MAX: usize = 32 << 20;
 
-/// How long session shutdown waits for a hung disk. Pending writes are bounded by [`QUEUED_BYTES_MAX`], so a
-/// working disk finishes much sooner.
+/// Maximum time to wait at exit for writes to the node's disk cache. Pending writes are bounded by
+/// [`QUEUED_BYTES_MAX`], so a working disk finishes much sooner.
 const FINISH_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The bits set in the FUSE request ID of a read-ahead request. They distinguish the node's own reads from
@@ -503,7 +503,7 @@ impl ContentCache {
         self.received.is_busy() || self.disk_writes.is_busy()
     }
 
-    /// Writes all queued file chunks to the node's disk cache at the end of the session. Gives up after
+    /// Writes all queued file chunks to the node's disk cache before this process exits. Gives up after
     /// `FINISH_TIME_MAX`.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;

@@ -40,14 +40,14 @@ pub(super) struct WrittenData {
     /// earlier writes, and sends home a hash with the read. If the hash matches, home omits the data and the
     /// node uses this copy.
     predictions: Mutex<HashMap<u64, Vec<u8>>>,
-    /// True if the data that guests write may be cached on the node's disk. Home allows this if the session
-    /// has no encrypted or private files. Otherwise the data is cached only in memory.
+    /// True if the data that guests write may be cached on the node's disk. Home allows this if the guests'
+    /// jobs have no encrypted or private files. Otherwise the data is cached only in memory.
     is_storable: AtomicBool,
 }
 
 impl ContentCache {
-    /// Records that home has executed all of this session's changes to a file. Replies that home prefetches
-    /// from now on include those changes.
+    /// Records that home has executed all of this sandbox's changes to inode `node`. Replies that home
+    /// prefetches from now on include those changes.
     pub fn confirm_written(&self, node: u64) {
         lock(&self.table).writers.confirm(node);
     }

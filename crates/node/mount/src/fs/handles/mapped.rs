@@ -37,7 +37,7 @@ const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
 const BEHIND_BYTES_MAX: usize = 16 << 20;
 
-/// A session's state for memory-mapped files that were received from processes at home.
+/// The node's state for memory-mapped files that guests received from processes at home.
 #[derive(Debug, Default)]
 pub struct MappedObjects {
     /// The memory-mapped files that have pages in the node's page cache. Maps each inode to the time of its

@@ -8,13 +8,13 @@
 //! descriptor is detected at the next operation. The node's kernel knows the sizes of these files, so they
 //! can be mapped; the deputy of the mapping process writes dirty pages back.
 //!
-//! The kernel reports every `close`. The session tracks `dup` and related calls, and searches for the
-//! process's remaining descriptors only if there may be duplicates.
+//! The kernel reports every `close`. The node tracks `dup` and related calls, and searches for the process's
+//! remaining descriptors only if there may be duplicates.
 //!
-//! **Large transfers.** On an embedded node, `read`, `write`, `send` and `recv` data of 8 KiB or more is
-//! placed in memory shared by the session and the deputies ([`crate::leases`]), and the frame carries its
-//! location. Both sides access that memory only through system calls, so neither has to trust the other not
-//! to change the data. Over TCP, the data travels in frames.
+//! **Large transfers.** If the node is on home's own machine, `read`, `write`, `send` and `recv` data of 8
+//! KiB or more is placed in memory shared by the FUSE server and the deputies ([`crate::leases`]), and the
+//! frame carries its location. Both sides access that memory only through system calls, so neither has to
+//! trust the other not to change the data. Over TCP, the data travels in frames.
 
 mod closing;
 mod hidden;
@@ -61,7 +61,7 @@ pub struct PendingOperation {
     pub pid: u32,
     /// The caller has a pending signal, and a cancellation has been sent to home.
     interrupted: bool,
-    /// The calling thread in the session's pid namespace.
+    /// The ID of the calling guest thread, as seen from outside the guests' pid namespace.
     tid: i32,
     /// The deputy's handle for the socket, pipe or file that this FUSE request uses.
     handle: u64,

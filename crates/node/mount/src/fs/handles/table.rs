@@ -75,7 +75,7 @@ pub(super) struct ObjectState {
     /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed
     /// one end to a process there.
     pub(super) pair: bool,
-    /// True while the node serves this mailbox socket itself instead of forwarding its operations. Poll
+    /// True while the node serves this message-queue socket itself instead of forwarding its operations. Poll
     /// events reported by home are then ignored.
     pub(super) served_locally: bool,
 }
@@ -130,7 +130,7 @@ pub fn readiness_of(reply: &HandleReply) -> Option<ReadinessSample> {
     })
 }
 
-/// A session's table of objects that are open at home, such as sockets, pipes and inherited files.
+/// The node's table of objects that are open at home, such as sockets, pipes and inherited files.
 #[derive(Debug)]
 pub struct Handles {
     /// The uid and gid reported for every socket, pipe and file in this table. Both must be mapped in the
@@ -423,8 +423,8 @@ impl Handles {
         });
     }
 
-    /// Records which side answers calls on a guest's mailbox socket. `lent` is true for the node and false
-    /// for home.
+    /// Records which side answers calls on a guest's message-queue socket. `lent` is true for the node and
+    /// false for home.
     ///
     /// Also discards the socket's cached poll events. When home takes over, waiting processes must therefore
     /// poll again.

@@ -2,12 +2,12 @@
 //!
 //! Some programs create a file, lock it with `flock`, and assume that no other process locks it in between;
 //! every JVM does so at startup. Natively the gap is microseconds, but here it would be a round trip. Home
-//! therefore locks the file when it creates it, and the session answers the caller's `flock` locally.
+//! therefore locks the file when it creates it, and the node answers the caller's `flock` locally.
 //!
-//! The session learns which programs do this, keyed by the executable and by the new file's access mode and
+//! The node learns which programs do this, keyed by the executable and by the new file's access mode and
 //! permissions. For an unknown program it predicts a lock if the file is opened read-write with mode 0600.
 //!
-//! If the program first uses the file in any other way, the session releases the lock before forwarding that
+//! If the program first uses the file in any other way, the node releases the lock before forwarding that
 //! request. An unclaimed lock is also released after [`WAIT_GUESSED`], or after [`WAIT_KNOWN`] if the program
 //! has locked such a file before. Until then, other processes find the file locked. Existing files are never
 //! locked speculatively.

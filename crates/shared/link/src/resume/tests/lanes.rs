@@ -198,8 +198,8 @@ fn protocol_violations_are_detected() {
     ));
 }
 
-/// Fuzzes the session state machine with mutations of valid input. It must terminate with frames or an error,
-/// within its memory bounds.
+/// Fuzzes the home-node link's state machine with mutations of valid input. The state machine must return
+/// frames or an error, and stay within its memory bounds.
 #[test]
 fn garbage_is_an_error_or_a_frame() {
     let mut random = super::simulator::Random::new(5);

@@ -1,5 +1,5 @@
-//! Seeded simulations of a session. `AFIELD_SIM_SEED` replays one seed; `AFIELD_SIM_EVENTS` sets the total
-//! number of events.
+//! Seeded simulations of the link between home and a node. `AFIELD_SIM_SEED` replays one seed;
+//! `AFIELD_SIM_EVENTS` sets the total number of events.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ enum Ending {
     Partition,
     /// The given end crashes.
     Crash(usize),
-    /// The given end closes the session.
+    /// The given end, home or the node, closes the simulated link.
     Close(usize),
 }
 

@@ -1,4 +1,5 @@
-//! Simulates two session ends and their connections in virtual time. One seed determines the whole run.
+//! Simulates home, a node and the connections between them in virtual time. One seed determines the whole
+//! run.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -62,7 +63,7 @@ struct Connection {
     closed: [bool; 2],
     delay_us: u64,
     capacity: usize,
-    /// The state of each end's session handshake, or `None` once that handshake is over.
+    /// The handshake state of home and of the node. Each is `None` once that side's handshake is over.
     handshakes: [Option<Handshake>; 2],
     partial_messages: [Vec<u8>; 2],
     /// The handshake deadline.
@@ -86,7 +87,7 @@ pub struct Faults {
 /// One simulated end: the state machine under test and its transport state.
 pub struct End {
     pub core: Option<Core>,
-    /// The index of the simulated connection that this end of the session is using, if any.
+    /// The index of the simulated connection that this end (home or the node) is using, if any.
     on: Option<usize>,
     /// The speed of this simulated machine's clock, in microseconds per simulated second.
     rate: u64,
@@ -128,7 +129,8 @@ pub struct Simulator {
     limits: Limits,
     secret: Secret,
     pub events: u64,
-    /// The node's session process is gone or unreachable, so reconnection attempts are rejected.
+    /// Whether the simulated node rejects reconnection attempts. This models a node whose process for this
+    /// home is gone or unreachable.
     pub unknown: bool,
     /// No connection attempt reaches the node.
     pub partition: bool,

@@ -83,7 +83,8 @@ const CONTENTS_BYTES_MAX: usize = 256 << 10;
 pub(super) struct Open {
     /// A pidfd of the process.
     pub(super) process: OwnedFd,
-    /// The descriptors that stay at home, with the agent's copies of them.
+    /// The migrating process's descriptors that stay at home. Each entry pairs the original number with a
+    /// duplicate held by home's daemon.
     pub(super) copies: Vec<(RawFd, OwnedFd)>,
     /// The migrating process's descriptors that are recreated on the node instead of staying at home, such as
     /// epoll instances and private pipes.
