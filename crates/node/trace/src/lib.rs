@@ -236,8 +236,6 @@ struct Process {
     priorities: OwnPriorities,
     /// Whether the process has the seccomp filter that stops `getrusage` in the tracer.
     has_usage_filter: bool,
-    /// The resources that the process has used on other nodes since it left home.
-    usage_on_other_nodes: Usage,
 }
 
 impl Process {
@@ -707,9 +705,7 @@ impl Tracer {
             }
             Some(process) if process.executed => {
                 self.flush_closes();
-                let mut usage = usage_of(&usage);
-                usage.add(&process.usage_on_other_nodes);
-                self.session.ended(pid, status, usage);
+                self.session.ended(pid, status, usage_of(&usage));
             }
             process => {
                 self.session.forget(pid);

@@ -102,7 +102,7 @@ impl Tracer {
             false => CaptureError::Never(error.to_string()),
         })?;
         self.priorities.withdraw(&mut image, &process.priorities);
-        self.add_earlier_usage(process, &ids, &mut image);
+        self.add_earlier_usage(&ids, &mut image);
         if process.death == Death::Home {
             // Continuing the CPU-time clocks would add a mapping to the core dump.
             image.cpu_time_ns = 0;

@@ -19,7 +19,7 @@ use afield_mount::session::Correction;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use tracing::debug;
 
-use super::{MigrationState, Process, Resume, Tracer};
+use super::{MigrationState, Resume, Tracer};
 
 /// Time between checks of a moved guest's `RLIMIT_CPU`. The limit itself is in whole seconds.
 pub(super) const CPU_LIMIT_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,7 +35,6 @@ impl Tracer {
         let image = restore.image_mut();
         if let Some(process) = self.processes.get_mut(&pid) {
             process.has_usage_filter = true;
-            process.usage_on_other_nodes = image.usage_on_nodes;
         }
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {
             process.earlier_usage = image.usage;
@@ -49,9 +48,7 @@ impl Tracer {
 
     /// Adds a guest's resource usage on earlier machines to its new checkpoint, `image`. The node's kernel
     /// has counted only the usage on this node.
-    pub(super) fn add_earlier_usage(&self, process: &Process, ids: &[ThreadId], image: &mut Image) {
-        image.usage_on_nodes = image.usage;
-        image.usage_on_nodes.add(&process.usage_on_other_nodes);
+    pub(super) fn add_earlier_usage(&self, ids: &[ThreadId], image: &mut Image) {
         if let Some(leader) = ids.first() {
             image.usage.add(&self.mount.guests.earlier_usage(leader.outer));
         }

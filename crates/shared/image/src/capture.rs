@@ -483,6 +483,7 @@ fn capture_process_state(
             }
         }
     }
+    let usage = usage(injector, &leader, libc::RUSAGE_SELF, scratch)?;
     Ok(Image {
         origin,
         signal_frames: Vec::new(),
@@ -500,8 +501,8 @@ fn capture_process_state(
         timers,
         clocks,
         cpu_time_ns: answers.read_clock(cpu_clock)?,
-        usage: usage(injector, &leader, libc::RUSAGE_SELF, scratch)?,
-        usage_on_nodes: Usage::default(),
+        usage,
+        local_usage: usage,
         future_locks: future_locks(injector, &leader, scratch)?,
         keys: allocated_keys(injector, &leader)?,
         ids: Ids::read(injector, &leader, scratch.results)?,

@@ -86,10 +86,9 @@ pub struct Image {
     /// The process's resource usage, as `getrusage` reports it.
     #[serde(default)]
     pub usage: Usage,
-    /// The process's `getrusage` totals on nodes since it last left home. Home's kernel has not counted this
-    /// usage.
+    /// The resources that the process has used on the machine where it was captured.
     #[serde(default)]
-    pub usage_on_nodes: Usage,
+    pub local_usage: Usage,
     /// The flags of `mlockall` that apply to future mappings.
     pub future_locks: u32,
     /// The allocated protection keys, one bit each.

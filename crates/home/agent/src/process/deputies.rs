@@ -147,6 +147,8 @@ pub struct EntryStatus {
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
+    /// The resources that the guest has used on nodes that it has since left.
+    pub earlier_usage: Usage,
     /// Resource usage of children that have exited but are not yet reaped, by pid.
     pub ended_children: HashMap<u32, Usage>,
     /// Unsupported system calls already reported to the job's user.

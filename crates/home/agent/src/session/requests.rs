@@ -576,19 +576,20 @@ impl Session {
                 None => Ok(()),
             };
         };
-        let children = {
+        let (mut total, children) = {
             let mut own = lock(&deputy.status);
             own.ending = true;
             own.executes = None;
             own.dumps = libc::WIFSIGNALED(status) && libc::WCOREDUMP(status);
-            own.children_usage
+            (own.earlier_usage, own.children_usage)
         };
+        total.add(&usage);
         // The deputy's own exit may have been recorded just now.
         self.guests.killed.take(pid);
         deputy.job_record.add_usage(&usage);
         crate::stats::events::exited(self, &deputy, status, &usage);
         if let Some(parent) = deputy.parent
-            && self.send_usage(parent, pid, usage, &children)?
+            && self.send_usage(parent, pid, total, &children)?
         {
             self.guests.exiting.expect_exit(pid);
         }
@@ -596,7 +597,7 @@ impl Session {
             && let Some(supervisor) = &deputy.job_record.supervisor
         {
             supervisor.report_usage(&deputy, &usage, &children);
-            supervisor.charge(pid, usage, &children);
+            supervisor.charge(pid, total, &children);
         }
         spares::forget_owner(self, pid)?;
         // Release the guest's streams before its exit becomes visible.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use afield_home_sys::thread::lock;
 use afield_image::Image;
 use afield_link::migration::{MovedGuest, Refusal};
-use afield_link::wire::{Descriptor, Inherited};
+use afield_link::wire::{Descriptor, Inherited, Usage};
 
 use self::deputy::Migration;
 use super::driver::{Failure, Sink, Snapshot, Source};
@@ -36,6 +36,8 @@ pub(super) struct Guests<'a> {
     /// The state of each stopped guest, by pid, as captured by the migration's source node. `describe`
     /// consumes a guest's entry.
     departed: HashMap<u32, MovedGuest>,
+    /// The resources that each stopped guest has used on the source node, by pid.
+    usages: HashMap<u32, Usage>,
     /// One guard for each migrating guest that is stopped by job control. The guard keeps the guest's deputy
     /// running under ptrace, so that the deputy can take part in the migration.
     awake: Vec<Awake>,
@@ -54,6 +56,7 @@ impl<'a> Guests<'a> {
             tracked: None,
             stopped: HashMap::new(),
             departed: HashMap::new(),
+            usages: HashMap::new(),
             awake: Awake::new(source, named)?.into_iter().collect(),
         })
     }
@@ -191,7 +194,9 @@ impl Source for Guests<'_> {
         let snapshot = self.snapshot(deputy, guest)?;
         member.drain_streams()?;
         member.refuse_locks(&snapshot.guest)?;
-        Ok((Arc::clone(deputy), snapshot))
+        let deputy = Arc::clone(deputy);
+        self.usages.insert(pid, snapshot.image.local_usage);
+        Ok((deputy, snapshot))
     }
 
     fn hand_over(&mut self, pid: u32) -> Result<(), String> {
@@ -221,7 +226,17 @@ impl Source for Guests<'_> {
             None => self.member(pid)?.retire(),
         }
         if let Some(member) = self.stopped.remove(&pid) {
-            lock(&member.deputy.status).swap.file = None;
+            let mut status = lock(&member.deputy.status);
+            status.swap.file = None;
+            status
+                .earlier_usage
+                .add(&self.usages.remove(&pid).unwrap_or_default());
+            let (own, children) = (status.earlier_usage, status.children_usage);
+            drop(status);
+            // No node will report the exit of a process that is at home.
+            if let (None, Some(supervisor)) = (self.target, &member.deputy.job_record.supervisor) {
+                supervisor.charge(pid, own, &children);
+            }
         }
         Ok(())
     }

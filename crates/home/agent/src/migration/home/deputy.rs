@@ -47,7 +47,7 @@ pub(super) struct Guest {
     /// The chunks of the guest's memory that were copied home while the guest still ran on its node.
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
-    pub(super) image: Image,
+    image: Image,
     /// The descriptor numbers for mapping the files of `image` into the restored process. An entry of -1
     /// stands for a memory object that only this guest uses. The restore recreates such objects.
     files: Vec<i32>,

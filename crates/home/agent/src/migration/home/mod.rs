@@ -189,14 +189,7 @@ impl Target for Home<'_, '_> {
 
     fn commit(&mut self, pid: u32) -> Result<(), String> {
         let (member, guest) = self.group.completed.remove(&pid).ok_or("it has not arrived")?;
-        let (usage, children) = (
-            guest.image.usage_on_nodes,
-            lock(&member.deputy.status).children_usage,
-        );
         let threads = member.restore(guest, self.why.spread_supervisor(self.agent))?;
-        if let Some(supervisor) = &member.deputy.job_record.supervisor {
-            supervisor.charge(pid, usage, &children);
-        }
         let at = if pid == self.named.pid {
             0
         } else {
