@@ -14,7 +14,7 @@ use crate::image::{
 };
 use crate::injector::{ALL_BUT_TRAP, Caller, Injector, STUB_PAGE_BYTES, succeeded};
 use crate::maps::{self, Content, MappedFile, Mapping, Maps};
-use crate::numa::MemoryPolicy;
+use crate::numa::{self, MemoryPolicy};
 use crate::origin::{self, Origin};
 use crate::procfs::{self, Status};
 use crate::rescue::Injection;
@@ -582,6 +582,10 @@ fn capture_memory_policies(
     scratch: &Scratch,
     mappings: &mut [Mapping],
 ) -> Result<(), Error> {
+    // Reading `numa_maps` walks all page tables, but is cheaper than thousands of single calls.
+    if !injector.has_stub() && mappings.len() > 4 * RECORDS && !numa::has_policies(leader.tid) {
+        return Ok(());
+    }
     for mappings in mappings.chunks_mut(RECORDS) {
         let mut answers = CallBatch::new(scratch);
         answers.add(mappings, |mapping, place| {

@@ -283,6 +283,11 @@ impl Injector {
         self.stub = None;
     }
 
+    /// Returns whether injected calls run in batches. That requires permission to make memory executable.
+    pub(crate) fn has_stub(&self) -> bool {
+        self.stub.is_some()
+    }
+
     /// Injects calls in order and returns their raw results.
     pub fn run(&mut self, caller: &Caller, calls: &[Call]) -> Result<Vec<i64>, Error> {
         let Some(stub) = self.stub.filter(|_| self.may_trap(caller.tid)) else {

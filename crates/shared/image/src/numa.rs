@@ -68,3 +68,11 @@ impl MemoryPolicy {
         Ok(())
     }
 }
+
+/// Returns whether a NUMA policy other than the default applies to any mapping of a process.
+pub(crate) fn has_policies(tid: i32) -> bool {
+    let maps = std::fs::read(format!("/proc/{tid}/numa_maps")).unwrap_or_default();
+    String::from_utf8_lossy(&maps)
+        .lines()
+        .any(|line| line.split(' ').nth(1) != Some("default"))
+}

@@ -27,7 +27,7 @@ rows! {
     CLOCKS: CARRIED, "read `CLOCK_MONOTONIC` or `CLOCK_BOOTTIME`", "they never go backwards";
     CPU_CLOCKS: CARRIED, "read a CPU-time clock (`clock`, `clock_gettime`)",
         "for the process and its 168 busiest threads, until `execve`. Raw system calls, absolute timers on these clocks \
-         and processes with `PR_SET_MDWE` use the current machine's count";
+         and processes that may not create code (`PR_SET_MDWE`) use the current machine's count";
     USAGE: [Carried, Carried, Reset], "CPU time, peak memory and page faults in `getrusage`, `times` or `/proc/PID/stat`",
         "the CPU time also counts against `RLIMIT_CPU`";
     KERNEL_STATISTICS: [Reset; 3], "other statistics, such as `/proc/PID/io` and `VmHWM`", "";

@@ -69,10 +69,11 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
 /// Returns whether to create an [origin page](crate::origin) even if source and target have identical vDSOs.
 /// Besides redirecting vDSO calls, that page records the program's original CPU and keeps the CPU-time clocks
 /// from restarting at zero.
-fn needs_origin_page(image: &Image) -> bool {
+fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.
     let continues_clocks = image.cpu_time_ns > 0
+        && may_add_code
         && !image.threads.iter().any(denies_new_code)
         && crate::origin::vdso_entry(&mut image.memory.auxiliary.clone()).is_some();
     image.origin.page.is_none() && (continues_clocks || image.origin.cpu != crate::arch::local_cpu())
@@ -86,8 +87,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
         end: parts.last().map_or(0, |(_, span)| span.end),
     };
     let (from, to) = (extent(&ours), extent(&wanted));
-    let is_known =
-        !needs_origin_page(image) && has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
+    let is_same = has_matching_vdso(caller.tid, image, (&ours, from), (&wanted, to))?;
 
     let scratch_bytes = STUB_PAGE_BYTES + RECORDS_BYTES + SCRATCH_BYTES;
     // Leave one unmapped page between the vDSO and the scratch memory.
@@ -138,6 +138,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     );
     injector.call_checked(caller, "memory for calls", call)?;
     injector.place_stub(caller, scratch.start, RECORDS)?;
+    let is_known = is_same && !needs_origin_page(image, injector.has_stub());
     let code = |parts: &[(&str, Span)]| {
         parts
             .iter()
