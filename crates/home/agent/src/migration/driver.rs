@@ -185,7 +185,7 @@ impl<'a> Driver<'a, '_> {
     ) -> Result<Moved, Refusal> {
         let mut reserved = Vec::new();
         self.drive(source, target, &mut reserved).map_err(|mut refusal| {
-            refusal.is_temporary |= refusal.may_be_temporary && self.retry_policy.has_just_begun();
+            refusal.is_temporary |= refusal.may_be_temporary && self.retry_policy.allows_brief_retry();
             if !refusal.is_temporary || self.retry_policy.is_over() {
                 target.give_up(&refusal);
             }

@@ -16,6 +16,7 @@ const TIME_EACH: Duration = Duration::from_secs(5);
 
 /// Time limit for retrying a migration whose obstacle may be permanent.
 const TIME_BRIEF: Duration = Duration::from_secs(3);
+const BRIEF_RETRIES_MAX: u32 = 7;
 
 /// Delay before a refused migration is first retried. It doubles with each attempt.
 const PAUSE_FIRST: Duration = Duration::from_millis(5);
@@ -29,6 +30,8 @@ pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,
     pause: Duration,
+    /// The time of the first refusal that may be permanent, and the number of such refusals.
+    brief_retries: Option<(Instant, u32)>,
     /// Whether the migration may pre-copy the process's memory while the process still runs.
     pub(super) may_precopy: bool,
 }
@@ -39,6 +42,7 @@ impl RetryPolicy {
             time,
             until: Instant::now() + time,
             pause: PAUSE_FIRST,
+            brief_retries: None,
             may_precopy: true,
         }
     }
@@ -74,10 +78,11 @@ impl RetryPolicy {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
-    /// Returns whether the migration is still in its first few attempts. Only in this phase does home retry
-    /// after a failure that may be permanent. The phase lasts at most `TIME_BRIEF`.
-    pub(super) fn has_just_begun(&self) -> bool {
-        !self.is_over() && self.pause < PAUSE_MAX && Instant::now() + self.time < self.until + TIME_BRIEF
+    /// Records an obstacle that may be permanent, and returns whether to retry the migration nonetheless.
+    pub(super) fn allows_brief_retry(&mut self) -> bool {
+        let (first, count) = self.brief_retries.get_or_insert((Instant::now(), 0));
+        *count += 1;
+        *count <= BRIEF_RETRIES_MAX && first.elapsed() < TIME_BRIEF && !self.is_over()
     }
 
     /// Sleeps before retrying a refused migration. Fails if `refusal` is permanent, the retry deadline has
