@@ -197,7 +197,7 @@ open('moved').read()
 END
         mkfifo burned moved
         # The program may have started at home or on either node.
-        mover() { read pid < burned; for to in node node2 $1; do afield move $pid $to > /dev/null 2>&1 || :; done; : > moved; }
+        mover() { read pid < burned; afield move $pid node > /dev/null 2>&1 || :; for to in node2 $1; do afield move $pid $to > /dev/null || echo refused; done; : > moved; }
         gnu() { mover $1 & /usr/bin/time -f '%U %S' /usr/bin/python3 burn.py 2>&1 | awk '{ print ($1 + $2 > 0.45) }'; wait; }
         export -f mover gnu
         spread python3 'sent python3 gnu node; sent python3 gnu home'"#;

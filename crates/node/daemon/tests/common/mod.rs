@@ -94,7 +94,11 @@ fn session_in_this_process() {
         libc::close(number.parse().unwrap());
         let mut status = 0;
         libc::waitpid(child, &mut status, 0);
-        libc::_exit(libc::WEXITSTATUS(status));
+        libc::_exit(if libc::WIFEXITED(status) {
+            libc::WEXITSTATUS(status)
+        } else {
+            128 + libc::WTERMSIG(status)
+        });
     }
 }
 
