@@ -198,6 +198,8 @@ PROBE(THREADS__holding_locks) { move_with_thread(locking_thread); }
 
 static void *outlive(void *main_thread) {
     pthread_join((pthread_t)main_thread, NULL);
+    // The join returns before the kernel has made the thread a zombie.
+    until_state(getpid(), 'Z');
     move_here();
     puts("alive");
     exit(0);

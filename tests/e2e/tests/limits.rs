@@ -234,7 +234,7 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     arena.install_program("holder");
     fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
     let script = "afield run --on node holder big 545 &
-        while kill -0 $! && ! afield log | grep 'short of memory'; do sleep 0.1; done
+        while kill -0 $! && ! afield log | grep 'is short of memory: process'; do sleep 0.1; done
         touch big.end; wait $!";
     assert!(output(&arena, script).contains("has moved to home"));
     arena.expect_clean();
