@@ -56,7 +56,9 @@ pub struct Figure {
 }
 
 impl Figure {
-    /// Summarizes `runs`. Each run lists the baseline values in the order of `floors`, then afield's value.
+    /// Computes a benchmark's medians, and afield's ratio to each baseline. `floors` names the baselines.
+    /// Each entry of `runs` holds one measurement per baseline, in that order, followed by afield's
+    /// measurement.
     pub fn new(name: Name, floors: &[&'static str], runs: &[Vec<f64>]) -> Self {
         let column = |index: usize| runs.iter().map(move |run| run[index]);
         let afield = || column(floors.len());

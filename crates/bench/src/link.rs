@@ -34,7 +34,7 @@ const BATCHES: usize = 25;
 const CALLS: usize = 1000;
 const ROUNDS: usize = 50;
 
-/// Number of disconnections in the resume benchmark.
+/// Number of times that the benchmark breaks a connection to measure the reconnection time.
 const DISCONNECTS: usize = 15;
 
 const TIMEOUT: Duration = Duration::from_secs(20);
@@ -44,7 +44,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub enum Transport {
     /// Plain TCP, each message written and read whole.
     Raw,
-    /// TCP with only encryption added. Used for bulk transfer only.
+    /// TCP with encryption, but without the rest of afield's protocol. Only the bulk transfer benchmark uses
+    /// this baseline.
     Sealed,
     /// afield's home-to-node protocol without encryption, which is never used in production.
     Plain,

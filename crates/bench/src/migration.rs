@@ -165,7 +165,8 @@ fn measure(
     })
 }
 
-/// Measures how long a node with many writing guests takes to drain, and prints the result.
+/// Measures and prints the time needed to migrate all guests off a node. The guests keep dirtying their
+/// memory.
 pub fn drain(line: LinkProfile, runs: u32, json: bool) -> Result<(), Failure> {
     const GUESTS: u32 = 20;
     const MEBIBYTES: u32 = 60;

@@ -27,7 +27,8 @@ fn now() -> i64 {
     time.tv_sec * 1_000_000_000 + time.tv_nsec
 }
 
-/// Reads the clock in a loop until it detects a pause, and returns the last reading before it.
+/// Spins on the clock until this process has been stopped and continued. The stop shows up as a gap between
+/// two readings. Returns the last reading before the gap, in nanoseconds.
 pub fn compute() -> f64 {
     println!("ready");
     let mut last = now();

@@ -14,7 +14,8 @@ pub const BATCH: usize = 200;
 /// Number of batches, of which the median is reported.
 pub const BATCHES: usize = 15;
 
-/// The path at which the `ioctl` workload finds the node's device. It does not exist in a native run.
+/// The path of the device that the `ioctl` benchmark opens as a guest. The benchmark maps the node's
+/// `/dev/urandom` there with `--device`. The path does not exist in a native run.
 pub const LENT_DEVICE: &str = "/dev/afield-bench";
 
 /// Runs the benchmark workload `work` in this process. Returns the median nanoseconds per iteration, or

@@ -107,7 +107,7 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Returns the header line.
+    /// Returns this message's first line, the protocol header that precedes the payload.
     pub fn line(&self) -> Line<'_> {
         Line::new(&self.line)
     }

@@ -87,8 +87,8 @@ impl TokenLock {
     }
 }
 
-/// Returns the name of the mailbox (message queue) for requesting the distributed lock `name` locally. A
-/// thread in home's daemon caches the lock and reads this queue.
+/// Returns the name of the mailbox through which programs request the distributed lock `name`. A thread of
+/// home's daemon receives these requests and acquires the lock for the programs.
 fn mailbox(name: &str) -> String {
     format!("token:{name}")
 }
@@ -162,9 +162,9 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// The message id of the pending request for a fencing token. A local program sends this request to
-    /// acquire the distributed lock. The program then asks to be notified if the lock is lost; `watch` holds
-    /// the id of that second request.
+    /// The message id of a local program's unanswered request for the distributed lock. The reply will carry
+    /// a fencing token. The next field, `watch`, holds the id of the program's request to be notified if the
+    /// lock is lost.
     turn: Option<u64>,
     watch: Option<u64>,
     /// Whether home has begun to release the cached distributed lock. The release completes after the local
@@ -189,8 +189,8 @@ impl Keeper<'_> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Starts releasing the cached distributed lock. This thread first queues for the lock like a local
-    /// program, so that programs already waiting are served before the release.
+    /// Starts giving up the distributed lock that this home holds for its programs. The calling thread joins
+    /// the local queue for the lock, so programs already waiting get their turn before the release.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());

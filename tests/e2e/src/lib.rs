@@ -65,11 +65,11 @@ pub fn rounds<T>(short: T, long: T) -> T {
 /// Whether a test case runs natively, on a node on home's machine, or on a node reached over TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Place {
-    /// Without afield (`AFIELD_E2E_NATIVE`).
+    /// The test case runs without afield. Setting `AFIELD_E2E_NATIVE` selects this variant for every case.
     Native,
     /// On the node that `afield run` starts on home's own machine when none is configured.
     Embedded,
-    /// A node daemon in another network namespace, reached over TCP.
+    /// The test case runs on a node in another network namespace, reached over TCP.
     Tcp,
 }
 

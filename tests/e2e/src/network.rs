@@ -25,7 +25,8 @@ pub(crate) const HOME_ADDRESSES: [&str; 2] = ["10.77.0.1", "10.77.0.3"];
 pub(crate) struct Network {
     pub home: Vec<(i32, Arc<OwnedFd>)>,
     pub node: Vec<(i32, Arc<OwnedFd>)>,
-    /// Processes that keep the namespaces alive until the network is dropped.
+    /// Two idle processes that keep home's and the node's network namespaces alive. They live until this
+    /// `Network` is dropped.
     _holders: [Holder; 2],
 }
 

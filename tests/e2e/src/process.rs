@@ -50,7 +50,8 @@ pub struct Process {
     /// Arguments, joined by spaces.
     pub command_line: String,
     pub executable: PathBuf,
-    /// Pid in the innermost pid namespace, if that differs from the suite's.
+    /// The process's pid in its own pid namespace. `None` if the process is in the same pid namespace as the
+    /// test suite.
     pub inner_pid: Option<i32>,
 }
 

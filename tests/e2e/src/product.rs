@@ -1,4 +1,4 @@
-//! The program under test.
+//! Finds or builds the `afield` binary that the tests run.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

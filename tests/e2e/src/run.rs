@@ -103,7 +103,7 @@ impl Outcome {
     }
 }
 
-/// A stream of output that is being collected.
+/// Collects a child process's output on a background thread.
 struct Collector {
     bytes: Arc<Mutex<Vec<u8>>>,
     thread: JoinHandle<()>,

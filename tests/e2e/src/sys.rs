@@ -9,9 +9,10 @@ use std::sync::Arc;
 /// The user, namespaces and terminal with which a child starts.
 #[derive(Clone, Default)]
 pub(crate) struct ChildSetup {
-    /// Become this user (and the group of the same number), without supplementary groups.
+    /// The uid that the child process switches to. The child uses the same number as its gid, and drops its
+    /// supplementary groups.
     pub user: Option<u32>,
-    /// Enter these namespaces: `(clone flag, descriptor)`.
+    /// The namespaces that the child process enters, each as (`CLONE_NEW*` flag, namespace descriptor).
     pub namespaces: Vec<(i32, Arc<OwnedFd>)>,
     /// `CLONE_NEW*` flags of the namespaces to create after entering `namespaces`.
     pub unshare: i32,
@@ -88,7 +89,7 @@ fn map(path: &std::ffi::CStr, text: &[u8], id: Option<u32>) -> io::Result<()> {
     calls::write_file(path, &line[..length])
 }
 
-/// Safe wrappers for the system calls.
+/// Safe wrappers for the system calls that set up a child between `fork` and `exec`.
 mod calls {
     use super::*;
 

@@ -44,7 +44,7 @@ pub struct Snapshot {
     /// A one-line description of the screen's size, cursor state and modes, such as alternate screen and
     /// mouse reporting.
     summary: String,
-    /// The termios settings.
+    /// The terminal's termios settings, formatted as text for comparison.
     modes: String,
 }
 

@@ -35,7 +35,8 @@ fn list_missing() {
     }
 }
 
-/// Reports on standard error that a test cannot run on this machine. Fails it under `CI=true`.
+/// Reports on standard error that a test cannot run on this machine. If `CI=true` is set, the test fails
+/// instead.
 pub fn skip(test: &str, reason: &str) {
     assert!(
         std::env::var_os("CI").is_none_or(|ci| ci != "true"),

@@ -458,7 +458,8 @@ fn expect_no_node(site: &Site) {
     assert!(left.is_empty(), "{left:?}");
 }
 
-/// A lost ssh connection is replaced by a new login, twice, without affecting the job.
+/// A job survives the loss of the ssh connection to its node. The test kills `ssh` twice, and afield must
+/// reconnect each time.
 fn cut(site: &Site) {
     let mut job = site.arena.start(&site.job(&[
         "sh",

@@ -222,7 +222,8 @@ g.stdin.close(); values = [eval(line) for line in g.stdout]; print(len(values), 
 END
 "#;
 
-/// A guest and its child print their working directory as it is renamed and removed.
+/// Script that tests `getcwd` in a guest and its child. They print their working directory each time the
+/// script renames or removes a directory.
 const WHERE: &str = r#"
 mkdir -p w/a/b w/other; mkfifo to from; cat > guest.py <<'END'
 import ctypes, os, sys

@@ -120,8 +120,8 @@ fn node_loss_message(mode: Mode) {
     arena.expect_clean();
 }
 
-/// The node process serving a home can be killed while blocked invalidating a cached file. To provoke this,
-/// home keeps writing to a file that guests are reading.
+/// Killing afield's process on the node during a cache invalidation does not hang the job. To make that
+/// process block in invalidations, home keeps writing to a file that guests are reading.
 fn changes(mode: Mode) {
     let mut random = Random::seeded(&format!("changes {mode:?}"));
     let mut arena = Arena::new(mode);

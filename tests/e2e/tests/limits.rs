@@ -1,4 +1,5 @@
-//! Clocks, control groups and CPU affinity, which differ between home and a node.
+//! Tests the clocks, cgroup limits and CPU affinity that a guest sees. All three can differ between home and
+//! a node.
 
 use std::fs;
 use std::path::{Path, PathBuf};

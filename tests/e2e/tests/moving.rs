@@ -48,8 +48,8 @@ far_cases! {
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
-    /// Migrates a guest that constantly forks. Its children share its pipes, so the migration must wait for a
-    /// moment at which the guest is free to move.
+    /// Migrates a guest that constantly forks. The guest shares pipes with its short-lived children, so the
+    /// migration must wait for a moment when no pipe is shared.
     busy: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));

@@ -1,4 +1,5 @@
-//! Socket failure modes: peer resets, full descriptor tables, leaks, and killed guests or deputies.
+//! Tests guests' sockets under failure. The tests cover connection resets, full descriptor tables, descriptor
+//! leaks, and killed guests or deputies.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

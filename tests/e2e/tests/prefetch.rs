@@ -179,7 +179,8 @@ fn changed(arena: &mut Arena) {
 const CHANGE: &str = "echo more > written; echo other > new; mv new replaced; rm removed; echo made > made; ln -sfn d/g link; \
     chmod -x rights; mv d/h d/n; echo n > d/e/n";
 
-/// A guest that creates and fills a directory, then inspects it again after home has changed its entries.
+/// Sets up a Python program that creates a directory and fills it with files. The program inspects the
+/// directory before and after a process at home changes the entries.
 const FILL: &str = r#"
 mkfifo to; cat > fill.py <<'END'
 import os

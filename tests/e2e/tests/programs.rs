@@ -1,4 +1,5 @@
-//! One small program from `programs/` per family of system calls.
+//! Tests system calls by running the small programs in `programs/` as guests. Each program covers one family
+//! of calls.
 
 use afield_e2e::{Case, cases, every_place, long_cases, mask, user_cases};
 
@@ -30,7 +31,8 @@ cases! {
     /// A guest's `mkdir` of `/dev` or `/proc`, which the node mounts locally, leaves those mounts intact for
     /// later jobs.
     names_with_mounts: Case::home_bash("$AF mkdir /dev/null /dev /proc; $AF mknod /dev/zero p; $AF sh -c 'echo x > /dev/null; cat /dev/null; head -c 3 /dev/zero | wc -c'");
-    /// Uses `/proc/self/ns` as `ip netns identify` and Go's netns package do.
+    /// A guest can read, stat and open the links in `/proc/self/ns`. `ip netns identify` and Go's netns
+    /// package rely on these operations.
     namespaces: Case::guest("for n in net pid user; do [ \"$(readlink /proc/self/ns/$n)\" = \"$n:[$(stat -L -c %i /proc/self/ns/$n)]\" ] && exec 3< /proc/self/ns/$n && echo opened; done; stat -L /proc/self/ns/none; ls /proc/self/ns | wc -l");
     children_static: Case::static_program("children");
     descent: Case::program("descent");

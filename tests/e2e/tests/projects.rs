@@ -38,7 +38,8 @@ long_cases! {
     debian_source: debian_source();
 }
 
-/// Configures, builds and tests the Debian source package that `tests/install --long` unpacks.
+/// Returns a test case that configures, builds and tests zlib on a node. The source is a Debian package,
+/// unpacked beforehand by `tests/install --long`.
 fn debian_source() -> Case {
     let source = std::env::var("AFIELD_E2E_SOURCE").unwrap_or_else(|_| "/var/cache/afield-e2e/source".into());
     Case::guest("cd build && { ./configure --static --prefix=/usr && make -j2 && make -s check; } > ../log 2>&1; echo $?; grep -c OK ../log; md5sum libz.a example minigzip; make -s distclean; cd ..; rm -f log; rm -r build")

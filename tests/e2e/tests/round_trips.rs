@@ -1,5 +1,5 @@
-//! With warm caches, programs do not request the same file twice, even after an idle period. Round trips are
-//! counted, not timed.
+//! Tests how many round trips to home guests need. Once the node has cached a file, it must not request the
+//! file again, even after an idle period. Round trips are counted, not timed.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -87,7 +87,8 @@ fn of(explained: &Value, cause: &str) -> u64 {
         .expect("a count")
 }
 
-/// Counts the round trips for file, directory and symlink contents, which all live in the page cache.
+/// Counts a job's round trips to home for `read`, `readdir` and `readlink`. They are counted together because
+/// the node keeps all three results in its page cache. `explained` is the job's `afield explain` report.
 fn reads(explained: &Value) -> u64 {
     let operations = &explained["all"]["causes"]["miss"]["operations"];
     ["read", "readdir", "readlink"]
@@ -394,8 +395,8 @@ fn listed(mode: Mode) {
 /// How many times `true` is run to measure a job's round trips. The first runs warm the caches.
 const JOBS: usize = 6;
 
-/// With warm caches, a job needs only one frame from home, the start request. The node sends everything else
-/// without waiting for a reply.
+/// With warm caches, running `true` on a node takes only one message from home. That message is the request
+/// to start the program. The node never waits for a reply from home.
 fn warm_start(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();

@@ -13,7 +13,7 @@ for i in range(40):
 "#;
 
 every_place! {
-    /// A program that does nothing.
+    /// The simplest program, `true`, runs as a guest.
     nothing: Case::guest("true");
     pipeline: Case::guest("printf 'c\nb\na\n' | sort | tr a-z A-Z");
     identity: Case::guest("id; id -u -r; pwd; umask; hostname; uname -a; echo \"$HOME $USER\"");
@@ -42,8 +42,10 @@ cases! {
     background_and_wait: Case::guest("(exit 3) & a=$!; (exit 4) & b=$!; wait $b; echo $?; wait $a; echo $?; wait; echo $?");
     many_background: Case::guest("for i in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do (echo $i > f$i) & done; wait; cat f* | sort -n | tr '\n' ' '");
     wait_any: Case::guest_bash("sleep 30 & a=$!; (exit 6) & wait -n; echo $?; kill $a; wait $a; echo $?");
-    /// dash prints "Killed" only if the child dies during `wait`; before other commands it reaps silently.
-    /// Waiting for the child to disappear first makes the output deterministic.
+    /// A guest shell gets the right exit status for a child that it kills.
+    ///
+    /// The script calls `wait` only after the child has disappeared, to make the output deterministic. dash
+    /// prints "Killed" if the child dies during `wait`, but otherwise reaps it silently.
     kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?");
     kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?");
     /// A signal to a process group also kills children that are just being forked. A survivor would keep the
@@ -71,7 +73,7 @@ cases! {
     /// The test waits for the guest to start by polling `/proc`. It cannot simply retry the open, because an
     /// open for writing could prevent home from write-protecting the file.
     written_program: Case::home_bash("cp /bin/sleep prog; $AF ./prog 30 & executed() { for e in /proc/[0-9]*/exe; do [ $e -ef prog ] && return; done; }; until executed; do sleep 0.05; done; true 2> /dev/null >> prog; echo $?; kill $!; wait $!; echo $?; until echo >> prog; do sleep 0.01; done 2> /dev/null; echo $?");
-    /// A nested `afield run` executes its program on the caller's node.
+    /// When a guest invokes `afield run`, the new program runs on that guest's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");
     /// A job sees its caller's mount namespace, even if home's agent daemon was started in another one.
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);

@@ -26,7 +26,8 @@ user_cases! {
 
 cases! {
     ends: spread("$S sh -c 'kill -TERM $$'; echo $?; $S sh -c 'kill -9 $$'; echo $?; $S nosuchprogram 2>/dev/null; echo $?; $S /etc/passwd 2>/dev/null; echo $?; $S sh -c 'nosuch 2>/dev/null; echo $?; /etc/passwd 2>/dev/null; echo $?'");
-    /// `afield run --spread` works inside another `--spread` job, and when a guest on a node starts it.
+    /// `afield run --spread` can be nested in another afield job. The test invokes it from another `--spread`
+    /// job and from a guest on a node.
     in_another_job: spread("$S sh -c \"$S /bin/echo spread twice\"; $AF sh -c \"$S /bin/echo on a node\"; $S sh -c \"$AF /bin/echo to a node\"");
     signals: spread("mkfifo p; $S sh -c 'trap \"echo got it; exit 3\" TERM; echo > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?");
     /// Under `--spread`, programs start correctly with a custom `argv[0]`, as a script, in another working

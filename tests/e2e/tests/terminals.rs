@@ -51,7 +51,7 @@ fn job_has_terminal(terminal: &Terminal) -> bool {
     terminal.foreground() != Some(terminal.pid())
 }
 
-/// Job control in an interactive shell on the node.
+/// Job control in an interactive bash works on a node as it does natively.
 fn bash_jobs(mode: Mode) {
     let Some(pair) = open(mode, "bash_jobs", Session::bash(), &["bash"]) else {
         return;
@@ -152,7 +152,8 @@ fn bash_pipelines(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// Background jobs, which may write to the terminal but not read from it.
+/// Background jobs of a guest bash use the terminal as they do natively. Reading stops such a job, whereas
+/// writing stops it only if `tostop` is set.
 fn bash_background(mode: Mode) {
     let Some(pair) = open(mode, "bash_background", Session::bash(), &["bash"]) else {
         return;
@@ -349,7 +350,8 @@ fn less(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// Compares only the layout of `top`, since its numbers vary between runs.
+/// `top` draws the same screen layout as a guest as it does natively. The displayed numbers are ignored,
+/// since they vary between runs.
 fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();
     let Some(pair) = open(mode, "top", session, &["top"]) else {
@@ -578,7 +580,7 @@ fn hung_up(mode: Mode) {
     pair.hang_up();
 }
 
-/// The terminal hangs up while a program has it in raw mode.
+/// A guest reacts as it does natively when its terminal hangs up in raw mode.
 fn hung_up_raw(mode: Mode) {
     let Some(pair) = open(
         mode,

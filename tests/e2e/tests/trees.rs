@@ -1,4 +1,5 @@
-//! Tools that walk and copy trees of files: odd names, links, many entries, holes.
+//! Tests guests that walk and copy directory trees. The trees contain unusual file names, links, large
+//! directories and sparse files.
 
 use afield_e2e::{Case, cases, every_place, user_cases};
 

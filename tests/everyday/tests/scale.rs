@@ -53,7 +53,7 @@ fn the_queue_holds_ten_thousand_jobs() {
     check("the_queue_holds 10002");
 }
 
-/// Runs a benchmark on simulated machines, and passes its rows to `inspect`.
+/// Runs `afield bench` on simulated machines, and passes the JSON results to `inspect`.
 fn bench(arguments: &str, inspect: impl FnOnce(&[Value])) {
     if !rustix::process::geteuid().is_root() {
         return skip(arguments, "needs root");

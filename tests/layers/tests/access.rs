@@ -2,7 +2,9 @@
 
 use crate::transcript::transcripts;
 
-/// Installs a C program and a Python package, and uses git and SQLite. Each run starts from the same tree in `w`.
+/// Shell prelude that defines a test workload and records its native results. The workload installs a C
+/// program and a Python package, and uses git and SQLite. `same OPTIONS` repeats the workload under afield
+/// and compares the results. Each run starts in an empty directory, `w`.
 const PROGRAMS: &str = r#"
     mkdir -p src/demo src/demo-1.dist-info secret; echo key > secret/key
     echo 'int puts(const char *); int main(void) { puts("built"); }' > src/tool.c

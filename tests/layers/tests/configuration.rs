@@ -1,4 +1,5 @@
-//! The `[layers]` table of the configuration.
+//! Tests that each key in the configuration file's `[layers]` table takes effect. The keys restrict, log or
+//! redirect a job's access to files and the network.
 
 crate::transcript::transcripts! {
     every_key_takes_effect: r#"

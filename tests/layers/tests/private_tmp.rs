@@ -1,4 +1,4 @@
-//! A job's own `/tmp`, whose data stays on the node.
+//! Tests `--private-tmp`, which gives a job its own `/tmp`. The files in that directory stay on the node.
 
 use afield_e2e::Place;
 

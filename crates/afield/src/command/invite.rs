@@ -1,5 +1,5 @@
-//! Handles a node's listening address, and prints invitations: one-time codes with which a home finds the
-//! node and pairs with it.
+//! Parses and advertises a node's listening address, and implements `afield node --invite`. That option
+//! prints a one-time code with which a home finds the node and pairs with it.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write};
@@ -20,7 +20,8 @@ use crate::failure::Failure;
 /// and its name ends with the daemon's listening address.
 const MARKER_PREFIX: &str = "listening-";
 
-/// Maximum number of IP addresses in an invitation. Home may wait five seconds for each.
+/// Maximum number of the node's IP addresses in the pairing code from `afield node --invite`. Home may spend
+/// five seconds trying to connect to each address.
 const ADDRESSES_MAX: usize = 4;
 
 /// Parses the value of `--listen`, in which either the address or the port may be omitted.
@@ -76,7 +77,7 @@ pub fn running_nodes(runtime: &Path) -> Vec<SocketAddr> {
         .collect()
 }
 
-/// Creates an invitation, a one-time code with which a home can pair with the node listening on `bound`.
+/// Issues a one-time code with which a home can pair with this node. `bound` is the node's listening address.
 /// Prints the code alone on standard output, and instructions on standard error.
 pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<(), Failure> {
     let options = choice.options.as_deref().unwrap_or_default();
@@ -99,8 +100,9 @@ pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<
     output(&format!("{invitation}\n"))
 }
 
-/// Returns the addresses that a home should try. The host name comes first because it survives a change of
-/// address, but many networks cannot resolve it.
+/// Returns the addresses at which a home might reach this node, which listens on `bound`. For a wildcard
+/// address, the host name comes first, because it survives a change of IP address. The node's IP addresses
+/// follow, because many networks cannot resolve the name.
 fn addresses(bound: SocketAddr) -> Vec<String> {
     if !bound.ip().is_unspecified() {
         return vec![bound.to_string()];

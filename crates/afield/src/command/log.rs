@@ -46,8 +46,9 @@ impl Event {
         }
     }
 
-    /// Returns the machine on which the process is after this event. Returns `None` unless the event is a
-    /// placement, start, exec, move or exit.
+    /// Returns the name of the machine that runs the process after this logged event. Only events of the
+    /// kinds `place` (a machine was chosen), `start`, `exec`, `move` and `end` name a machine. Returns `None`
+    /// for all others.
     pub fn machine(&self) -> Option<&str> {
         let location = self.text.split(": ").next()?;
         match self.kind.as_str() {
@@ -156,7 +157,9 @@ fn merge(mut logs: Vec<VecDeque<Event>>) -> Vec<Event> {
     std::iter::from_fn(next).collect()
 }
 
-/// Returns the logged placements, starts, moves and exits of the processes that had this pid, oldest first.
+/// Returns the logged events that show where and why process `pid` ran, oldest first. They cover the choice
+/// of a machine, the start, `execve` calls, migrations and the exit. Events of earlier processes with the
+/// same pid are included.
 pub fn history(runtime: &RuntimeDir, pid: u32) -> Vec<Event> {
     let mut events = Reader::new(runtime.clone(), 0).read();
     events

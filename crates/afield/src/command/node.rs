@@ -20,8 +20,10 @@ use crate::config::{ConfigError, Options, Settings};
 use crate::failure::{Failure, error_text};
 use crate::sys;
 
-/// Runs the node daemon on `address`, serving the homes whose keys are authorized. If an invitation is
-/// requested and such a daemon is already running, only prints the invitation.
+/// Runs the node daemon on `address`, serving the homes whose keys are authorized.
+///
+/// With `--invite`, prints a one-time code for pairing a new home with this node. If the daemon is already
+/// running, `--invite` prints the code without starting another daemon.
 pub fn listen(
     settings: &Settings,
     address: Option<&str>,

@@ -83,7 +83,9 @@ fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Validates the address on the command line, and parses it if it is an invitation.
+/// Parses the address argument of `afield node add` as a one-time pairing code. `afield node --invite` prints
+/// such codes; the argument `-` reads one from standard input. Returns `None` if the argument is absent or an
+/// ssh URL, and fails for any other text.
 fn invitation_in(choice: &NodeAdd) -> Result<Option<Invitation>, Failure> {
     let line = match choice.address.as_deref() {
         None => return Ok(None),

@@ -131,8 +131,8 @@ pub fn is_nested(options: &Options) -> Result<bool, Failure> {
     Ok(is_nested)
 }
 
-/// Points `TMPDIR` to a directory at home that restricted nodes may use. Does nothing unless one of the job's
-/// `nodes` has `restrict = true`.
+/// Sets the job's `TMPDIR` to a directory at home that untrusted nodes may access. Does nothing unless one of
+/// the job's `nodes` is configured as untrusted (`restrict = true`).
 pub fn share_temporary<'a>(
     settings: &Settings,
     mut nodes: impl Iterator<Item = &'a Place>,

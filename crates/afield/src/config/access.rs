@@ -43,8 +43,8 @@ impl NodeAccess {
         }
     }
 
-    /// Returns the number of nodes that this configuration entry stands for. A launch command can start
-    /// several.
+    /// Returns how many nodes this configuration entry provides. A network address provides one, while a
+    /// launch command such as `srun` can start several.
     pub fn count(&self) -> u32 {
         match self {
             Self::Address(_) => 1,

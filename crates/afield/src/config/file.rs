@@ -42,7 +42,8 @@ pub struct File {
     /// The file's `node` tables after validation, by node name.
     #[serde(skip)]
     pub nodes: BTreeMap<String, Setting<NodeAccess>>,
-    /// The rights of the nodes that have `restrict = true`, by node name.
+    /// The permissions of each untrusted node (`restrict = true`), by node name. They cover home's files,
+    /// network access and signals.
     #[serde(skip)]
     pub restricted: BTreeMap<String, NodeRights>,
 }

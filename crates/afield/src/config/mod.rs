@@ -417,7 +417,8 @@ impl Settings {
         self.target_of(&self.on.value)
     }
 
-    /// Returns the programs that the user has pinned to home or to nodes.
+    /// Returns the user's per-program overrides for `--spread`. They name the programs that must stay at home
+    /// (`stay`) and those that should run on nodes (`go`).
     pub fn pins(&self) -> Pins {
         Pins {
             stay: self.stay.value.clone(),

@@ -1,4 +1,5 @@
-//! The `[scheduling]` table: limits for drains, the job queue and home's memory.
+//! Parses the `[scheduling]` table of the configuration file. The table sets the time allowed for evacuating
+//! a node, the job queue's time slice, and the memory that home keeps free.
 
 use std::fmt;
 

@@ -10,7 +10,7 @@ use super::file::{Entry, Invalid};
 /// Tables whose keys are names that the user has chosen, and therefore keep their case.
 const TABLES_OF_NAMES: [&str; 1] = ["node"];
 
-/// The smallest positive size that is accepted without a unit.
+/// The smallest nonzero byte count that the configuration accepts without a unit such as `MB`.
 pub const BARE_SIZE_MIN: u64 = 1024;
 
 /// Converts the keys of a TOML table to lower case, recursively. If `holds_names` is set, the top-level keys

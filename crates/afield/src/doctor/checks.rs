@@ -213,7 +213,8 @@ fn check(role: Role, name: &'static str, probe: impl FnOnce() -> Verdict + 'stat
     }
 }
 
-/// Reports on which mounts fanotify can detect changes, which determines what nodes may cache.
+/// Reports the mounts on which fanotify can detect file changes. Home relies on fanotify to invalidate the
+/// nodes' file caches.
 fn changes() -> Verdict {
     let unwatched = mounts::unwatched().map_err(failed("fanotify_init"))?;
     let named: Vec<String> = unwatched

@@ -66,7 +66,8 @@ impl<'a> Files<'a> {
         Ok(Self { sshfs, tree, far, on })
     }
 
-    /// Returns the names of a benchmark's baselines, in measurement order.
+    /// Returns the names of the baselines, such as sshfs, that benchmark `name` compares afield with. They
+    /// are listed in measurement order.
     pub fn floors(&self, name: Name) -> Vec<&'static str> {
         let sshfs = self.sshfs.as_ref().map(|_| "sshfs");
         name.baselines().iter().copied().chain(sshfs).collect()

@@ -64,7 +64,7 @@ pub enum SshfsError {
 /// removed on drop.
 pub struct Sshfs {
     place: TempDir,
-    /// The directory at home that is exported.
+    /// The directory at home that the benchmark mounts through sshfs.
     exported: PathBuf,
     /// The socket on which connections to sshd are accepted.
     listener: TcpListener,

@@ -19,7 +19,8 @@ const LISTENER: u64 = u64::MAX;
 /// Buffer and state of one direction of a relayed connection.
 struct Direction {
     block: Vec<u8>,
-    /// Start of the unwritten range `from..to` of `block`.
+    /// Offset of the first byte in `block` that the relay has yet to forward. The pending data ends at offset
+    /// `to`.
     from: usize,
     to: usize,
     /// Whether the source may have unread data for which no further epoll event will arrive.

@@ -18,7 +18,8 @@ use crate::{Bench, Failure, LinkProfile, sys};
 
 const HEAD: &str = "link               build              wall  of native  home CPU  node CPU  overhead   to nodes from nodes  outputs";
 
-/// icecream avoids busy nodes, and needs this long to notice that the previous build has ended.
+/// Delay before each build with the distributed compiler icecream. Its scheduler avoids busy nodes, and needs
+/// this long to notice that the previous build has ended.
 const ICECC_PAUSE: Duration = Duration::from_secs(4);
 
 /// A way to build a project.
@@ -82,7 +83,8 @@ pub struct Build {
     usage: Usage,
     /// The number of object files, libraries and executables.
     outputs: usize,
-    /// The outputs that differ from those of the first native build, if there was one.
+    /// Paths of the build outputs that differ from those of the first native build. `None` if there is no
+    /// native build to compare with.
     different: Option<Vec<PathBuf>>,
 }
 

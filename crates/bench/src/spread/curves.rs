@@ -37,7 +37,7 @@ pub struct Point {
     computing_home_busy: f64,
     /// Home's CPU utilization, from 0 to 1, while guests make forwarded system calls in a loop.
     calls_home_busy: f64,
-    /// The fraction of the nodes' capacity in use while they make calls.
+    /// The nodes' CPU utilization while guests make forwarded system calls in a loop. It ranges from 0 to 1.
     calls_nodes_busy: f64,
 }
 

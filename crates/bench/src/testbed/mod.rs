@@ -237,7 +237,8 @@ impl Testbed {
         Ok(command)
     }
 
-    /// Returns a command that spreads `program` over the first `nodes` nodes.
+    /// Builds an `afield run --spread` command for `program`. The command distributes the program's
+    /// subprocesses over the first `nodes` simulated nodes.
     pub fn spread(&self, nodes: usize, program: &str) -> Result<Command, Failure> {
         let names: Vec<&str> = self.nodes[..nodes]
             .iter()

@@ -27,7 +27,7 @@ struct State {
     bytes: [u64; 2],
 }
 
-/// A link between two devices, which exists until it is dropped.
+/// A simulated network link between two TUN devices. Dropping it stops the forwarding of packets.
 pub struct Wire {
     state: Arc<Mutex<State>>,
     /// Closing this pipe ends the forwarding thread.

@@ -102,7 +102,8 @@ pub struct Options {
     pub state: PathBuf,
     /// Nodes to which guests can migrate when their node shuts down.
     pub nodes: KnownNodes,
-    /// The callback that reads from the configuration what each restricted node may access at home.
+    /// A callback that looks up an untrusted node's permissions in the configuration. A node is untrusted if
+    /// it has `restrict = true`.
     pub grants: Grants,
     /// Path of the file that records programs' resource usage.
     pub profiles: PathBuf,
@@ -145,9 +146,9 @@ pub enum AgentError {
 
 /// A message to the main thread of home's daemon.
 enum Event {
-    /// Wakes the main thread so that it starts checking for unused node connections. Sent after opening a
-    /// connection with isolation settings, such as `--hide` or `restrict = true`. The main thread
-    /// periodically closes such connections if they are unused.
+    /// Wakes the main thread so that it starts checking for unused node connections. Jobs with isolation
+    /// options such as `--hide` get separate connections, which must be closed after use. This event is sent
+    /// when such a connection opens.
     ViewInUse,
     /// Asks the main thread to start a node on the home machine itself, connected through the given socket.
     /// The node's pid is sent back on the channel.
@@ -157,7 +158,8 @@ enum Event {
     /// A connection to a node has ended. Carries the node's pid if the node runs as a child process of home's
     /// daemon.
     SessionOver(Option<u32>),
-    /// Terminates the login command with this pid.
+    /// Asks the main thread to kill the child with this pid. The child is ssh or another command that
+    /// connects home to a node.
     EndLogin(u32),
     /// Shuts down home's daemon.
     Stop,
@@ -208,8 +210,9 @@ struct Agent {
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
-    /// A change counter that avoids saving an unchanged file access history. It holds the history's number of
-    /// changes as of the last save. Home uses the history to prefetch files to nodes.
+    /// The change count of the file access history when it was last saved to disk. An unchanged history is
+    /// not saved again. The history lists the files that each program used, so that home can prefetch them to
+    /// nodes.
     saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
@@ -232,9 +235,11 @@ struct AgentState {
     /// The supervisor processes, by pid. Each chooses the machine for every program that one `--spread` job
     /// starts.
     supervisors: HashMap<u32, Arc<spread::Supervisor>>,
-    /// Maps each process that has migrated home to the pid of its supervisor. A supervisor is a helper
-    /// process that chooses a machine at each `execve`. These supervisors cannot be found by searching a
-    /// process's ancestors. The key is the process's pid and [start time](afield_home_sys::proc::start_time).
+    /// Maps each process that has migrated home to the pid of its supervisor. The key is the process's pid
+    /// and [start time](afield_home_sys::proc::start_time).
+    ///
+    /// A supervisor is a helper process that chooses a machine for each program that the process executes.
+    /// The map is needed because the supervisor may not be an ancestor of the process.
     supervised: HashMap<(u32, u64), u32>,
     /// Connections of the clients that asked home's daemon to stop. The connections stay open, so that each
     /// client sees EOF when the daemon exits.
@@ -397,8 +402,8 @@ fn watch_signals(set: signals::Set, events: Sender<Event>) -> io::Result<()> {
 }
 
 impl Agent {
-    /// Runs the main loop until shutdown. Returns the remaining children (embedded nodes and login commands)
-    /// and the runtime directory lock.
+    /// Runs the main loop of home's daemon until shutdown. Returns the daemon's remaining child processes,
+    /// and its lock on the runtime directory. The children are local node processes and commands such as ssh.
     fn run_main_loop(
         self: &Arc<Self>,
         events: &Receiver<Event>,
@@ -487,7 +492,8 @@ impl Agent {
         }
     }
 
-    /// Returns the time left until the idle timeout, or `None` if there is no timeout.
+    /// Returns the time left until home's daemon exits for being idle. While the daemon is busy, returns the
+    /// delay until the next check. Returns `None` if the idle timeout is disabled.
     fn idle_left(&self) -> Option<Duration> {
         let idle = self.configuration.current().idle;
         if idle.is_zero() {
@@ -651,7 +657,8 @@ impl Agent {
             })
     }
 
-    /// Returns the service that sends cache invalidations to nodes. Without it, nodes cache nothing.
+    /// Returns the tracker that invalidates nodes' caches when home's files change. The tracker is started on
+    /// first use. Returns `None` if caching is disabled or unavailable, in which case nodes cache nothing.
     fn coherence(&self) -> Option<&Arc<Coherence>> {
         if !self.configuration.current().caches {
             return None;

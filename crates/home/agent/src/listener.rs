@@ -346,8 +346,8 @@ impl Agent {
         }
     }
 
-    /// Returns the number of guests that keep home's daemon from stopping. If all guests are already exiting,
-    /// first waits a limited time for them to finish.
+    /// Counts the remaining guests, to decide whether home's daemon may stop. If all guests are already
+    /// exiting, first waits a limited time for them to finish.
     fn await_leaving(&self) -> u32 {
         let deadline = Instant::now() + LEAVING_TIME_MAX;
         loop {

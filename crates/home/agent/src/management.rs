@@ -101,9 +101,9 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread that stops this daemon once no node daemon uses it. This applies only if `afield node
-    /// --share` started this daemon to serve locks and mailboxes (message queues). Otherwise the call does
-    /// nothing.
+    /// Spawns a thread that stops this daemon when the last node daemon using it exits. `afield node --share`
+    /// runs this daemon as a helper, to serve locks and mailboxes (message queues). Does nothing if this
+    /// daemon was started in any other way.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

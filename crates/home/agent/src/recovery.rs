@@ -44,8 +44,9 @@ const KILL_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
-    /// The handle of the job's inherited standard error. When a guest's distributed lock expires, home blocks
-    /// the guest's writes. Standard error is exempt, so that the guest can report the problem.
+    /// The id by which the node refers to the job's inherited standard error. When a guest's distributed lock
+    /// expires, home blocks the guest's writes. Standard error is exempt, so that the guest can report the
+    /// problem.
     pub stderr: OnceLock<u64>,
     /// The pids of the job's processes, used to block their file changes before a restart. Exited processes
     /// are included, because a file that one of them opened may still be open in a descendant.
@@ -88,8 +89,8 @@ pub struct Recovery {
 }
 
 impl Recovery {
-    /// Adds logging of guests' file changes to the file server's handler `chain`. The log lets home undo the
-    /// changes after a node fails.
+    /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs let home undo
+    /// those file changes after a node fails.
     pub fn record(&self, mut chain: Chain) -> Chain {
         let recorders = Arc::clone(&self.recorders);
         let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
@@ -193,7 +194,8 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
     }
 }
 
-/// Abandons a job's guests on all nodes, so that the whole job can be restarted.
+/// Disconnects all of a job's guests from home, so that the job can restart. `lost` is the connection to the
+/// node that failed. The reason `why` is logged.
 pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     lost.journal
         .record(Kind::Link, job.pid, format!("starts again: {why}"));
@@ -240,8 +242,8 @@ fn end_everywhere(lost: &Session, job: &Arc<Job>, why: &str) {
     }
 }
 
-/// Removes a job's deputies from the node connection `session`, and returns them. From then on, no request
-/// from the job's guests on that node takes effect, even one already sent.
+/// Unregisters and returns the deputies of a job's guests on one node. `session` is the connection to that
+/// node. Afterwards, home rejects all requests from those guests, including requests already in flight.
 fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
     let mut deputies = session.all_deputies();
     deputies.retain(|deputy| Arc::ptr_eq(&deputy.job_record, job));
@@ -305,8 +307,8 @@ fn confirm_evictions(session: &Arc<Session>) {
 }
 
 /// Tells a deputy to close the inherited descriptors that its guest has already closed. The deputy of a job's
-/// first process keeps them open in case the job must restart. They are closed only after the node confirms
-/// that the guest still runs.
+/// first process keeps these descriptors open in case the job must restart. Home sends the message only after
+/// the node confirms that the guest still runs.
 fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
         return;
@@ -389,8 +391,8 @@ fn fence_orphans(session: &Session) {
 }
 
 /// Returns whether a guest may migrate home, and if so disables its job's automatic restart. Returns `false`
-/// if the guest is already gone from its node. The deputy may then be restarting the program after a node
-/// failure.
+/// if the guest is already gone from its node. In that case the node may have failed, and the deputy may
+/// already be restarting the program.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {

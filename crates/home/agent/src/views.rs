@@ -51,7 +51,8 @@ pub(crate) struct Views {
     /// a client, such as `afield run`, supplies no configuration or an invalid one.
     grants: Mutex<HashMap<Place, Grant>>,
     pub(crate) temporary: Arc<TemporaryNames>,
-    /// The directories that jobs on restricted nodes have used as `TMPDIR`.
+    /// The `TMPDIR` directories of jobs on untrusted nodes (`restrict = true`). Home's daemon removes the
+    /// empty ones when it exits.
     directories: Mutex<HashSet<PathBuf>>,
 }
 
@@ -64,7 +65,8 @@ struct InUse {
 }
 
 impl Views {
-    /// Removes the temporary directories of jobs on restricted nodes, unless the jobs left files in them.
+    /// Removes the `TMPDIR` directories created for jobs on untrusted nodes (`restrict = true`). A directory
+    /// that still contains files is kept.
     pub(crate) fn remove_directories(&self) {
         for directory in lock(&self.directories).drain() {
             let _ = std::fs::remove_dir(directory);

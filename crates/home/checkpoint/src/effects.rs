@@ -116,8 +116,9 @@ impl EffectLog {
         log
     }
 
-    /// Starts a new checkpoint interval in the log of file appends. A file's length is logged only once per
-    /// interval, when the job first opens it for appending. Call while the job is stopped for a checkpoint.
+    /// Makes the log record each file's length again at its next `O_APPEND` open. Only the first such open
+    /// after a checkpoint is logged; a restore truncates the file to that length. Call while the job is
+    /// stopped for a checkpoint.
     pub fn mark(&self) {
         lock(&self.state).recent.clear();
     }

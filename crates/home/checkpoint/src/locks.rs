@@ -1,4 +1,4 @@
-//! Saves file locks, and takes them again.
+//! Records file locks in a checkpoint, and reacquires them during a restore.
 
 use std::os::fd::BorrowedFd;
 use std::time::{Duration, Instant};

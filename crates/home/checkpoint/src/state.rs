@@ -161,9 +161,9 @@ pub(crate) struct SavedFile {
     /// The number that tags the checkpoint records holding this file's contents. `None` if the contents were
     /// not saved.
     pub copy: Option<u64>,
-    /// The job's topmost ancestor that has this file as standard output or error. Holds the ancestor's pid
-    /// and start time. If there is such an ancestor, the file may be a calling script's log, which a restore
-    /// must not truncate.
+    /// The pid and start time of an outside process that shares this output file. That process is the job's
+    /// topmost ancestor with the file as standard output or error. Such a file may be a calling script's log,
+    /// which a restore must not truncate.
     pub sharer: Option<(u32, u64)>,
 }
 
@@ -211,7 +211,7 @@ pub(crate) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// Formats a path for a message.
+/// Converts a path to text that is safe to show to the user.
 pub(crate) fn shown(path: &[u8]) -> String {
     afield_link::wire::presentable(&String::from_utf8_lossy(path))
 }

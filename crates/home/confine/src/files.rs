@@ -14,8 +14,8 @@ use rustix::io::Errno;
 
 use crate::targets::{Purpose, Target};
 
-/// Translates one guest's paths and inode numbers into `O_PATH` descriptors for its deputy, applying the
-/// job's access rules and options such as `--scratch`.
+/// Opens the files named in one guest's forwarded calls, on behalf of its deputy. Each path or inode number
+/// becomes an `O_PATH` descriptor. The lookup applies the job's access rules and options such as `--scratch`.
 pub struct Files<'a> {
     pub service: &'a FileService,
     pub guard: &'a Guard,
@@ -193,7 +193,8 @@ fn open_directory(path: &Path) -> Result<OwnedFd> {
     )
 }
 
-/// Returns the path of a descriptor in home's file system.
+/// Returns the real path of `file` at home, as shown in `/proc/thread-self/fd`. With options such as
+/// `--scratch`, the guest may know the file by another path.
 pub fn stored_path(file: impl AsFd) -> Result<PathBuf> {
     let target = fs::readlink(
         format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()),

@@ -1,5 +1,5 @@
-//! Computes what a restricted node may access at home: built-in defaults for builds, plus the settings in the
-//! node's section of the configuration.
+//! Computes what an untrusted node (`restrict = true`) may access at home. Built-in defaults allow what a
+//! software build needs, and the node's section of the configuration adjusts them.
 
 use std::ffi::OsStr;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -40,7 +40,8 @@ const TOOLCHAINS: [(&str, Option<&str>, &str); 8] = [
     ("CONDA_PREFIX", None, "."),
 ];
 
-/// The access that the configuration gives a restricted node in addition to the built-in defaults.
+/// The configured permissions of an untrusted node (`restrict = true`). They cover home's files, network
+/// access and signals, and apply in addition to the built-in defaults.
 #[derive(Debug, Clone, Default)]
 pub struct Grant {
     /// The name of the node's section in the configuration file.

@@ -21,7 +21,8 @@ pub enum Purpose {
     ReadAttribute,
     ChangeAttribute,
     Watch,
-    /// The path names a file to open with these flags and pass with `SCM_RIGHTS`.
+    /// The path names a file that the guest is sending with `SCM_RIGHTS`. The deputy must open the file with
+    /// these flags.
     Open(u32),
     /// The path is the address of a UNIX socket to connect or send to.
     Connect,

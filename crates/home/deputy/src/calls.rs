@@ -91,8 +91,8 @@ impl Deputy {
         }
     }
 
-    /// Offers the job's inherited files to home's daemon for read-ahead and write buffering. Connections,
-    /// pipes and writable files qualify.
+    /// Tells home's daemon which of the job's inherited files allow read-ahead or buffered writes. The
+    /// candidates are TCP connections, pipes and writable files.
     pub fn report_inherited(&self) {
         let all = lock(&self.handles).all();
         for (handle, object) in all {
@@ -107,9 +107,9 @@ impl Deputy {
         }
     }
 
-    /// Offers the connected socket `file` to home's daemon for read-ahead. TCP sockets qualify. UNIX stream
-    /// sockets qualify only with `own`, which means that the guest created the socket. Call before the guest
-    /// learns of the connection.
+    /// Tells home's daemon that it may read ahead on the connected socket `file`. This applies to TCP
+    /// sockets, and to UNIX stream sockets that the guest created (`own`). Other sockets are ignored. Call
+    /// before the guest learns that the socket is connected.
     pub(crate) fn report_connection(&self, handle: u64, file: BorrowedFd<'_>, own: bool) {
         use rustix::net::{AddressFamily, SocketType, ipproto, sockopt};
         if sockopt::socket_type(file) != Ok(SocketType::STREAM) {
@@ -216,7 +216,8 @@ impl Deputy {
         }
     }
 
-    /// Runs a potentially blocking call that needs no special handling on a worker thread.
+    /// Executes a guest's forwarded system call on a worker thread, which also sends the reply. Used for
+    /// calls that may block but need no other special handling.
     fn call_in_worker(self: &Arc<Self>, id: u64, mut call: Prepared, handle: u64) {
         let work = move |worker: &mut Worker<'_>| {
             let result = loop {

@@ -91,8 +91,8 @@ pub(crate) fn effective_view(requested: &View) -> View {
     }
 }
 
-/// Saves the job's access rules (`view`), so that they still apply after a restart. After this call, the job
-/// may no longer run natively at home.
+/// Saves the job's access rules (`view`) in the deputy, for use if the job restarts. Also forbids this deputy
+/// to execute the job's program natively at home.
 pub(crate) fn remember(view: View) {
     lock(&STATE).get_or_insert_default().view = view;
     IS_CONFINED.store(true, Ordering::Relaxed);

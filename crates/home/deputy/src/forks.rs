@@ -132,9 +132,11 @@ impl Deputy {
         });
     }
 
-    /// Sends the guest a `SIGCHLD` that may have been lost. The deputy discards `SIGCHLD` signals from
-    /// children that are hidden from the guest. Pending signals coalesce, so another child's `SIGCHLD` may be
-    /// lost with them. Does nothing unless `swallowed` says that a signal was discarded.
+    /// Sends the guest a `SIGCHLD` to replace one that may have been lost.
+    ///
+    /// Some of the deputy's children are hidden from the guest, so the deputy discards their `SIGCHLD`. The
+    /// kernel may have merged a visible child's `SIGCHLD` into the discarded signal. `swallowed` says whether
+    /// a signal was discarded; if not, this does nothing.
     pub(crate) fn restore_coalesced_sigchld(&self, swallowed: bool) -> Result<(), ChannelError> {
         if !swallowed {
             return Ok(());

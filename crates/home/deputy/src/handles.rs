@@ -37,7 +37,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Wraps `file` and determines its kind.
+    /// Creates an entry for the deputy's table of open files. Detects whether `file` is a regular file, a
+    /// pipe or socket, or a terminal.
     pub fn new(file: OwnedFd) -> Self {
         let sort = match rustix::fs::fstat(&file) {
             Ok(status) => match FileType::from_raw_mode(status.st_mode) {
@@ -97,7 +98,8 @@ fn identity(file: BorrowedFd<'_>) -> rustix::io::Result<(u64, u64)> {
     rustix::fs::fstat(file).map(|status| (status.st_dev, status.st_ino))
 }
 
-/// A map from handles to open files.
+/// The open files that a deputy holds for its guest. Each is keyed by its handle, the id by which the node
+/// refers to it.
 #[derive(Debug, Default)]
 pub struct Handles {
     open: HashMap<u64, Handle>,
@@ -106,17 +108,19 @@ pub struct Handles {
 }
 
 impl Handles {
-    /// Returns the open file for `handle`, if any.
+    /// Looks up one of the deputy's open files by its id, `handle`.
     pub fn get(&self, handle: u64) -> Option<Handle> {
         self.open.get(&handle).cloned()
     }
 
-    /// Adds an open file that may be shared with non-guest processes.
+    /// Stores `file` in the deputy's table under the id `handle`. The file is treated as possibly shared with
+    /// processes that are not guests.
     pub fn insert(&mut self, handle: u64, file: OwnedFd) {
         self.open.insert(handle, Handle::new(file));
     }
 
-    /// Adds an open file that a guest has just created.
+    /// Stores `file` in the deputy's table under the id `handle`, marked as guest-created. The mark means
+    /// that only guests have this file open.
     pub fn insert_guest_created(&mut self, handle: u64, file: OwnedFd) {
         let object = Handle {
             guest_created: true,
@@ -125,7 +129,8 @@ impl Handles {
         self.open.insert(handle, object);
     }
 
-    /// Removes a handle. Its file is closed once no operation on it is in progress.
+    /// Removes the file with id `handle` from the deputy's table, and returns its entry. The file stays open
+    /// until operations in progress on it have finished.
     pub fn remove(&mut self, handle: u64) -> Option<Handle> {
         let removed = self.open.remove(&handle)?;
         self.pinned
@@ -151,14 +156,14 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
-    /// Stores `file` as the deputy's descriptor for the id `handle`, and returns the old descriptor. `file`
-    /// must be a duplicate of the old one.
+    /// Replaces the deputy's descriptor for the open file with id `handle`. Returns the old descriptor, of
+    /// which `file` must be a duplicate.
     pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {
         let object = self.open.get_mut(&handle)?;
         Some(std::mem::replace(&mut object.file, Arc::new(file)))
     }
 
-    /// Returns all handles with their open files.
+    /// Returns all files that the deputy holds for its guest, each with its id.
     pub fn all(&self) -> Vec<(u64, Handle)> {
         self.open
             .iter()
@@ -166,7 +171,8 @@ impl Handles {
             .collect()
     }
 
-    /// Returns whether any handle refers to the same regular file as `file`.
+    /// Returns whether any of the guest's descriptors in this table refers to `file`. Only regular files are
+    /// considered.
     pub fn has_file(&self, file: BorrowedFd<'_>) -> bool {
         let mut regular = self
             .open
@@ -175,7 +181,7 @@ impl Handles {
         regular.any(|object| identity(object.file.as_fd()) == identity(file))
     }
 
-    /// Returns the number of open handles.
+    /// Returns the number of open files that the deputy holds for its guest.
     pub fn count(&self) -> usize {
         self.open.len()
     }
@@ -187,8 +193,8 @@ impl Handles {
         numbers
     }
 
-    /// Snapshots the table for a forked child. Take the snapshot before the fork and use it only in the
-    /// child.
+    /// Lists the deputy's open files, so that a forked child can rebuild this table. Call before the fork,
+    /// and use the result only in the child.
     pub fn inventory(&self) -> Vec<(u64, RawFd, FileKind, bool)> {
         self.open
             .iter()
@@ -203,7 +209,8 @@ impl Handles {
             .collect()
     }
 
-    /// Rebuilds the table in a forked child, taking ownership of the inherited descriptors.
+    /// Rebuilds a deputy's table of open files in a forked child. Takes ownership of the inherited
+    /// descriptors listed in `inventory`.
     pub fn from_inventory(inventory: &[(u64, RawFd, FileKind, bool)]) -> Self {
         let open = inventory
             .iter()

@@ -93,12 +93,14 @@ use user::ClosedStderr;
 use waits::Children;
 use workers::Workers;
 
-/// Job information from `afield run`, used for messages to the user.
+/// A job's command name and standard error. The deputy of the job's first process uses them to print messages
+/// to the user.
 #[derive(Debug)]
 pub struct RootJob {
     /// The name of the job's command, for messages.
     pub name: String,
-    /// The handle of the job's standard error, if the deputy holds it.
+    /// The id of the job's standard error in the deputy's table of open files. `None` if the deputy does not
+    /// hold that file.
     pub stderr: Option<u64>,
 }
 

@@ -21,8 +21,9 @@ pub struct Loss {
 }
 
 impl Loss {
-    /// Disconnects `deputy` from home's daemon, and interrupts the system calls that it is executing for its
-    /// lost guest. Exits if the calls do not return in time, or if the guest was not its job's first process.
+    /// Stops a deputy's work after its node or home's daemon has failed. Disconnects the deputy from the
+    /// daemon, and interrupts the guest's system calls in progress. Exits if those calls do not return in
+    /// time, or if the guest was not its job's first process.
     pub(crate) fn new(deputy: Arc<Deputy>, why: String) -> Self {
         // This also unblocks workers that are sending a reply.
         let _ = rustix::net::shutdown(&deputy.channel, Shutdown::Both);

@@ -35,7 +35,7 @@ pub struct MainLoop {
 
 /// How the main loop continues after handling a message.
 pub(crate) enum Next {
-    /// Continue serving the same guest.
+    /// The deputy continues to serve its current guest.
     Same,
     /// Continue as a newly forked child deputy.
     Child(Arc<Deputy>, Box<MainLoop>),

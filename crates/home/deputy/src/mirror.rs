@@ -39,8 +39,8 @@ pub struct Mirror {
     /// The guest's descriptor numbers that `lsof` does not show yet. To show each file, the deputy must ask
     /// home's daemon for an `O_PATH` descriptor.
     missing: BTreeSet<u32>,
-    /// The guest's file for which the deputy awaits an `O_PATH` descriptor from home's daemon. The number is
-    /// the guest's descriptor number. The deputy needs the descriptor so that `lsof` shows the file.
+    /// The guest's descriptor, by number and file, that the deputy is about to show to `lsof`. To do so, the
+    /// deputy has asked home's daemon for an `O_PATH` descriptor of the file, and is waiting for the reply.
     requested: Option<(u32, DescriptorTarget)>,
 }
 

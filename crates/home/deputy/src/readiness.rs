@@ -136,8 +136,8 @@ impl Readiness {
         self.arm_missing(&mut watched, handle, file, ready)
     }
 
-    /// Makes epoll watch `file` for the events missing from `ready`, the latest poll result. An event that
-    /// has occurred since that poll fires at once.
+    /// Makes epoll watch `file` for the events that are not ready yet. `ready` is the latest poll result; an
+    /// event that has occurred since that poll fires at once.
     ///
     /// Returns `ready` with a sequence number, for sending to the node. The result is empty if `file` is a
     /// broken connection or cannot be watched.
@@ -223,7 +223,7 @@ impl Readiness {
         lock(&self.delegated).insert(handle);
     }
 
-    /// Stops watching a handle that is being closed.
+    /// Removes a guest's file from the deputy's epoll set. Call before closing the file.
     pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
         lock(&self.delegated).remove(&handle);
         if lock(&self.watched).objects.remove(&handle).is_some()

@@ -45,7 +45,8 @@ pub(crate) struct Restore {
     /// `ToDeputy::RestoreFile`.
     pub(crate) files: Vec<OwnedFd>,
     prepared: Option<PreparedExec>,
-    /// The pid of the child forked to test the restore before the deputy commits to it.
+    /// The pid of the child forked for a dry run of the guest's migration home. The dry run itself takes
+    /// place in a process that this child forks.
     trial: Option<u32>,
 }
 
@@ -115,7 +116,8 @@ impl Restore {
         }
     }
 
-    /// Kills and reaps the child that was forked to test the restore, if any.
+    /// Kills and reaps the child forked for a dry run of the guest's migration home. The child gets one
+    /// second to exit by itself. Does nothing if there is no such child.
     pub(crate) fn end_trial(self) {
         if let Some(child) = self.trial {
             // It exits when it has reaped the trial, which would otherwise become an orphan.
@@ -151,8 +153,9 @@ struct PreparedExec {
     /// Files opened for the program that is migrating home, each with the descriptor number that it will have
     /// there.
     opened: Vec<(RawFd, OwnedFd)>,
-    /// Files with record locks, each with its descriptor number in the restored program. The deputy's
-    /// original descriptors stay open too, since closing them would release the locks.
+    /// The files on which a guest that is migrating home holds record locks. Each is paired with the
+    /// descriptor number that it will have in the restored program. The deputy's original descriptors stay
+    /// open too, since closing them would release the locks.
     locked: Vec<(RawFd, Arc<OwnedFd>)>,
     /// All of the deputy's descriptors of files with record locks. Closing or overwriting any of them would
     /// release the locks.

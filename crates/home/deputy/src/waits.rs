@@ -38,7 +38,8 @@ pub struct Children {
 
 #[derive(Debug, Default)]
 struct ChildTable {
-    /// Children not yet reaped, with their resource usage once they are about to exit.
+    /// Maps the pid of each unreaped child to its guest's resource usage. The usage is `None` until the child
+    /// is about to exit.
     usages: HashMap<u32, Option<Usage>>,
     /// Child deputies to hide from the guest's `wait`, such as those of cancelled forks. Reaped children stay
     /// in the set, because the deputy checks a pid only after its own `wait` has returned that pid.

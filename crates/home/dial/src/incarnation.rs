@@ -16,7 +16,7 @@ use std::sync::OnceLock;
 /// Identifies one run of home's daemon, so that a node can tell a restarted daemon from its predecessors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Incarnation {
-    /// Random identifier of the home.
+    /// A random number by which nodes tell this home machine from others.
     pub home: u64,
     /// A counter that increases each time home's daemon starts.
     pub epoch: u64,
@@ -43,7 +43,8 @@ impl Incarnation {
         Ok(())
     }
 
-    /// Returns this process's home identifier and epoch, or zeros if none was assigned.
+    /// Returns the values that identify this run of home's daemon to nodes. They are home's random ID and the
+    /// count of daemon starts, or zeros if not yet assigned.
     pub fn ours() -> Self {
         OURS.get().copied().unwrap_or(Self { home: 0, epoch: 0 })
     }

@@ -49,7 +49,8 @@ const REFUSED_TIME_MAX: Duration = Duration::from_secs(20);
 /// Timeout for mutual authentication.
 const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// Timeout for a node's `Welcome` frame, which it sends after creating its sandbox.
+/// Timeout for a node's handshake reply, the `Welcome` frame. The node first has to create the sandbox in
+/// which guests will run.
 const WELCOME_TIME_MAX: Duration = Duration::from_secs(15);
 
 /// An error connecting to a node.
@@ -60,7 +61,7 @@ pub enum NodeError {
     Unreachable {
         /// The node's name as the user gave it.
         node: String,
-        /// The error from the kernel or resolver.
+        /// The error from resolving the node's host name or from connecting to the node.
         source: io::Error,
     },
     /// The node was reached, but home failed to set up its own side, such as the job's file access rules or
@@ -104,7 +105,8 @@ pub enum NodeError {
     NoPreamble {
         /// The node's name as the user gave it.
         node: String,
-        /// The error from the preamble, the exchange that opens a connection and checks the protocol version.
+        /// The error from the connection's opening exchange, in which home and the node compare protocol
+        /// versions.
         source: PreambleError,
     },
     /// The login through ssh or another command failed.
@@ -114,7 +116,7 @@ pub enum NodeError {
         node: String,
         /// Description of the failure and a suggested remedy.
         why: String,
-        /// The login needs interactive input from the user.
+        /// True if logging in to the node failed because ssh must prompt the user.
         needs_prompt: bool,
     },
     /// The embedded node, which runs on the home machine, exited before completing the handshake.
@@ -158,7 +160,7 @@ pub enum NodeError {
     Protocol {
         /// The node's name as the user gave it.
         node: String,
-        /// The underlying link error.
+        /// The error that occurred while exchanging handshake frames with the node.
         source: LinkError,
     },
 }
@@ -177,7 +179,7 @@ fn near_miss(found: &Fingerprint, expected: &Fingerprint) -> &'static str {
     }
 }
 
-/// A link to a node after the handshake.
+/// A connection from home to a node, on which afield's handshake has completed.
 #[derive(Debug)]
 pub struct Connection {
     /// Reads frames from the node.
@@ -391,9 +393,9 @@ pub fn ask_key(address: &str, key: &Path) -> Result<Fingerprint, NodeError> {
     Ok(way.connect(SessionId::default(), CONNECT_TIME_MAX)?.1)
 }
 
-/// Redeems a node's invitation, so that the node authorizes home's key. Home sends the invitation's secret,
-/// with `remark` as a label for the key. An invitation can list several addresses; this tries them in turn
-/// and returns the one that worked.
+/// Asks a node to authorize home's key, using a secret that the node has issued. `invitation` holds that
+/// secret, the node's key fingerprint and the node's addresses. `remark` is a label for home's key. Tries the
+/// addresses in turn, and returns the one that worked.
 pub fn redeem(
     invitation: &Invitation,
     name: &str,
@@ -448,7 +450,8 @@ fn reach(address: &str, time_max: Duration) -> io::Result<TcpStream> {
     Err(last)
 }
 
-/// Both ends of the link to a node on the home machine, with its shared memory and descriptor-passing socket.
+/// The connection between home's daemon and a node that runs on the home machine. It consists of a socket
+/// pair, shared memory, and a further socket for passing descriptors.
 pub struct EmbeddedLink {
     pub ours: UnixStream,
     pub theirs: OwnedFd,
@@ -484,7 +487,8 @@ pub fn embedded_link() -> io::Result<EmbeddedLink> {
     })
 }
 
-/// Exchanges `Hello` and `Welcome` frames on a new link.
+/// Performs afield's handshake on a new connection to a node. Home sends a `Hello` frame, and the node
+/// answers with `Welcome`.
 pub fn handshake(socket: Socket, name: &str, devices: &DeviceRequest) -> Result<Connection, NodeError> {
     let strange = |source: LinkError| NodeError::Protocol {
         node: name.to_owned(),
@@ -550,7 +554,7 @@ pub fn handshake(socket: Socket, name: &str, devices: &DeviceRequest) -> Result<
     })
 }
 
-/// Decodes the protocol version, which is the first field of the handshake in all versions.
+/// Decodes the protocol version from a node's handshake message. Every afield release puts that field first.
 fn protocol_of(payload: &[u8]) -> Result<u32, wire::WireError> {
     let (protocol, _) = postcard::take_from_bytes(payload)?;
     Ok(protocol)

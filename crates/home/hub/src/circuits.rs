@@ -95,7 +95,7 @@ pub enum CircuitEvent {
     PeerConnected(Result<(), String>),
 }
 
-/// A deferred call that sends a message to a node.
+/// A queued closure that sends one message to a node.
 type NodeCall = Box<dyn FnOnce(&dyn Session) -> Result<(), CallError> + Send>;
 
 /// A queue of home's outgoing messages to one node. A dedicated thread sends them, so that a congested
@@ -142,18 +142,18 @@ enum Stage {
     /// Home has asked the sending guest's node to take over that guest's message-queue connection. This is
     /// the first step in letting messages bypass home. The node has not confirmed yet.
     Beginning,
-    /// The sending guest is ready for direct node-to-node message delivery, but the receiving guest is not.
-    /// Holds the time at which the sender's node took over the sender's connection from home. Once no message
-    /// is in flight, home asks the receiver's node to do the same.
+    /// The sending guest's node has taken over that guest's mailbox connection, at the given time. For
+    /// messages to bypass home, the receiver's node must also take over the receiver's connection. Home
+    /// requests that once no message is in flight.
     Front(Instant),
-    /// Home has asked the receiving guest's node to take over that guest's message-queue connection. Once the
-    /// node confirms, messages bypass home. Holds the time at which home asked.
+    /// Home is waiting for the receiving guest's node to take over that guest's mailbox connection. This is
+    /// the last step in letting messages bypass home. Holds the time at which the wait began.
     Back(Instant),
     /// Messages pass directly from the sending guest to the receiving guest, bypassing home. Each guest's
     /// node has taken over that guest's connection to the mailbox (message queue).
     Both,
-    /// Direct node-to-node delivery of two guests' messages is ending. Home has asked the nodes to hand back
-    /// the guests' message-queue connections. Holds the time at which home asked.
+    /// Two guests' messages have been bypassing home, and home is about to relay them again. Holds the time
+    /// at which home asked the nodes to hand back the guests' mailbox connections.
     Ending(Instant),
 }
 
@@ -238,8 +238,9 @@ impl Circuits {
         self.all.iter().any(|circuit| *circuit.mailbox == *mailbox)
     }
 
-    /// Asks the nodes to stop direct delivery for each mailbox (message queue) that `is_it` selects. The
-    /// messages will then pass through home again. Returns `false` if `is_it` selects none.
+    /// Routes the messages of selected mailboxes (message queues) through home again. Nodes have been
+    /// delivering those messages directly, and are asked to stop. Returns `false` if the predicate `is_it`
+    /// selects no mailbox.
     fn recall(&mut self, is_it: impl Fn(&Circuit) -> bool) -> bool {
         let mut is_any = false;
         for place in 0..self.all.len() {
@@ -294,9 +295,9 @@ impl Circuits {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Returns `true` if closing a disconnected client's message-queue connection must wait. A node may have
-    /// taken the connection over to deliver messages directly. In that case, this also asks the node to hand
-    /// the connection back to home.
+    /// Returns `true` if home must wait before closing a disconnected client's connection. That is the case
+    /// while a node serves the connection, to deliver mailbox messages without passing through home. This
+    /// call also asks that node to hand the connection back.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -461,9 +462,10 @@ impl Service {
         }
     }
 
-    /// Advances each message queue's switch to or from direct node-to-node delivery. During setup, hands the
-    /// receiver's connection to its node, or gives up after a timeout. During teardown, resumes relaying at
-    /// home once the nodes have handed both connections back.
+    /// Advances the mailboxes (message queues) whose messages are starting or ceasing to bypass home. To
+    /// start a bypass, home hands the receiver's connection to the receiver's node, or gives up after a
+    /// timeout. To end one, home resumes relaying once the nodes have returned the sender's and receiver's
+    /// connections.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];

@@ -44,10 +44,10 @@ pub(super) enum Role {
 #[derive(Debug)]
 pub(super) struct Disconnected;
 
-/// The outcome of sending a reply to a client.
+/// Tells home's lock and message service what to do with a client's connection after replying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplyOutcome {
-    /// The reply was sent or queued.
+    /// Home has sent or queued its reply to the client, and need do nothing more.
     Sent,
     /// Home has sent or queued its reply to the client, and should now resume reading from the client's
     /// socket.
@@ -68,11 +68,11 @@ pub(super) struct Client {
     pub mailbox: Option<Arc<str>>,
     /// Number of inter-process messages that home has relayed from or to this client.
     pub messages: u64,
-    /// The value of `messages` at which home next tries to set up direct node-to-node delivery. Until then,
-    /// home relays this client's messages.
+    /// The message count at which home next tries to let this client's messages bypass home. Home relays them
+    /// at least until `messages` reaches this value.
     pub messages_min: u64,
-    /// The node that last delivered this client's messages directly, identified by home's connection to the
-    /// node.
+    /// Home's connection to the node that most recently handled this client's mailbox messages in home's
+    /// place.
     pub lent_to: Option<Weak<dyn Session>>,
     /// True if the next message for this client is a duplicate and must not be delivered. The client's node
     /// already delivered that message directly, before home resumed relaying.
@@ -91,8 +91,8 @@ pub(super) struct Client {
     /// Outgoing packets that did not fit in the socket buffer.
     pending: VecDeque<Vec<u8>>,
     pending_bytes: usize,
-    /// True while the last message that this client sent to a mailbox (message queue) is outstanding. A
-    /// one-way message is outstanding until the queue accepts it, and a call until the receiver replies.
+    /// True while this client waits for its last mailbox (message queue) send to complete. A one-way send
+    /// completes when the mailbox accepts the message, and a call completes when the receiver replies.
     /// Meanwhile, home reads no further messages from the client.
     is_sending: bool,
     /// The ID of the message that home has delivered to this client, while the acknowledgement is pending.
@@ -133,8 +133,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this client has migrated since it last used direct node-to-node message delivery.
-    /// `session` is home's connection to the client's current node.
+    /// Returns true if this client has changed nodes since its messages last bypassed home. `session` is
+    /// home's connection to the client's current node.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -231,8 +231,8 @@ impl Client {
         }
     }
 
-    /// Returns a `done` request that acknowledges a message on behalf of this disconnected client. Returns
-    /// `None` unless the client is a receiver that has read a still unacknowledged message.
+    /// Builds the `done` request that acknowledges the last message read by this disconnected client. Returns
+    /// `None` unless the client has role `Receiver` and has read a message that is still unacknowledged.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .unacknowledged

@@ -15,11 +15,12 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Number of queued reports from one node at which home drops its further read receipts. A receipt says that
+/// Queue length, per node, at which home starts dropping that node's read receipts. A receipt reports that
 /// one guest has read another's message. Receipts are only logged, and the limit keeps one node from crowding
 /// out others.
 ///
-/// A node's other reports control direct node-to-node delivery, and have the higher limit `MESSAGES_MAX`.
+/// A node's other reports are needed to deliver messages directly between nodes, so they have the higher
+/// limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
@@ -33,8 +34,8 @@ pub(super) enum JournalEntry {
     Circuit(CircuitMessage),
 }
 
-/// The log events and nodes' reports that home's lock and message service has yet to handle. They are counted
-/// to limit the queue's length.
+/// The input queue of home's lock and message service. It holds log events and reports from nodes, and counts
+/// each kind to limit the queue's length.
 #[derive(Debug, Default)]
 struct Queue {
     entries: Vec<JournalEntry>,

@@ -197,7 +197,7 @@ impl Service {
         })
     }
 
-    /// Serves clients until the process exits.
+    /// Runs the event loop of home's lock and message service until the process exits.
     pub fn serve(mut self) {
         loop {
             if let Err(error) = self.serve_once() {
@@ -428,8 +428,8 @@ impl Service {
         }
     }
 
-    /// Starts caching a distributed lock, and returns the reply to the client's `travel` request. Home
-    /// acquires the lock and keeps it for local programs until another home wants it.
+    /// Handles a client's `travel` request, which asks home to cache a distributed lock. Home acquires the
+    /// lock and keeps it for local programs until another home wants it. Returns the reply for the client.
     fn cache_lock(&self, line: &str) -> String {
         let Some(agent) = self.agent.upgrade() else {
             return "error code=agent\nthe agent ends".to_owned();
@@ -492,8 +492,8 @@ impl Service {
         }
     }
 
-    /// Tells the lock and message-queue state machine which guests have become unreachable or reachable
-    /// again.
+    /// Checks which clients of home's lock and message service are guests on unreachable nodes. Each change
+    /// in reachability is reported to the service's state machine.
     fn check_reachability(&mut self, now: Now) {
         let Some(agent) = self.agent.upgrade() else {
             return;

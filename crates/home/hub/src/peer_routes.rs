@@ -41,10 +41,10 @@ pub(super) struct PeerRoutes {
 
 impl PeerRoutes {
     /// Returns the ID of the direct connection between two nodes. The arguments are home's own connections to
-    /// those nodes. The ID is 0 if both arguments are the same.
+    /// those nodes; if they are the same connection, the ID is 0.
     ///
-    /// Returns `None` if the nodes are not connected. Home then starts connecting them in the background,
-    /// unless that failed recently.
+    /// If the nodes are not connected, returns `None` and starts connecting them in the background. No new
+    /// attempt starts while one is in progress, or soon after a failure.
     pub fn between(&mut self, one: &Arc<dyn Session>, other: &Arc<dyn Session>) -> Option<u64> {
         if Arc::ptr_eq(one, other) {
             return Some(0);
@@ -86,11 +86,11 @@ impl PeerRoutes {
         None
     }
 
-    /// Looks up the node-to-node connection `number`, as seen from one of its two nodes. `session` is the ID
-    /// of home's connection to that node.
+    /// Looks up the direct node-to-node connection with ID `number`. `session` selects one of the two nodes,
+    /// by the ID of home's connection to that node.
     ///
-    /// Returns the node-to-node connection, both nodes' names, and home's connection to the other node.
-    /// Returns `None` if `session` identifies neither node.
+    /// Returns the direct connection, the two nodes' names, and home's connection to the other node. Returns
+    /// `None` if `session` matches neither node.
     fn find(
         &mut self,
         number: u64,
@@ -131,14 +131,15 @@ impl PeerRoutes {
         is_first.then(|| format!("{one} and {other} lost their direct connection"))
     }
 
-    /// Returns home's connection to the node at the far end of node-to-node connection `number`. `session` is
-    /// the ID of home's connection to the node at the near end.
+    /// Given one of two directly connected nodes, returns home's connection to the other. `number` is the ID
+    /// of the node-to-node connection. `session` is the ID of home's connection to the given node.
     pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<dyn Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }
 }
 
-/// Makes the node of `from` connect to the node of `to`.
+/// Makes one node connect directly to another. `from` and `to` are home's connections to the two nodes, and
+/// `number` is the new connection's ID.
 fn connect_nodes(number: u64, from: &dyn Session, to: &dyn Session) -> Result<(), String> {
     let key = flatten_reply(from, from.node().introduce())?;
     let (at, other) = flatten_reply(to, to.node().listen(number, key))?;

@@ -33,7 +33,8 @@ pub struct Guest {
 /// The interface through which job scheduling accesses nodes and their processes. Home's afield daemon
 /// implements it. Errors are messages for the user.
 pub trait Cluster: Send + Sync {
-    /// Queries the load of nodes, in order. `environment` is passed to ssh if a login is needed.
+    /// Queries the load of each node, and returns the results in the order of `nodes`. `environment` is
+    /// passed to ssh if home must first log in to a node.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
     /// Lists the devices, such as GPUs, that a node offers to jobs. Also includes each device file whose
     /// absolute path is in `names`. Call right after querying the node's load.

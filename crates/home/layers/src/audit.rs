@@ -72,7 +72,8 @@ struct Event {
 #[derive(Serialize)]
 struct Line<'a> {
     path: Cow<'a, str>,
-    /// The exact path, if it is not valid UTF-8.
+    /// The raw bytes of the accessed file's path. They appear in the audit log only if the path is not valid
+    /// UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     path_bytes: Option<&'a [u8]>,
     #[serde(flatten)]

@@ -51,7 +51,8 @@ impl ReadOnly {
         Ok(stat)
     }
 
-    /// Fails with `EPERM` if a restricted node tries to make a file privileged, for example set-user-ID.
+    /// Fails with `EPERM` if an untrusted job tries to make a file privileged, for example set-user-ID. A job
+    /// is untrusted once it has run on a node that is configured with limited access to home.
     fn refuse_privilege(&self, is_privileged: bool) -> Result<()> {
         match is_privileged && !self.guard.view().restrictions.is_empty() {
             true => Err(Errno::PERM),

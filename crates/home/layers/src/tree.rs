@@ -12,7 +12,7 @@ use afield_export::chain::{File, Object, Result};
 use afield_scratch::journal::FileId;
 use rustix::io::Errno;
 
-/// A mount ID and an inode in that mount.
+/// Identifies a file by its mount ID and its inode.
 pub(crate) type Key = (u64, FileId);
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -31,14 +31,14 @@ pub enum GuestEvent {
         status: i32,
         /// CPU time on the node, excluding children.
         cpu: Duration,
-        /// The guest's round trips to home.
+        /// Statistics on the round trips to home that the guest made before exiting.
         trips: Count,
     },
     /// The guest has ended without a status, because its deputy was killed or its node was lost.
     Vanished,
 }
 
-/// The total traffic of one link to a node, from home's point of view.
+/// The total bytes that home has sent and received on one connection to a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
     /// The ID of the home-to-node connection whose traffic is counted here.

@@ -17,7 +17,7 @@ use crate::runtime::RuntimeDir;
 pub enum Management {
     /// Only list the nodes that are in use.
     List,
-    /// Read the configuration again.
+    /// Make home's daemon reload its configuration.
     Reload,
     /// Close home's connections to these nodes, unless jobs are using them.
     Disconnect(Vec<Place>),

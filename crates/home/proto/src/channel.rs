@@ -28,7 +28,7 @@ const READ_BYTES: usize = 16 << 10;
 /// Maximum number of received descriptors not yet claimed by a message. Exceeding it is a protocol error.
 const DESCRIPTORS_PENDING_MAX: usize = 64;
 
-/// A fatal error on a channel.
+/// A fatal error on a Unix socket connection between two afield processes at home.
 #[derive(Debug, Error)]
 pub enum ChannelError {
     /// The peer closed the channel.
@@ -311,7 +311,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Holds back all frames until [`send_first`](Self::send_first) is called.
+    /// Pauses writing to the socket. Outgoing frames are only queued until [`send_first`](Self::send_first)
+    /// is called.
     pub fn hold(&mut self) {
         self.held = true;
     }

@@ -70,9 +70,9 @@ pub struct NewDeputy {
     pub pid: u32,
     /// The process's descriptors, as a serialized `Inventory` (defined in `afield-deputy`).
     pub inventory: Vec<u8>,
-    /// The suspected owner fields of locks in the guest's memory, as addresses and thread IDs. A mutex, for
-    /// example, stores its owner's thread ID. If the restored thread gets a new ID, that field may need
-    /// patching.
+    /// The words in the guest's memory that may identify a lock's owner. Each entry holds an address and the
+    /// thread ID found there. A mutex, for example, stores its owner's thread ID, which may need patching if
+    /// the restored thread gets a new ID.
     pub lock_owners: Vec<(u64, u32)>,
 }
 

@@ -57,7 +57,8 @@ pub enum Request {
     Run(Box<RunRequest>),
     /// List remote processes. Answered by [`Answer::Processes`].
     Ps,
-    /// Report a process's round trips by cause. Answered by [`Answer::Explained`].
+    /// Report the round trips to home that a process has made, grouped by cause. Answered by
+    /// [`Answer::Explained`].
     Explain {
         /// The process to report on.
         pid: u32,
@@ -66,7 +67,7 @@ pub enum Request {
     Links,
     /// Report the status of home's afield daemon. Answered by [`Answer::Status`].
     Status,
-    /// Time null RPCs to a node. Answered by [`Answer::Measured`].
+    /// Measure the latency of empty RPCs to a node. Answered by [`Answer::Measured`].
     Measure {
         /// The node whose RPC latency is to be measured.
         place: Place,
@@ -118,7 +119,7 @@ pub enum Request {
         force: bool,
         /// The target node, or `None` for home.
         place: Option<Place>,
-        /// The target's name as given by the user.
+        /// The name of the machine to migrate to, as the user gave it.
         place_name: String,
         /// The client's environment, passed to ssh.
         environment: Vec<Vec<u8>>,
@@ -144,7 +145,8 @@ pub enum Request {
     /// client's `--spread` job, and is treated as if its node were lost. Ignored unless all of its side
     /// effects can be undone. No reply is sent.
     Supersede {
-        /// The pid of the slow program to end, whose duplicate on another machine has finished first.
+        /// The pid of the slow program to terminate. afield ran a second copy of the program on another
+        /// machine, and that copy finished first.
         pid: u32,
     },
 }
@@ -204,7 +206,8 @@ pub struct RunRequest {
 pub enum Answer {
     /// The processes running on nodes.
     Processes(Vec<Process>),
-    /// The round trips of a process and its job, or `None` if the process is unknown.
+    /// Statistics on the round trips to home made by a process and by its job. `None` if the process is
+    /// unknown.
     Explained(Option<Box<Explained>>),
     /// The status of each of home's connections to nodes.
     Links(Vec<Link>),
@@ -244,11 +247,11 @@ pub enum Answer {
 /// programs over nodes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum ToSupervisor {
-    /// An update of a node's state.
+    /// Reports the current capacity of one of the job's nodes, or why that node is unusable.
     Node {
-        /// The node's index in `Request::Spread`.
+        /// Identifies the node by its index in the `nodes` list of `Request::Spread`.
         index: u32,
-        /// The node's capacity, or the reason it is unusable.
+        /// The node's CPU capacity and load, or the reason why the node is unusable.
         state: Result<Capacity, String>,
     },
     /// The CPU time used so far by each of the job's programs that was sent to a node.
@@ -264,8 +267,8 @@ pub enum ToSupervisor {
     /// home, so afield will start it there next time.
     Shares(u32),
     /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see
-    /// usage on a node. The recipient of this message must therefore add the usage to the totals that the
-    /// guest's ancestors see for their children.
+    /// usage on a node, so the `RUSAGE_CHILDREN` totals of the guest's ancestors are too low. The recipient
+    /// of this message must add the guest's usage to those totals.
     Charge {
         /// The pid and start time of the exiting guest, followed by those of each ancestor.
         lineage: Vec<(u32, u64)>,
@@ -275,7 +278,7 @@ pub enum ToSupervisor {
     /// An event in the life of one of the job's guests, such as a fork, migration or exit. The first field is
     /// the guest's pid.
     Guest(u32, GuestEvent),
-    /// The traffic counters of a link that the job uses.
+    /// The numbers of bytes that home has sent to and received from one of the job's nodes.
     Traffic(Traffic),
 }
 
@@ -306,7 +309,7 @@ pub struct RemoteUsage {
     pub memory_bytes: u64,
     /// Number of round trips to home.
     pub home_calls: u64,
-    /// Bytes exchanged with home.
+    /// Number of bytes that the program exchanged with home while it ran on the node.
     pub home_bytes: u64,
     /// Whether any descendant of the program called `execve`.
     pub executes: bool,
@@ -321,16 +324,17 @@ pub struct RemoteUsage {
     pub can_rerun: bool,
 }
 
-/// The CPU time that a program of a spread job has used on its node so far.
+/// The CPU time that a program has used on its node so far. Reported for `--spread` jobs, whose programs are
+/// distributed over several machines.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct RemoteProgress {
     /// The program's pid.
     pub pid: u32,
     /// The CPU time of the program's own process.
     pub cpu: Duration,
-    /// The CPU time of the program and its descendants, if the program may be duplicated. afield can race a
-    /// slow program against a duplicate on another machine. `None` if that is ruled out, for example by side
-    /// effects that cannot be undone.
+    /// The CPU time of the program and its descendants, used to detect a slow program. afield can race such a
+    /// program against a second copy on another machine. `None` if no second copy may run, for example
+    /// because of side effects that cannot be undone.
     pub repeatable_cpu: Option<Duration>,
 }
 
@@ -339,13 +343,13 @@ pub struct RemoteProgress {
 pub enum ToDeputy {
     /// Progress of copying the afield binary to the node. Precedes the reply to the run request.
     Copying {
-        /// Bytes sent so far.
+        /// Number of bytes of the afield executable that have been sent to the node so far.
         sent: u64,
         /// Total bytes to send in order to copy the afield binary to the node.
         total: u64,
     },
-    /// Home's daemon has accepted the job and is about to start it on the node. The deputy must number the
-    /// handles of the job's inherited open files from `handle_first`.
+    /// Home's daemon has accepted the job and is about to start it on the node. The deputy must give the
+    /// job's inherited open files consecutive IDs, starting at `handle_first`.
     Accepted {
         /// The start of the handle range allocated for the job's open files. Add it to each handle in the run
         /// request, where they are numbered from 0.
@@ -415,9 +419,9 @@ pub enum ToDeputy {
     },
     /// The guest has executed a new program.
     Exec {
-        /// Command name.
+        /// The command name (`comm`) of the guest's new program.
         name: Vec<u8>,
-        /// NUL-separated arguments.
+        /// The command-line arguments of the guest's new program, separated by NUL bytes.
         arguments: Vec<u8>,
         /// The effective, permitted and inheritable capabilities after the exec, if they changed.
         capabilities: Option<[u64; 3]>,
@@ -441,7 +445,8 @@ pub enum ToDeputy {
         /// The status, encoded as for `waitpid`.
         status: i32,
     },
-    /// Stop with this signal; answered by [`FromDeputy::Continued`].
+    /// Tells the deputy to stop itself with the guest's stop signal. Answered by [`FromDeputy::Continued`]
+    /// once the deputy runs again.
     Stop {
         /// The stop signal.
         signal: u32,
@@ -473,7 +478,7 @@ pub enum ToDeputy {
     Open {
         /// The handle to assign to the file.
         handle: u64,
-        /// Open flags.
+        /// The `O_*` flags with which the deputy must open the file.
         flags: u32,
         /// The initial file offset. Ignored if negative.
         offset: i64,
@@ -502,7 +507,7 @@ pub enum ToDeputy {
     /// Release the record locks on a file because the guest closed a descriptor of it. Answered by
     /// [`FromDeputy::Unlocked`] (same `id`).
     Unlock {
-        /// The FUSE inode ID of the file for which the deputy wants an `O_PATH` descriptor.
+        /// The FUSE inode ID of the file whose record locks the deputy must release.
         node: u64,
     },
     /// The guest has migrated to another node, where its files have different FUSE inode IDs. Carries the
@@ -514,11 +519,12 @@ pub enum ToDeputy {
         /// The handle of the open file whose descriptor home's afield daemon needs.
         handle: u64,
     },
-    /// Asks the deputy for the descriptor of a guest's connection. Home's daemon then sends the incoming data
-    /// and readiness to the node itself. Answered by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`]
-    /// if the handle is closed.
+    /// Asks the deputy to pass the descriptor of a guest's connection to home's daemon. With that descriptor,
+    /// the daemon can send incoming data and poll events to the node without involving the deputy. Answered
+    /// by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the connection's descriptor is already
+    /// closed.
     ReadAhead {
-        /// The connection's handle.
+        /// The ID of the guest's connection in the deputy's table of open files.
         handle: u64,
     },
     /// Add the attached descriptor to the deputy's table of open files. The guest received it from another
@@ -623,7 +629,7 @@ pub enum FromDeputy {
     /// Reply to [`ToDeputy::Activate`]: a pre-forked deputy now serves the guest's new child. Before
     /// replying, the parent's deputy forwards all signals that it has received so far.
     Activated {
-        /// The child's pid.
+        /// The pid of the guest's new child, which is also that of the child's deputy.
         pid: u32,
     },
     /// The deputy's first message, with a semaphore `eventfd` attached. The `eventfd` tells home's daemon
@@ -642,7 +648,7 @@ pub enum FromDeputy {
     Continued,
     /// A file that the deputy polls for its guest has become ready for I/O.
     Ready {
-        /// The file's handle.
+        /// The ID of the ready file in the deputy's table of open files.
         handle: u64,
         /// The ready events, as `POLL*` bits.
         events: u32,
@@ -655,7 +661,7 @@ pub enum FromDeputy {
     /// result of the guest's system call, so that home's daemon learns of the connection before the guest
     /// does.
     Connected {
-        /// The socket's handle.
+        /// The ID of the socket in the deputy's table of open files.
         handle: u64,
         /// The local address, for a TCP socket.
         local: Option<SocketAddr>,

@@ -44,7 +44,8 @@ pub enum QueueStatus {
     /// The job was refused because the queue already holds its maximum of `limit` jobs. `lacks_files` is true
     /// if that maximum was reduced to fit the `RLIMIT_NOFILE` of home's daemon.
     Full { limit: u64, lacks_files: bool },
-    /// None of the job's nodes can lend its devices any longer. Holds each node's name and reason.
+    /// None of the job's candidate nodes can provide the requested devices, such as GPUs, any longer. Holds
+    /// each node's name and its reason.
     NoDevices(Vec<(String, String)>),
 }
 

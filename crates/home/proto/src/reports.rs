@@ -26,7 +26,8 @@ pub struct Process {
     pub node: String,
     /// Run state of the process.
     pub state: State,
-    /// The process's round trips to home so far, for each cause in `Cause::ALL`.
+    /// The process's round trips to home so far. There is one count per cause, such as a cache miss, in the
+    /// order of `Cause::ALL`.
     pub trips: [Count; 4],
     /// Start or fork time, in milliseconds since the Unix epoch.
     pub started_ms: u64,
@@ -49,14 +50,15 @@ pub enum State {
     OnDisk,
 }
 
-/// A link to a node, as shown by `afield ps --links`.
+/// Home's connection to one node, as shown by `afield ps --links`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
     /// The node's name as the user gave it.
     pub node: String,
     /// Number of processes on the node.
     pub processes: u32,
-    /// Network statistics; `None` for the embedded node, which runs on home itself and cannot lose its link.
+    /// Statistics of the network connection to the node. `None` for the node that home starts on its own
+    /// machine, which has no network connection to lose.
     pub transport: Option<Transport>,
 }
 
@@ -65,11 +67,11 @@ pub struct Link {
 pub struct Transport {
     /// Time since the connection was lost; `None` while connected.
     pub down: Option<Duration>,
-    /// Smoothed and minimum round-trip time.
+    /// The smoothed and the minimum round-trip time between home and the node, in that order.
     pub round_trip: Option<(Duration, Duration)>,
-    /// Bytes sent and received.
+    /// The numbers of bytes sent to and received from the node, in that order.
     pub bytes: (u64, u64),
-    /// Frames sent and received.
+    /// The numbers of protocol frames sent to and received from the node, in that order.
     pub frames: (u64, u64),
     /// Bytes that are unsent or not yet acknowledged by the node.
     pub unacknowledged_bytes: u64,
@@ -124,7 +126,7 @@ pub struct Explained {
     pub instead_of: Option<(String, Duration)>,
     /// Elapsed time of the job, in milliseconds.
     pub job_ms: u64,
-    /// The job has ended.
+    /// True if the job to which these statistics belong has ended.
     pub ended: bool,
     /// Number of processes in the job so far, including exited ones.
     pub processes: u32,
@@ -147,7 +149,7 @@ pub struct NodeState {
     pub load: Result<Load, String>,
     /// Whether the node was reached but rejected this home.
     pub refused: bool,
-    /// Smoothed round-trip time of the link.
+    /// The smoothed round-trip time between home and the node, if known.
     pub round_trip: Option<Duration>,
     /// Names of this home's programs running on the node, with their counts, most frequent first.
     pub commands: Vec<(String, u32)>,
@@ -237,7 +239,8 @@ pub struct Moved {
 /// Progress of a migration.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Progress {
-    /// This many bytes of memory have been pre-copied while the process runs.
+    /// The migrating process is still running while its memory is copied. Holds the number of bytes copied so
+    /// far.
     Precopy(u64),
     /// The process's threads are being stopped.
     Stopping,

@@ -123,8 +123,9 @@ impl RuntimeDir {
             .collect()
     }
 
-    /// Returns true if the daemon in this runtime directory has the caller's mount namespace and root. Also
-    /// returns true if the daemon has not recorded them, as may happen with another afield version.
+    /// Returns true if this runtime directory's afield daemon shares the caller's mount namespace and root.
+    /// Also returns true if the daemon's namespace and root are not recorded, as may happen with another
+    /// afield version.
     pub fn has_own_view(&self) -> bool {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
@@ -244,7 +245,7 @@ impl RuntimeDir {
     }
 }
 
-/// Identifies this process's view of the file system by its mount namespace id and root inode.
+/// Returns a string that identifies this process's mount namespace and root directory.
 fn own_view() -> String {
     view_of("self", "/")
 }

@@ -33,7 +33,7 @@ pub enum StartError {
     /// A file in the runtime directory is unusable.
     #[error("{}: {source}{}", path.display(), error_hint(source))]
     Io {
-        /// The file's path.
+        /// The path of the unusable file in afield's runtime directory.
         path: PathBuf,
         /// The underlying OS error.
         source: io::Error,
@@ -55,7 +55,7 @@ pub enum StartError {
     /// Home's afield daemon did not start listening in time.
     #[error("the agent does not answer within {} s: {reason} (log: {})", START_TIME_MAX.as_secs(), log.display())]
     Timeout {
-        /// The last messages that home's afield daemon wrote before it exited.
+        /// The last messages that home's afield daemon logged before the timeout expired.
         reason: String,
         /// The path of the file to which home's afield daemon logs.
         log: PathBuf,

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 pub enum Cause {
     /// A cache miss on the node, for a name, file contents or a directory listing.
     Miss,
-    /// The node asked whether its cached data is still valid.
+    /// The node asked home whether cached file names or attributes are still valid.
     Revalidation,
     /// The guest waited for home to modify, sync or lock a file or directory, or to open a file for writing.
     Change,
@@ -29,7 +29,7 @@ pub enum Cause {
 }
 
 impl Cause {
-    /// All causes, in display order.
+    /// Every reason for a guest's round trip to home, in the order shown to users.
     pub const ALL: [Self; 4] = [Self::Miss, Self::Revalidation, Self::Change, Self::HomeCall];
 }
 
@@ -72,14 +72,16 @@ impl Operation {
     }
 }
 
-/// The details of a file request that, with its opcode, determine the cause of the round trip.
+/// The details needed to classify a FUSE request for the round-trip statistics. The opcode alone does not
+/// always distinguish a cache miss from a revalidation or a file change.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestDetails {
-    /// For a lookup: the name resolves to an inode that home has already reported to the node.
+    /// True if a FUSE lookup found an inode that the node already knows. The round trip then counts as a
+    /// cache revalidation rather than a miss.
     pub known: bool,
-    /// For an open: the file is opened for writing or truncated.
+    /// True if this FUSE `OPEN` request opens the file for writing or truncates it.
     pub writes: bool,
-    /// For an access check: the request comes from a change of working directory (`chdir`).
+    /// True if this FUSE `ACCESS` request was caused by `chdir`.
     pub moves: bool,
     /// The request is asynchronous, so no guest waits for the reply.
     pub unawaited: bool,
@@ -201,12 +203,12 @@ fn name_of(opcode: Opcode) -> &'static str {
 pub struct Count {
     /// Number of round trips.
     pub trips: u64,
-    /// Frame payload bytes, in both directions.
+    /// Total payload bytes of the counted requests and their replies.
     pub bytes: u64,
 }
 
 impl Count {
-    /// Returns the sum of two counts.
+    /// Adds the round trips and bytes of `self` and `other`, and returns the totals.
     pub fn and(self, other: Self) -> Self {
         Self {
             trips: self.trips + other.trips,
@@ -218,7 +220,7 @@ impl Count {
 /// The round trips for one cause and operation, as listed by [`Tally::lines`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// The reason for the round trips.
+    /// The reason why guests made these round trips to home, such as a cache miss.
     pub cause: Cause,
     /// The operation's name as shown to users.
     pub operation: String,
@@ -254,7 +256,7 @@ impl Tally {
         }
     }
 
-    /// Returns the total for each cause, in the order of [`Cause::ALL`].
+    /// Returns the total round trips and bytes for each cause, in the order of [`Cause::ALL`].
     pub fn by_cause(&self) -> [Count; 4] {
         Cause::ALL.map(|cause| {
             let of_it = self.0.iter().filter(|((of, _), _)| *of == cause);
@@ -262,7 +264,8 @@ impl Tally {
         })
     }
 
-    /// Lists the round trips by cause, most frequent first. Operations with the same display name are merged.
+    /// Returns one round-trip count for each cause and operation. The counts are grouped by cause, with the
+    /// most frequent operation first in each group. Operations with the same display name are merged.
     pub fn lines(&self) -> Vec<Line> {
         let mut named: BTreeMap<(Cause, String), Count> = BTreeMap::new();
         for ((cause, operation), count) in &self.0 {

@@ -80,7 +80,8 @@ impl Fence {
         lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
     }
 
-    /// Bars `pids` from changing home's files, because a lock of the guest `holder` has expired.
+    /// Bars the guests `pids` from changing home's files. Call when a lock held by guest `holder` has
+    /// expired, since these guests may still rely on that lock.
     pub fn expire(&self, holder: u32, pids: impl IntoIterator<Item = u32>) {
         lock(&self.0)
             .expired

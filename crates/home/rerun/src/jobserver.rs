@@ -19,7 +19,7 @@ const VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS"];
 /// read a one-byte token before starting another thread or process.
 #[derive(Debug)]
 pub struct JobServer {
-    /// The pipe's device and inode number.
+    /// The device and inode number of the pipe that holds make's job server tokens.
     pub id: FileId,
     /// A path that opens make's job server for writing: either its FIFO, or the `/proc` link to the inherited
     /// write end of its pipe.

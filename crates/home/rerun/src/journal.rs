@@ -1,9 +1,9 @@
-//! Records a program's side effects in shared memory, and decides whether it may be restarted after its node
-//! is lost.
+//! Records a program's side effects in shared memory. They determine whether the program may be restarted
+//! after its node is lost.
 //!
-//! The sparse memfd contains counters, the reasons against a restart, the data read from and written to
-//! inherited descriptors, and the undo log of file changes. All but the log is mapped, so child deputies
-//! inherit access without a descriptor.
+//! The memory is a sparse memfd. It holds counters, any reasons against a restart, the data read and written
+//! on inherited descriptors, and an undo log of file changes. Everything except the undo log is mapped, so
+//! forked deputies can access it without a descriptor.
 
 use std::fs::File;
 use std::io;
@@ -45,7 +45,8 @@ pub struct Policy {
     pub retries: u32,
 }
 
-/// The degree to which a side effect prevents running a program again.
+/// Says whether a program's side effect forbids every restart or only automatic ones. afield restarts a
+/// program when its node is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
     /// Running the program again would repeat this side effect. Only `--retry` permits that.
@@ -58,12 +59,13 @@ pub enum Severity {
 /// The indices of the atomic counters in the shared memory that records a restartable program's side effects.
 #[derive(Clone, Copy)]
 pub(crate) enum Word {
-    /// Length of the stored explanation for `Severity::Noticeable`. That text names a side effect that
-    /// restarting the program would repeat.
+    /// Length in bytes of the message that explains why an automatic restart is unsafe. The message names a
+    /// side effect that the program would repeat (`Severity::Noticeable`).
     NoticeableLength,
     FinalLength,
-    /// A bit mask of the `Severity` levels that have a recorded reason against restarting. Several processes
-    /// may report a reason; only the one that sets the bit stores its text.
+    /// A bit mask that shows whether reasons against restarting the program have been recorded. There is one
+    /// bit, and one stored message, per `Severity`. If several processes report a reason, only the first to
+    /// set the bit stores its message.
     ReasonsClaimed,
     /// Number of times that the program has been restarted.
     Attempt,
@@ -72,8 +74,8 @@ pub(crate) enum Word {
     RetriesLeft,
     /// Total length in bytes of the complete entries in the undo log of the program's file changes.
     LogLength,
-    /// Number of tokens that the program has taken from make's job server, minus those it has returned, in
-    /// two's complement.
+    /// Number of tokens that the program holds from make's job server. The value is signed (two's
+    /// complement), since a program can return more tokens than it took.
     Tokens,
     /// The byte value of a token read from make's job server. If the program's node is lost, home writes this
     /// byte back once for each token that the program held.
@@ -194,7 +196,7 @@ impl Journal {
         )
     }
 
-    /// Returns how often the program has been started again.
+    /// Returns how many times the program has been restarted after losing its node.
     pub fn reruns(&self) -> u64 {
         self.get(Word::Attempt)
     }
@@ -232,8 +234,9 @@ impl Journal {
         self.set(Word::Closed, 1);
     }
 
-    /// Returns and clears the flag set by [`note_closed`](Self::note_closed). True means that the guest has
-    /// closed an inherited file. The deputy keeps such files open in case the program is restarted.
+    /// Returns whether the guest has closed an inherited file since the previous call. The deputy keeps such
+    /// files open in case the program is restarted. Clears the flag that [`note_closed`](Self::note_closed)
+    /// sets.
     pub fn take_closed(&self) -> bool {
         self.word(Word::Closed).swap(0, SeqCst) != 0
     }

@@ -23,11 +23,11 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Maximum number of crash-safe reads or writes per inherited file.
+/// Maximum number of reads or writes per inherited file that run in a `vfork` child.
 ///
-/// To allow a restart of the program, home's afield daemon records the data that it transfers. The first
-/// transfers run in a `vfork` child, which finishes recording even if the daemon is killed. That cost is
-/// acceptable for a compiler's messages, but not for bulk data.
+/// Home's afield daemon records a guest's I/O so that the program can be restarted. A child finishes that
+/// recording even if the daemon is killed. Creating one is affordable for a compiler's messages, but not for
+/// bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -53,12 +53,12 @@ pub enum Role {
     Messages,
 }
 
-/// The indices of the shared-memory counters for one inherited file. They track the program's input or
-/// output, so that a restart can replay it.
+/// Names the shared-memory counters that track a program's I/O on one inherited file. If the program is
+/// restarted, they are used to replay its input or skip repeated output.
 #[derive(Clone, Copy)]
 enum Field {
-    /// The inherited file's `Role`: input, output data or diagnostics. 0 means that this slot has no file
-    /// yet.
+    /// The program's use of the inherited file, as a `Role`: input, output data or diagnostics. 0 means that
+    /// these counters are not yet assigned to a file.
     Role,
     Device,
     Inode,
@@ -237,8 +237,8 @@ impl<'a> Stream<'a> {
     }
 }
 
-/// A recorder for a guest's input or output on one inherited file. Home's daemon passes its reads and writes
-/// through it, in case the program must be restarted. The `Default` value records nothing.
+/// Records a guest's input or output on one inherited file. The data is needed to restart the program if its
+/// node is lost. The `Default` value records nothing.
 #[derive(Debug, Default)]
 pub struct Tap(Option<(Arc<Journal>, usize)>);
 

@@ -12,14 +12,15 @@ use similar::TextDiff;
 use crate::files::{self, Item};
 use crate::{At, Change, Error, Store};
 
-/// Size above which a file is treated as binary, since both versions are compared in memory.
+/// Maximum size of a file for which `afield changes` shows a text diff. Larger files are treated as binary,
+/// because a diff needs the old and new contents in memory.
 const TEXT_BYTES_MAX: u64 = 16 << 20;
 
 /// Time limit for computing a file's minimal diff. After this time, a longer diff is accepted.
 const DIFF_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns a path as text. One with control characters or invalid UTF-8 is quoted and escaped, so that a job
-/// cannot forge lines of a listing.
+/// Formats a path for display. A path with control characters or invalid UTF-8 is quoted and escaped, so that
+/// a job cannot forge output lines through a file name.
 pub fn printable(path: &Path) -> String {
     match path.to_str() {
         Some(text) if !text.contains(char::is_control) => text.to_owned(),

@@ -139,8 +139,8 @@ pub struct Entry {
     /// True if home's original at this path is hidden from `--scratch` jobs. False for a merged directory: as
     /// in overlayfs, jobs see the entries of both the original and its copy.
     pub hidden: bool,
-    /// The initial mode, owner and extended attributes of a directory's copy in the store. Set only for a
-    /// merged directory, in which jobs see the entries of both the copy and home's original.
+    /// The mode, owner and extended attributes with which this directory's copy-on-write copy was created.
+    /// Set only if jobs see the entries of both the copy and home's original, as in overlayfs.
     pub initial: Option<Initial>,
 }
 

@@ -52,7 +52,7 @@ impl Change {
 
 struct Keeper<'a> {
     store: &'a Store,
-    /// The changes to apply, sorted by path.
+    /// The file changes of `--scratch` jobs to apply to home's real files, sorted by path.
     changes: Vec<&'a Change>,
     /// Each file's destination at home, by its inode number in the copy-on-write store. This preserves hard
     /// links: a file's other names are linked to the same destination.
@@ -175,8 +175,9 @@ impl Keeper<'_> {
         Ok(())
     }
 
-    /// Finds a file at home that can be updated in place to match `source`. `source` is a job's version of
-    /// the file. Returns the path and attributes of home's file, or `None` if a new file is needed.
+    /// Finds the file at home to update in place with a `--scratch` job's change. `source` is the job's
+    /// version of the file. Returns the path and attributes of home's file, or `None` if a new file must be
+    /// created.
     fn reusable(&self, change: &Change, source: &Source) -> io::Result<Option<(PathBuf, Snapshot)>> {
         if change.file_type == FileType::Directory {
             return Ok(change

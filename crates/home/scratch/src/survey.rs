@@ -37,7 +37,8 @@ impl fmt::Display for Kind {
     }
 }
 
-/// A change at home to a path that a job had already changed in the copy-on-write layer.
+/// Says how home's real file changed after a `--scratch` job changed its own version. Applying the job's
+/// version would overwrite the change at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error("created at home")]
@@ -107,22 +108,24 @@ pub(crate) struct Survey {
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// Updated log records for directories that exist both at home and in the copy-on-write store. When the
-    /// store's log is next rewritten, these replace the directories' old records.
+    /// New log records for directories that exist both at home and in the copy-on-write store. The store logs
+    /// the attributes of home's originals. These records replace the old ones when that log is next
+    /// rewritten.
     pub merged: Vec<Entry>,
 }
 
-/// A path with its file in the copy-on-write store and its file at home, either of which may be missing.
+/// The two versions of one path: a `--scratch` job's copy-on-write file and home's real file. Either may be
+/// missing.
 struct Pair {
     path: PathBuf,
     upper: Option<Item>,
     home: Option<Item>,
-    /// The uid and gid to assign if this path is created at home. With `None`, the file keeps the owner that
-    /// it has in the copy-on-write store.
+    /// The uid and gid to give a `--scratch` job's new file at home. With `None`, the file keeps the owner
+    /// that it has in the copy-on-write store.
     ///
-    /// Set when root applies a user's changes in a directory that the user does not own. As with `sudo make
-    /// install`, the new file should not belong to the user, so it gets the directory's owner. World-writable
-    /// directories are exempt.
+    /// Set when root applies a user's changes inside someone else's directory, unless that directory is
+    /// world-writable. As with `sudo make install`, the new file then belongs to the directory's owner and
+    /// not to the user.
     new_owner: Option<(u32, u32)>,
 }
 
@@ -291,8 +294,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Lists a change for a file that a `--scratch` job modified and then unlinked. This applies only if the
-    /// original has other hard links at home, which must still get the modification.
+    /// Detects a file that a `--scratch` job modified and then unlinked. If the original has other hard links
+    /// at home, they must still get the modification, so it is added to the job's list of changes.
     fn visit_unnamed(&mut self, store: &Store, copy: &FileCopy) -> io::Result<()> {
         if copy.original.links <= self.journal.hidden_links(&copy.original.id).max(1) {
             return Ok(());
@@ -401,7 +404,8 @@ impl Source {
     }
 }
 
-/// Fails unless there is a change at or below each of `paths`, which catches mistyped arguments.
+/// Checks that `--scratch` jobs changed a file at or below each of `paths`. This catches paths that the user
+/// has mistyped.
 pub(crate) fn check_selection(changes: &[Change], paths: &[PathBuf]) -> Result<(), Error> {
     let is_unused = |path: &&PathBuf| !changes.iter().any(|change| change.path.starts_with(path));
     paths

@@ -32,8 +32,8 @@ pub struct DeferredFrame {
 pub enum Disposition {
     /// Forward the guest's I/O request to its deputy without delay.
     Forward,
-    /// Forward the guest's request to the deputy, and start read-ahead or write-behind on this file. To do
-    /// so, home's daemon must ask the deputy for the file's descriptor.
+    /// Forward the guest's request to the deputy, and ask the deputy for the file's descriptor. Home's afield
+    /// daemon needs that descriptor to start read-ahead or write-behind.
     Begin,
     /// The guest's I/O request has been queued until earlier writes and requests on the same open file have
     /// completed.
@@ -59,7 +59,7 @@ pub struct Request<'a> {
     pub reads: bool,
     /// True if the guest is asking for a non-blocking read or write.
     pub is_nonblocking: bool,
-    /// If the guest called `shutdown`, the directions of the socket to shut down.
+    /// The `how` argument, if the guest's request is a `shutdown` call.
     pub ends: Shutdown,
 }
 

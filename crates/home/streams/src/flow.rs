@@ -39,7 +39,7 @@ const RECEIVE_BUFFER_BYTES_MAX: usize = WINDOW_BYTES;
 /// is an error.
 pub(crate) const BUFFERED_BYTES_MAX: usize = 64 << 20;
 
-/// The node has sent far more data than its write credit allows.
+/// A flow-control error: the node sent far more guest output than home agreed to buffer.
 #[derive(Debug, thiserror::Error)]
 #[error("a write to a connection exceeded its credit")]
 pub struct CreditExceeded;
@@ -67,12 +67,12 @@ struct ReportedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DirectRead {
     No,
-    /// The node is about to read the socket directly: it gets the descriptor the next time home reports the
-    /// socket's state.
+    /// Home will pass the socket's descriptor to the node with the next state update. The node runs on home's
+    /// machine, and will from then on read the socket directly.
     Soon,
-    /// The node reads the socket directly, through its own descriptor. The value is the total bytes consumed
-    /// when home last sent the socket's full state. Home expresses the node's read limit relative to that
-    /// position.
+    /// The node reads the socket directly, through its own descriptor. Home tells the node how many bytes it
+    /// may read, counted from the stream position held here. This was the read position when home last sent
+    /// the socket's full state.
     Since(u64),
 }
 
@@ -81,7 +81,7 @@ enum DirectRead {
 #[derive(Debug)]
 pub struct UpdateBuffer<'a> {
     pub payload: &'a mut Vec<u8>,
-    /// Remaining space for read-ahead data in the message being built, in bytes.
+    /// Bytes of read-ahead data that still fit in home's next message to the node.
     pub budget: usize,
     /// Buffer for peeking at received data.
     pub scratch: &'a mut Vec<u8>,
@@ -130,9 +130,9 @@ pub struct Flow {
     /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
     /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// True if home has invalidated the node's cached data and readiness for this file. The node's next I/O
-    /// request on the file clears the flag. Until then, the node may still report earlier reads from its
-    /// cache.
+    /// True if home has told the node to discard its cached state for this file. The state consists of
+    /// read-ahead data and poll readiness. The node's next I/O request on the file clears this flag. Before
+    /// that request, reports of reads served from the cache may still arrive.
     invalidated: bool,
     /// True if read-ahead and write-behind are disabled for this socket or pipe, for example because other
     /// processes may use it.
@@ -148,12 +148,13 @@ pub struct Flow {
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Pids of the guests with unwritten data in `backlog`. A job must not end before its output is written.
-    /// An exiting writer's parent is therefore added too, if the parent is a guest.
+    /// Pids of the guests whose exit must wait until `backlog` has been written. Initially these are the
+    /// guests that wrote the data. When one exits and its parent is a guest, the parent is added, so that the
+    /// job cannot end before its output is written.
     pub writers: HashSet<u32>,
-    /// The guest requests that must complete before home writes this file's buffered data. This keeps a
+    /// The requests that deputies must execute before home writes this file's buffered data. This keeps a
     /// guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and the sequence
-    /// number that the deputy must confirm.
+    /// number of a request.
     pub awaited: Vec<(u32, u64)>,
     /// The errno of a write that failed at home after the guest had been told that it succeeded. Cleared when
     /// the error is reported to the guest.
@@ -164,8 +165,8 @@ pub struct Flow {
     /// Guests' I/O requests on this open file that must wait until home has written the data buffered in
     /// `backlog`.
     pub waiting: VecDeque<DeferredFrame>,
-    /// The ID of the deferred I/O request that may now proceed. It was just taken from `waiting`, and must
-    /// not be queued there again.
+    /// The ID of the guest I/O request most recently taken from `waiting`. That request has already waited
+    /// for earlier writes, so it must not be queued again.
     pub freed: Option<u64>,
     /// Total size in bytes of the guests' I/O requests that are queued in `waiting`.
     pub waiting_bytes: usize,
@@ -267,9 +268,11 @@ impl Flow {
         self.backlog.is_empty() && self.awaited.is_empty()
     }
 
-    /// Appends to `notes` an update or invalidation of the node's cache for this file. The node caches
-    /// incoming data, readiness and write credit. Set `happened` if home's kernel has signalled an event on
-    /// the file. Returns `false` if more remains to be sent.
+    /// Appends to `notes` a message that updates or invalidates the node's state for this file.
+    ///
+    /// The node caches incoming data, poll readiness, and how much guests may write without waiting for home.
+    /// Set `happened` if home's kernel has signalled an event on the file. Returns `false` if more remains to
+    /// be sent.
     pub fn write_update(
         &mut self,
         handle: u64,
@@ -475,10 +478,11 @@ impl Flow {
         }
     }
 
-    /// Returns the total bytes consumed from this socket when home last sent its full state.
+    /// Returns the stream position from which the node's read limit on this socket is counted.
     ///
-    /// A node on home's machine may read the socket through its own descriptor. Home expresses that node's
-    /// read limit relative to this position. Returns `None` if the node does not read directly.
+    /// A node on home's machine may read the socket directly, up to a limit set by home. The position is the
+    /// number of bytes consumed when home last sent the socket's full state. Returns `None` if the node does
+    /// not read directly.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -510,11 +514,11 @@ impl Flow {
         self.peeked_sent = 0;
     }
 
-    /// Peeks at the socket or pipe if the node needs more read-ahead data. Setting `held` suppresses the
-    /// peek.
+    /// Copies more data from the socket or pipe for read-ahead, without consuming it. Copies nothing if
+    /// `held` is true or the node has enough data.
     ///
-    /// Returns the number of unread bytes in home's kernel, including those already copied to the node.
-    /// Returns `None` on error, or if another process has consumed data that home had peeked at.
+    /// Returns the number of unread bytes in home's kernel, including those already sent to the node. Returns
+    /// `None` on error, or if another process has consumed data that home had copied.
     fn peek(&mut self, held: bool, scratch: &mut Vec<u8>) -> Option<usize> {
         let there = stream::unread_bytes(self.file.as_fd()).ok()?;
         let unseen = there.checked_sub(self.pushed + self.peeked.len() - self.peeked_sent)?;

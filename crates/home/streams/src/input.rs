@@ -23,7 +23,8 @@ pub struct Input {
     copy: (OwnedFd, OwnedFd),
     size: usize,
     flags: ReadWriteFlags,
-    /// The other processes at home that could read this pipe; `None` until the search for them has finished.
+    /// The processes at home that could compete with guests for this pipe's data. `None` until home has
+    /// searched `/proc` for them.
     pub others: Option<OtherReaders>,
     /// Records the data that guests read from the pipe, so that it can be replayed if the program is
     /// restarted after losing its node.

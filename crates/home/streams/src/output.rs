@@ -48,7 +48,7 @@ pub struct Output {
     /// Size of the next write credit for a regular file, in bytes. Credit lets guests write without waiting
     /// for home. The size doubles with each grant, up to `FILE_BYTES`.
     file_bytes: usize,
-    /// The last time a write blocked on the disk.
+    /// The time at which a write to this file last blocked on the disk.
     slow_since: Option<Instant>,
     /// Records the data that guests write to this file, so that the output is not repeated if the program is
     /// restarted after losing its node.
@@ -90,7 +90,8 @@ impl Output {
         Some((output, file))
     }
 
-    /// Returns whether the kernel signals when the output becomes writable.
+    /// Returns true for a pipe or terminal, which can be polled for writability. Returns false for a regular
+    /// file.
     pub fn is_pollable(&self) -> bool {
         self.sort != OutputKind::File
     }
@@ -106,15 +107,16 @@ impl Output {
         }
     }
 
-    /// Returns whether write-behind is suspended because of a slow disk.
+    /// Returns true if a recent write to this file blocked on the disk. Write-behind is suspended for
+    /// `SLOW_DISK_PAUSE` after such a write.
     pub fn is_slow(&self) -> bool {
         self.slow_since
             .is_some_and(|since| since.elapsed() < SLOW_DISK_PAUSE)
     }
 
-    /// Returns how many bytes the node may write without waiting for home, or `None` if writes must be
-    /// synchronous. `written` is the total so far; `is_limited` reports whether any guest with the file open
-    /// has a file size limit.
+    /// Returns how many bytes guests may write to `file` without waiting for home. `None` means that every
+    /// write must wait. `written` is the number of bytes written so far. `is_limited` returns whether any
+    /// guest with the file open has a file size limit.
     pub fn credit(
         &mut self,
         file: BorrowedFd<'_>,

@@ -7,7 +7,7 @@ use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::PathBuf;
 use std::sync::{Arc, LazyLock};
 
-/// The `wchan` of a process that is waiting for a child.
+/// The kernel function shown in `/proc/PID/wchan` while a process waits for a child.
 const WAITS: &[u8] = b"do_wait";
 
 /// Maximum number of concurrent searches of `/proc` for a pipe's other readers. Each visits all processes, so
@@ -72,7 +72,8 @@ impl OtherReaders {
         others.are_waiting().then_some(others)
     }
 
-    /// Returns whether all other holders of the pipe are still waiting for a child or have exited.
+    /// Returns true if no process at home is competing with guests for the pipe's data. Each other process
+    /// that could read the pipe must be waiting for a child or have exited.
     pub fn are_waiting(&self) -> bool {
         self.0.iter().all(is_waiting)
     }
@@ -95,7 +96,7 @@ pub(crate) fn name_of(pipe: BorrowedFd<'_>) -> Option<PathBuf> {
         .then_some(name)
 }
 
-/// The access that a process has to a pipe.
+/// Records whether a process has a pipe open for reading, for writing, or for both.
 #[derive(Debug, Default)]
 struct Uses {
     reads: bool,

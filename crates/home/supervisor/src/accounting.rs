@@ -19,7 +19,7 @@ const SWEEP_INTERVAL: usize = 1024;
 /// The result of an interrupted call that the kernel will restart.
 const ERESTARTSYS: i64 = -512;
 
-/// The signal of a system call stop (`PTRACE_O_TRACESYSGOOD`).
+/// The signal number that `waitpid` reports for a ptrace system call stop with `PTRACE_O_TRACESYSGOOD`.
 const CALL_STOP: i32 = libc::SIGTRAP | 0x80;
 
 /// The resources (such as CPU time) that one process and its descendants have used on nodes.
@@ -43,8 +43,9 @@ pub struct Accounting {
 }
 
 impl Accounting {
-    /// Charges resources used on a node to a process and its ancestors. `lineage` holds their pids and start
-    /// times, beginning with the process itself. The last ancestor listed is not charged.
+    /// Adds resource usage on a node to the totals of a process and its ancestors. `lineage` holds their pids
+    /// and start times, beginning with the process itself. The last entry only names a parent, and its own
+    /// total is unchanged.
     pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
         for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
             if self

@@ -35,7 +35,7 @@ pub struct Balance {
 struct PlannedMove {
     process: u32,
     ticket: Ticket,
-    /// The target node, or `None` for home.
+    /// The index of the node to which the program will migrate, or `None` for home.
     node: Option<usize>,
 }
 

@@ -123,7 +123,8 @@ pub fn read_string(thread: u32, address: u64) -> Option<Vec<u8>> {
     Some(text)
 }
 
-/// Converts another thread's directory descriptor and path into a path that this process can use.
+/// Converts another thread's `dirfd` and `path` arguments into a path usable by this process. A relative path
+/// is resolved through `/proc/TID`.
 fn path_from_here(thread: u32, directory: i32, path: &[u8]) -> PathBuf {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     if path.is_absolute() {
@@ -194,8 +195,8 @@ fn identity(file: &Metadata) -> (u64, u64) {
 /// The resource usage of a process, excluding its children.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Usage {
-    /// Estimate of the CPU time that could be offloaded to a node. It is `user + min(system, user)`, from the
-    /// process's user and system times.
+    /// An estimate of how much of the process's CPU time a node could take over. It is the user time plus the
+    /// system time, with the system time capped at the user time.
     pub cpu: Duration,
     /// Resident set size in bytes.
     pub memory: u64,

@@ -24,8 +24,8 @@ pub fn is_compilation(path: &Path, arguments: &[Vec<u8>]) -> bool {
         && path.canonicalize().is_ok_and(|real| has_compiler_name(&real))
 }
 
-/// Returns true if two copies of this compiler command can safely run at once. The second copy would write
-/// its files to a copy-on-write overlay.
+/// Returns true if two instances of this compiler command can safely run at once. afield may race a slow
+/// compiler against a duplicate, whose output files go to a copy-on-write overlay.
 pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
     let is_fortran = arguments
         .first()

@@ -16,12 +16,14 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Maximum number of seccomp listeners that a job asks to borrow from earlier jobs. Also the maximum number
-/// of jobs that can wait for one listener.
+/// Maximum number of seccomp listeners that a job requests from earlier jobs. The job needs them to intercept
+/// `execve` in build servers that outlived those jobs. This is also the maximum number of jobs waiting for
+/// one listener.
 const PEERS_MAX: usize = 128;
 
-/// Returns the name prefix of the abstract sockets that lend seccomp listeners between jobs. The prefix
-/// depends on `runtime`, so only jobs with the same runtime directory find each other.
+/// Returns the name prefix of the abstract sockets for passing seccomp listeners to later jobs. A later job
+/// needs the listener to intercept `execve` in a surviving build server. The prefix depends on `runtime`, so
+/// only jobs with the same runtime directory find each other.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);

@@ -76,7 +76,7 @@ pub struct Spread {
     /// The sandbox for those of the job's processes that run at home. Required if any of the job's nodes has
     /// only limited access to home.
     pub jail: Option<Jail>,
-    /// The `run --verbose` flag.
+    /// True if the user asked for extra diagnostic messages with `afield run --verbose`.
     pub verbose: bool,
     /// The status line, summary and timeline that the user wants.
     pub reporting: Reporting,
@@ -87,7 +87,8 @@ pub struct Spread {
     pub runtime: RuntimeDir,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
-    /// The file that stores the programs' resource profiles.
+    /// The file that records programs' resource usage in past runs. The scheduler uses this history to choose
+    /// machines.
     pub profiles: PathBuf,
     /// The command-line arguments for starting home's afield daemon if it is not running. An empty list means
     /// that the daemon is not started.
@@ -98,7 +99,7 @@ pub struct Spread {
 /// spent too long waiting for replies from home.
 #[derive(Debug, Clone)]
 pub struct HomeStart {
-    /// The job's program, by which later runs of the same job are recognized.
+    /// The first program of the job. afield recognizes later runs of the same job by this program.
     pub program: Program,
     /// The time that an earlier run on the node spent waiting for replies from home. If the current run at
     /// home uses that much CPU time, the job's next run starts on the node again.
@@ -116,8 +117,8 @@ pub enum SpreadError {
         /// The underlying OS error.
         source: io::Error,
     },
-    /// The command was started on a node or inside another supervised afield job. It has inherited a seccomp
-    /// filter with a listener, and the kernel allows only one.
+    /// The job cannot be spread over nodes, because it was started inside another afield job. It has
+    /// inherited a seccomp filter with a listener, and the kernel allows only one such filter.
     #[error("its programs are already being spread")]
     Supervised,
     /// The job's first process could not install the seccomp filter.
@@ -224,7 +225,8 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
     serve(spread, (child, job), pass, None)
 }
 
-/// Runs the event loop for a started job, then exits with the job's status.
+/// Assigns a running job's programs to machines until the job ends. This process then exits with the job's
+/// status.
 fn serve(
     spread: Spread,
     (child, job): (u32, Supervised),
@@ -245,8 +247,8 @@ fn serve(
     }
 }
 
-/// The signal mask and `SIGCHLD` disposition with which this process started. It changes both for its own
-/// use, and restores them in the job's first process.
+/// The signal mask and `SIGCHLD` disposition that this process inherited. afield changes these settings for
+/// its own use, and restores them in the job's first process.
 struct InheritedSignals {
     mask: masks::Set,
     ignores_children: bool,
@@ -337,8 +339,8 @@ fn is_afield(runtime: &RuntimeDir) -> bool {
     this.is_some() && parents.take_while(|pid| *pid > 1).any(|pid| program(pid) == this)
 }
 
-/// Returns a random token for marking afield's own `execve` calls. The token goes in an unused argument,
-/// where no other program will put it by accident.
+/// Returns a random token that marks an `execve` call as made by afield. The job's seccomp filter looks for
+/// the token in an unused argument, where no other program will put it by accident.
 pub fn random() -> Result<u64, SpreadError> {
     let mut bytes = [0; 8];
     rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty())

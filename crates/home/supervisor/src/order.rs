@@ -25,13 +25,13 @@ pub const SUBCOMMAND: &str = "spread-program";
 /// is executed in place of the program. They name the node and say how to fall back to home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Dispatch {
-    /// The target node.
+    /// The node on which to start the program.
     pub place: Place,
     /// The target node's user-visible name.
     pub place_name: String,
     /// The pid of the afield process that assigned this program to a node.
     pub supervisor: u32,
-    /// The `run --verbose` flag.
+    /// True if the user asked for extra diagnostic messages with `afield run --verbose`.
     pub verbose: bool,
     /// Maximum number of times to restart the program after losing its node (`run --retry`). These restarts
     /// may repeat side effects.

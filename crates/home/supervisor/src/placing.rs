@@ -18,16 +18,16 @@ use afield_sched::{
 use crate::report::Reason;
 use home_load::{HomeLoad, spare_memory};
 
-/// Expected run time below which a program counts as short. If such a program is placed at home, afield
-/// reports that it was too short to gain from a node.
+/// Expected run time below which a program counts as short. If a short program runs at home, afield tells the
+/// user that a node would not have helped.
 const SHORT: Duration = Duration::from_millis(50);
 
 /// Maximum time to wait for nodes to connect, counted from the job's start. During this time, a new compiler
 /// is delayed if all CPUs are busy.
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
-/// Name of the file that records which of home's files each node has cached. It is stored in the same
-/// directory as the programs' resource profiles.
+/// Name of the file that records which of home's files each node has cached. It is stored next to the file
+/// that records programs' past resource usage.
 const HOLDERS_FILE: &str = "inputs";
 
 /// The round-trip time to a node that program placement assumes until one is measured.
@@ -39,7 +39,7 @@ const REFUSAL_BACKOFF: Duration = Duration::from_secs(1);
 /// Interval between samples of home's load.
 const HOME_SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The last reported state of a node.
+/// What the job's scheduler knows about one node: its last reported load and its availability.
 #[derive(Debug, Clone, Copy)]
 struct Node {
     id: NodeId,
@@ -50,8 +50,8 @@ struct Node {
     retry_at: Option<Instant>,
 }
 
-/// Chooses machines for a job's programs. Holds the planner and its inputs: clock, machine loads and the
-/// programs' recorded resource usage.
+/// Chooses a machine for each of a job's programs. It supplies the scheduling algorithm with the time, the
+/// machines' loads and the programs' past resource usage.
 #[derive(Debug)]
 pub struct Placer {
     planner: Planner,
@@ -61,10 +61,11 @@ pub struct Placer {
     home_load: HomeLoad,
     /// The time at which home's CPU and memory load is next sampled.
     home_next: Instant,
-    /// The file that stores the programs' resource profiles.
+    /// The file that records programs' resource usage in past runs. The scheduler uses this history to choose
+    /// machines.
     file: PathBuf,
-    /// The change counter of the programs' resource usage profiles when they were read from disk. The
-    /// profiles are saved only if the counter has advanced since.
+    /// The modification count of the programs' resource usage history when it was loaded. The history is
+    /// written back to disk only if the count has changed.
     changes: u64,
 }
 
@@ -130,8 +131,8 @@ impl Placer {
         }
     }
 
-    /// Chooses a machine for a program. Returns the program's id in the planner, the node's index (`None`
-    /// for home) and the reason.
+    /// Chooses a machine for a program. Returns the scheduler's ID for the program, the chosen node's index
+    /// (`None` for home), and the reason for the choice.
     pub fn place(&mut self, program: Program, parent: Option<Ticket>) -> (Ticket, Option<usize>, Reason) {
         let placement = match parent {
             Some(parent) => self.planner.place_child(program, parent, self.began.elapsed()),
@@ -155,8 +156,8 @@ impl Placer {
         (placement.ticket, node, reason)
     }
 
-    /// Returns how much longer to delay a new compiler while nodes are still connecting. Returns `None` for
-    /// no delay: a CPU is free, no node is connecting, or the job is older than `CONNECT_TIME_MAX`.
+    /// Returns how much longer a compiler's start may be delayed while nodes connect. Returns `None` if a CPU
+    /// is free, no node is connecting, or the job is older than `CONNECT_TIME_MAX`.
     pub fn connect_time_left(&self) -> Option<Duration> {
         let now = self.began.elapsed();
         CONNECT_TIME_MAX.checked_sub(now).filter(|_| {
@@ -173,9 +174,9 @@ impl Placer {
         self.nodes.len() > 1 && (program.is_compiler || is_long())
     }
 
-    /// Records the CPU time that a program and its descendants have used on a node. If progress is slow, the
-    /// scheduler may start a second copy of the program on a faster machine. Pass `None` if the program must
-    /// not run twice.
+    /// Tells the scheduler how much CPU time a program has used on its node. `cpu` includes the program's
+    /// descendants. If progress is slow, the scheduler may start a duplicate on a faster machine; pass `None`
+    /// if the program must not run twice.
     pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
         self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
     }
@@ -206,7 +207,7 @@ impl Placer {
         self.planner.stayed(ticket);
     }
 
-    /// Records that a program at home spawns other programs.
+    /// Tells the scheduler that program `ticket`, running at home, starts other programs.
     pub fn executes(&mut self, ticket: Ticket) {
         self.planner.executes(ticket);
     }
@@ -265,8 +266,8 @@ impl Placer {
         }
     }
 
-    /// Tells the planner how much CPU time a program has used on its current machine. `is_ready` means that
-    /// the program is runnable, which is known only for programs at home.
+    /// Tells the scheduler how much CPU time a program has used on its current machine. `is_ready` is true if
+    /// the program is runnable; that is known only for programs at home.
     pub fn record_progress(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool) {
         self.planner
             .record_progress(ticket, cpu, is_ready, self.began.elapsed());
@@ -332,7 +333,8 @@ impl Placer {
         }
     }
 
-    /// Saves the programs' resource profiles for later jobs, if they have changed.
+    /// Saves the programs' measured resource usage to disk, if it has changed. Later jobs use the
+    /// measurements to choose machines.
     pub fn save(&self) -> io::Result<()> {
         let mut profiles = self.planner.profiles().clone();
         if profiles.changes() == self.changes {
@@ -362,7 +364,7 @@ fn replace(file: &Path, contents: &[u8]) -> io::Result<()> {
     std::fs::rename(&beside, file)
 }
 
-/// Reads the programs' resource profiles from `file`. Returns `None` if it is missing or invalid.
+/// Reads programs' resource usage in past runs from `file`. Returns `None` if the file is missing or invalid.
 pub fn read(file: &Path) -> Option<Profiles> {
     Profiles::decode(&std::fs::read(file).ok()?).ok()
 }

@@ -16,7 +16,8 @@ use rustix::event::{Timespec, epoll};
 use crate::caller::{self, Usage};
 use crate::second_copy::Invocation;
 
-/// Maximum number of tracked programs. Further programs run at home and are not profiled.
+/// Maximum number of a job's running programs that afield tracks. Further programs run at home, and their
+/// resource usage is not recorded.
 const PROGRAMS_MAX: usize = 16 << 10;
 
 /// Delay before a program's resource usage is first sampled. The interval then doubles with each sample.
@@ -25,7 +26,7 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(25);
 /// Maximum interval between samples of a program's resource usage.
 const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 
-/// Maximum number of exit events collected at once.
+/// Maximum number of program exits collected by one `epoll_wait` call.
 const EXIT_BATCH: usize = 64;
 
 /// Maximum number of a process's ancestors that are searched to find the program that started it. The parent
@@ -152,8 +153,8 @@ impl Programs {
         Some(running)
     }
 
-    /// Counts the job's programs that are computing at home. A program counts if its sampled CPU time is
-    /// nonzero; those without any mostly wait for other processes.
+    /// Counts the job's programs at home that have used measurable CPU time. The others are left out because
+    /// they mostly wait for other processes.
     pub fn computing_here(&self) -> usize {
         let computes = |running: &&Running| running.node.is_none() && !running.used.cpu.is_zero();
         self.running.values().filter(computes).count()

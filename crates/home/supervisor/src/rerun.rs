@@ -23,8 +23,8 @@ use crate::sys;
 /// deputy requests another machine from the process that schedules the job's programs.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
-/// Maximum number of attempts to find a new node after a program's node is lost. A program that cannot run
-/// directly at home has to keep trying. The attempts and their pauses last long enough for home's afield
+/// Maximum number of attempts to restart a program after its node is lost. Retries matter if the program
+/// cannot run at home and must find another node. Together, the attempts last long enough for home's afield
 /// daemon to restart.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);

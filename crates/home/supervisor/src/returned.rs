@@ -47,9 +47,11 @@ pub struct SupervisorArgs {
     pub place_name: String,
     /// The runtime directory of home's afield daemon.
     pub runtime: Vec<u8>,
-    /// The file that stores the programs' resource profiles.
+    /// The path of the file that records programs' resource usage in past runs. The scheduler uses this
+    /// history to choose machines.
     pub profiles: Vec<u8>,
-    /// Names of the programs pinned to home, and of those pinned to nodes.
+    /// The names of the programs whose location the user has chosen. Those in the first list run at home, and
+    /// those in the second on nodes.
     pub pins: (Vec<String>, Vec<String>),
     /// A random token that exempts an `execve` from the job's seccomp filters. It is passed as the call's
     /// unused fourth argument.
@@ -57,7 +59,8 @@ pub struct SupervisorArgs {
 }
 
 impl SupervisorArgs {
-    /// Encodes the parameters as a command-line argument.
+    /// Encodes `self` as one hexadecimal command-line argument. It is passed to the process that supervises a
+    /// job after its migration home.
     pub fn encode(&self) -> Result<CString, wire::WireError> {
         Ok(to_hex(&wire::encode(self)?))
     }

@@ -45,9 +45,11 @@ const JOB_SERVER_VARIABLES: [&str; 3] = ["CARGO_MAKEFLAGS", "MAKEFLAGS", "MFLAGS
 #[derive(Debug)]
 pub struct Invocation {
     path: CString,
-    /// The arguments, each terminated by NUL.
+    /// The compiler's command-line arguments, each terminated by NUL.
     arguments: Vec<u8>,
-    /// Whether standard error is a terminal, for which compilers format their messages differently.
+    /// True if the compiler's standard error is a terminal, where messages are formatted differently. afield
+    /// may race a slow compiler against a duplicate that writes its messages to a file. If this flag is set,
+    /// a duplicate that printed any messages is discarded.
     has_terminal: bool,
 }
 
@@ -77,8 +79,8 @@ pub struct CopyOrder {
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines that get no more second copies of slow compilers. An earlier copy failed on each, because
-    /// of an error in afield rather than in the compiler.
+    /// The machines on which afield no longer starts duplicates of slow compilers. A machine is added when a
+    /// duplicate fails there because of an error in afield, not in the compiler.
     unusable: Vec<Site>,
 }
 

@@ -29,8 +29,9 @@ pub struct Signals {
     descriptor: OwnedFd,
     witness: u32,
     witness_socket: UnixStream,
-    /// Sequence number of the last request to the helper process that detects group-directed signals. Each
-    /// reply echoes the number, so that a late reply to an earlier request can be skipped.
+    /// Sequence number of the last request to the signal helper process. That helper detects signals sent to
+    /// the whole process group. Each reply echoes the number, so that late replies to earlier requests can be
+    /// skipped.
     number: u8,
 }
 
@@ -47,8 +48,9 @@ pub enum Signal {
 }
 
 impl Signals {
-    /// Creates the `signalfd` and forks the helper process that detects group-directed signals. The caller
-    /// must be single-threaded and have all signals blocked.
+    /// Starts receiving this process's signals through a `signalfd`. Also forks a helper that detects which
+    /// signals were sent to the whole process group. The caller must be single-threaded and have all signals
+    /// blocked.
     pub fn take() -> io::Result<Self> {
         let (question, answer) = UnixStream::pair()?;
         question.set_read_timeout(Some(ANSWER_TIME_MAX))?;

@@ -44,9 +44,9 @@ impl Standby {
         }
     }
 
-    /// Kills the standby process if no process uses the job's seccomp filter any more. Otherwise the standby
-    /// process is needed to take over `listener`. Call when this process stops answering the filter's
-    /// notifications.
+    /// Kills the standby process if no process uses the job's seccomp filter any more. The standby process
+    /// exists to answer the notifications on `listener` in place of this process. Call when this process
+    /// stops answering them.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

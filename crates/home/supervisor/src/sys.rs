@@ -110,7 +110,7 @@ pub fn filter_bytes(pass: u64, address: u64) -> Vec<u8> {
     bytes
 }
 
-/// The `seccomp` flags with which the filter is installed.
+/// The flags for installing the seccomp filter that intercepts a job's `execve` calls.
 pub const FILTER_FLAGS: u64 = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | WAIT_KILLABLE_RECV;
 
 /// Installs the seccomp filter in this process and returns its listener. For an unprivileged process this

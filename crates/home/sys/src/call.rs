@@ -40,9 +40,9 @@ pub enum CallError {
     /// The socket option's value contains pointers, so it cannot be forwarded as bytes.
     #[error("socket option {name} of level {level} has pointers")]
     SocketOption {
-        /// The option level (`SOL_*`).
+        /// The protocol level (`SOL_*`) of the rejected socket option.
         level: i32,
-        /// The option number.
+        /// The number (`optname`) of the rejected socket option.
         name: i32,
     },
 }
@@ -59,11 +59,11 @@ impl CallError {
     }
 }
 
-/// The system calls that home executes although the syscall table classes them as `Event`.
+/// System calls that the node intercepts and may forward to home as an exception.
 ///
-/// The node intercepts all calls of that class, but forwards only these to home. Some send signals to other
-/// processes' threads. The others are file operations that never reach the FUSE server (ACLs and privileged
-/// operations).
+/// afield's syscall table classes them as `Event`, and home executes no other calls of that class. Some
+/// signal other processes' threads. The rest are file operations that never reach the FUSE server (ACLs and
+/// privileged operations).
 const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,
@@ -78,7 +78,7 @@ const FORWARDED_EVENTS: [u32; 11] = [
     nr::IOCTL,
 ];
 
-/// The buffer behind one pointer argument.
+/// The deputy's buffer for one pointer argument of a guest's system call.
 #[derive(Debug, Clone)]
 struct Memory {
     bytes: Vec<u8>,
@@ -95,7 +95,7 @@ pub struct Prepared {
     /// Indices of the system call's pointer arguments, in the order in which the node sent their buffers.
     /// Output buffers are returned to the node in the same order.
     order: Vec<usize>,
-    /// Which arguments are plain integers.
+    /// Marks the system call arguments that are plain integers, not pointers or descriptors.
     numbers: [bool; 6],
     /// The files behind descriptor arguments, held open until the call completes.
     files: Vec<Arc<OwnedFd>>,
@@ -243,7 +243,8 @@ impl Prepared {
         }
     }
 
-    /// Returns the buffer of a pointer argument, or `None` if it is NULL.
+    /// Returns the buffer that the system call's argument `index` points to. Returns `None` for a null
+    /// pointer.
     pub fn memory(&mut self, index: usize) -> Option<&mut [u8]> {
         self.memory[index]
             .as_mut()
@@ -297,7 +298,7 @@ impl Prepared {
     }
 }
 
-/// Reads the 32-bit length that argument `index` points to.
+/// Reads the 32-bit length, such as a `socklen_t`, that system call argument `index` points to.
 fn pointee(buffers: &[Buffer<'_>], index: u8) -> Option<i32> {
     let buffer = buffers.iter().find(|buffer| buffer.argument == index)?;
     buffer

@@ -111,7 +111,8 @@ struct KernelAction {
     mask: u64,
 }
 
-/// Installs the handler for the cancellation signal. Call once after exec; forked children inherit it.
+/// Installs the handler for the signal that interrupts a thread's blocking system call. Call once after
+/// `execve`; forked children inherit the handler.
 pub fn install() {
     const SA_RESTORER: u64 = 0x0400_0000;
     let action = KernelAction {

@@ -12,7 +12,7 @@ use crate::object::last_errno;
 /// The arguments of a `sendmsg` call.
 #[derive(Debug)]
 pub struct OutgoingMessage<'a> {
-    /// The destination address, or `None` for NULL.
+    /// The destination socket address for `sendmsg`. `None` passes a null pointer.
     pub name: Option<&'a [u8]>,
     /// Ancillary data in the kernel's `cmsghdr` format.
     pub control: &'a [u8],
@@ -23,9 +23,11 @@ pub struct OutgoingMessage<'a> {
 /// The buffers for a `recvmsg` call, which hold the message afterwards.
 #[derive(Debug, Default)]
 pub struct ReceiveBuffers {
-    /// The buffer for the sender's address, or `None` for NULL. The call truncates it to the received length.
+    /// The buffer for the sender's address, or `None` to pass a null pointer. After `recvmsg`, the buffer is
+    /// truncated to the address's length.
     pub name: Option<Vec<u8>>,
-    /// The full length of the address, which may exceed the buffer.
+    /// The length of the sender's address as reported by `recvmsg`. It exceeds the size of `name` if the
+    /// address was truncated.
     pub name_length: u32,
     /// The buffer for ancillary data. The call truncates it to the received length.
     pub control: Vec<u8>,

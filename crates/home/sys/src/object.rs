@@ -261,7 +261,8 @@ const COMMANDS: &[(u64, Operand)] = &[
     (0x8004_5200, Operand::Memory(4)),
 ];
 
-/// Returns the argument type of an `ioctl` command, or `None` if it is not allowed for guests.
+/// Returns the type of argument that the `ioctl` `command` takes. Returns `None` if guests may not use the
+/// command.
 pub fn operand(command: u32) -> Option<Operand> {
     COMMANDS
         .iter()

@@ -108,7 +108,7 @@ extern "C" fn on_caught(signal: i32, _info: *mut libc::siginfo_t, _context: *mut
     CATCHES.fetch_add(1, Ordering::SeqCst);
 }
 
-/// Returns the total number of signals caught by the handler.
+/// Returns how many signals this process has caught so far with `Disposition::Catch`.
 pub fn caught_count() -> u64 {
     CATCHES.load(Ordering::SeqCst)
 }
@@ -118,7 +118,7 @@ pub fn have_caught() -> bool {
     CAUGHT.load(Ordering::SeqCst) != 0
 }
 
-/// Returns and clears the set of signals caught by the handler.
+/// Returns the signals caught with `Disposition::Catch` since the previous call, and clears that set.
 pub fn take_caught() -> Set {
     CAUGHT.swap(0, Ordering::SeqCst)
 }

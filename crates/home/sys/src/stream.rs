@@ -8,7 +8,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::stream;
 
-/// Constants from `include/uapi/asm-generic/socket.h` and `linux/sock_diag.h`.
+/// The socket option that reports a socket's buffer sizes and memory usage. This and the following constants
+/// come from `include/uapi/asm-generic/socket.h` and `linux/sock_diag.h`.
 const SO_MEMINFO: i32 = 55;
 const MEMINFO_COUNT: usize = 9;
 const MEMINFO_RMEM_ALLOC: usize = 0;

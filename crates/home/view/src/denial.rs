@@ -11,8 +11,8 @@ pub enum Denial {
     Network,
     /// A guest tried to signal a process outside its job.
     Signal,
-    /// Any other denied action, described by a verb phrase for the user. The only way to allow it is to set
-    /// `restrict = false` for the node.
+    /// A denied action that has no permission setting of its own. The string describes it, completing the
+    /// message "the node may not ...". Only setting `restrict = false` for the node allows the action.
     Other(String),
 }
 

@@ -105,8 +105,9 @@ impl Guard {
         }
     }
 
-    /// Checks an action against the access limits of every node that has run the job. `allows` tests one
-    /// node's limits. If any test fails, reports `denial` to the user and returns false.
+    /// Returns whether a job may perform an action at home. The job is bound by the access limits of every
+    /// node on which it has run, and `allows` tests the action against one node's limits. If a test fails,
+    /// `denial` is reported to the user.
     pub fn permits(&self, allows: impl Fn(&Restriction) -> bool, denial: impl FnOnce() -> Denial) -> bool {
         let cause = self
             .view

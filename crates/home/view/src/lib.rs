@@ -66,11 +66,12 @@ pub struct Scratch {
     pub writable: Vec<PathBuf>,
 }
 
-/// A directory that holds ciphertext at home and plaintext inside the job.
+/// A directory that `--encrypt` stores encrypted at home. The job sees its files decrypted.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Encrypted {
     pub directory: PathBuf,
-    /// The directory's master key, which must not be logged, stored or sent to a node.
+    /// The master encryption key of an `--encrypt` directory. The key must not be logged, stored or sent to a
+    /// node.
     pub key: [u8; 32],
 }
 
@@ -119,8 +120,8 @@ impl View {
         !self.restrictions.is_empty()
     }
 
-    /// Returns true if `self` equals `other`, apart from any extra limits on access to home. The extra limits
-    /// must have been appended to `self.rules` or `self.restrictions`.
+    /// Returns true if `self` is `other` with zero or more access limits added. The added limits must be at
+    /// the end of `self.rules` or `self.restrictions`; all other settings must be equal.
     pub fn includes(&self, other: &View) -> bool {
         let mut original = self.clone();
         original.rules.truncate(other.rules.len());

@@ -9,9 +9,11 @@ use serde::{Deserialize, Serialize};
 /// The configuration of `--private-tmp`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PrivateTmp {
-    /// The directory that is replaced: `/tmp`, or the target of that link.
+    /// The path at which the job sees its private temporary directory. This is `/tmp`, or its target if
+    /// `/tmp` is a symbolic link.
     pub directory: PathBuf,
-    /// The directory at home that is created for the job's files, and removed afterwards.
+    /// The directory at home that stores the contents of the job's private `/tmp`. It is created for the job
+    /// and removed when the job ends.
     pub store: PathBuf,
     /// Names in home's real `/tmp` that remain visible in the job's private `/tmp`.
     pub shared: BTreeSet<OsString>,

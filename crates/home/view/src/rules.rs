@@ -1,4 +1,4 @@
-//! Path rules and their evaluation.
+//! Defines the rules that make home's directory trees hidden, read-only or writable for a job.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -38,7 +38,7 @@ use crate::listener::{self, Idle, Options};
 use crate::session::start;
 use crate::{admission, journal, login_scope, logind, shutdown};
 
-/// How long an idle daemon keeps running.
+/// How long a node daemon started over ssh waits without connections before it exits.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Size of the buffer for copying data between a home's ssh connection and the node daemon.
@@ -65,7 +65,7 @@ pub enum BridgeError {
     /// left behind by a crashed daemon.
     #[error(transparent)]
     Journal(#[from] journal::JournalError),
-    /// An I/O operation that no other variant covers failed.
+    /// Some other I/O operation failed while starting or connecting to the node daemon.
     #[error("{what}: {source}")]
     Io {
         /// The operation that failed.
@@ -90,8 +90,8 @@ pub struct Bridge {
 }
 
 impl Bridge {
-    /// Prepares to connect an ssh login to the daemon whose state is in `directory`, which is created if
-    /// missing. `keeping` is the daemon's policy for caching file contents.
+    /// Prepares to relay a home's ssh connection to the node daemon. `directory` holds the daemon's state,
+    /// and is created if missing. `keeping` is the daemon's policy for caching file contents.
     pub fn at(directory: PathBuf, keeping: Policy) -> Result<Self, BridgeError> {
         let at = |source| BridgeError::File {
             path: directory.clone(),
@@ -222,7 +222,8 @@ impl Bridge {
         }
     }
 
-    /// Runs the node daemon that an ssh login has started, until the daemon's idle timeout expires.
+    /// Runs the node daemon for homes that connect over ssh. The daemon listens on loopback, and stops when
+    /// its idle timeout expires.
     fn serve(
         &self,
         mut state: File,
@@ -279,7 +280,7 @@ impl Bridge {
 #[derive(Debug)]
 pub struct DaemonConnection {
     stream: TcpStream,
-    /// Pid of the daemon.
+    /// The pid of the node daemon at the other end of this connection.
     daemon: i32,
 }
 
@@ -377,7 +378,8 @@ fn is_copy(name: &str) -> bool {
         .is_some_and(|hash| hash.len() == 64 && hash.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
-/// Locks a daemon's state directory. Returns `None` if the daemon is running or being started.
+/// Locks the node daemon's state directory `bridge` if it is unused. Returns `None` if a daemon is running or
+/// starting there.
 fn lock_unused(bridge: &Path) -> Option<File> {
     let free = |name: &str| {
         let file = File::open(bridge.join(name)).ok()?;

@@ -57,10 +57,9 @@ pub fn set_home_key(key: &str) {
     }
 }
 
-/// Records on disk that this process serves `home`, for cleanup after a crash.
-///
-/// First kills the processes that serve the same `home` with a lower `epoch`. Those are left from earlier
-/// runs of that home's afield daemon. Returns `None` if `enable` has not been called.
+/// Records on disk that this process serves `home`, for cleanup after a crash. `epoch` increases each time
+/// that home's afield daemon starts. Processes that still serve an earlier epoch of the same home are killed
+/// first. Returns `None` if `enable` has not been called.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -105,7 +104,7 @@ pub enum JournalError {
 /// A process identity that is safe against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Process {
-    /// Process ID.
+    /// The process's pid. Pids are reused, so it identifies the process only together with `start`.
     pub pid: u32,
     /// Start time in clock ticks since boot.
     pub start: u64,
@@ -197,7 +196,7 @@ impl Owner {
 pub struct Entry {
     /// The kernel's boot ID when this record was written. The recorded pids are valid only during that boot.
     pub boot: String,
-    /// Inode number of the pid namespace in which the pids are valid.
+    /// Inode number of the pid namespace to which this crash-recovery record's pids belong.
     pub namespace: u64,
     /// The node daemon that accepted the home's connection.
     pub daemon: Process,

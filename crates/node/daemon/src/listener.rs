@@ -46,7 +46,8 @@ const HANDSHAKE_TIME_MAX: Duration = Duration::from_secs(10);
 /// Timeout for a new TCP connection to send its initial cleartext header.
 const PREAMBLE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Maximum number of unauthenticated connections, in total and per address.
+/// Maximum number of connections to the node daemon that are not yet authenticated.
+/// `UNAUTHENTICATED_PER_ADDRESS_MAX` is the limit for one IP address.
 const UNAUTHENTICATED_MAX: usize = 64;
 const UNAUTHENTICATED_PER_ADDRESS_MAX: usize = 16;
 
@@ -80,7 +81,8 @@ pub struct Options {
     pub grace: Duration,
     /// Time that homes get to evacuate their guests after `SIGTERM`.
     pub drain_time: Duration,
-    /// Conditions for exiting when idle. `None` means never.
+    /// Settings that make the node daemon exit when no home uses it. With `None`, an idle daemon keeps
+    /// running.
     pub idle: Option<Idle>,
     /// Policy for caching homes' file contents on disk.
     pub cache_policy: Policy,
@@ -95,8 +97,8 @@ pub struct Idle {
     /// Idle time after which the node daemon exits. The daemon is idle while it has no connections and serves
     /// no homes.
     pub time_max: Duration,
-    /// Path of a lock file that keeps an idle node daemon from exiting. When a home logs in over ssh, the
-    /// remote command holds the lock while it connects to the daemon.
+    /// Path of a lock file that keeps an idle node daemon from exiting. The process that relays a home's ssh
+    /// connection holds the lock while it connects to the daemon.
     pub lock: PathBuf,
 }
 
@@ -225,7 +227,8 @@ struct Daemon<'a> {
     admissions: Admissions,
     /// The time at which the node daemon last had a connection or was serving a home.
     last_active: Instant,
-    /// Whether `SIGINT` has been received.
+    /// True if the node daemon has received `SIGINT`. The first `SIGINT` lets guests migrate away, and a
+    /// second stops the node at once.
     interrupted: bool,
     /// The time at which the node daemon received `SIGTERM`. From then on, guests have a limited time to
     /// migrate away.
@@ -578,8 +581,8 @@ struct SessionStart {
     control: UnixStream,
     /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
     arrivals: UnixStream,
-    /// The ID in the connection's cleartext header, which selects the service that home wants. Zero asks to
-    /// run guests. Reserved values select the node's other services, such as authorizing a new home.
+    /// The ID that the home sent in its cleartext header to say why it connected. Zero means that the home
+    /// wants to run guests. Reserved values have other purposes, such as getting the home's key authorized.
     requested: SessionId,
     admissions: Admissions,
 }
@@ -594,7 +597,8 @@ fn own_address(socket: &TcpStream) -> Option<IpAddr> {
     server.filter(|_| address.is_loopback()).or(Some(address))
 }
 
-/// Authenticates the peer and serves it if it is admitted.
+/// Authenticates a newly connected home, and serves it if `authorized_homes` allows its key. A home may
+/// instead present a one-time secret to get its key added to that file.
 fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(), SessionError> {
     let SessionStart {
         session,

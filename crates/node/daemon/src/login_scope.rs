@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use crate::logind;
 
-/// Timeout and polling interval while the service manager moves this process to its new scope.
+/// Maximum wait for systemd to move this process out of its login session's cgroup.
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns true if the user's service manager keeps processes alive longer than a login scope. That is so if
-/// the user has lingering enabled, or if logind kills the user's processes at logout.
+/// Returns true if moving to `systemd --user` would let this process survive a logout longer. That is so if
+/// the user has lingering enabled, or if logind kills a login session's processes at logout.
 fn manager_outlives_login() -> io::Result<bool> {
     // Root is exempt by default (`KillExcludeUsers`).
     let is_root = rustix::process::geteuid().is_root();

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Service, object path and interface of logind itself.
+/// The D-Bus service name, object path and interface of systemd-logind's manager object.
 pub const MANAGER: [&str; 3] = [
     "org.freedesktop.login1",
     "/org/freedesktop/login1",
@@ -18,13 +18,14 @@ pub const USER: [&str; 3] = [
     "org.freedesktop.login1.User",
 ];
 
-/// Whether this process belongs to a login that logind manages.
+/// Returns whether this process belongs to a systemd-logind session, such as an ssh login.
 pub fn is_in_login() -> bool {
     Path::new("/run/systemd/system").exists()
         && std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| is_of_login(&groups))
 }
 
-/// Whether one of these control groups is a login's scope, such as `session-7.scope`.
+/// Returns whether `groups` names a login session's cgroup, such as `session-7.scope`. `groups` is the
+/// contents of `/proc/PID/cgroup`.
 fn is_of_login(groups: &str) -> bool {
     let mut units = groups.lines().filter_map(|line| line.rsplit('/').next());
     units.any(|unit| unit.starts_with("session-") && unit.ends_with(".scope"))

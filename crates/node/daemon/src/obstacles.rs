@@ -17,7 +17,7 @@ const FUSE_NUMBERS: (u32, u32) = (10, 229);
 
 const CAP_SYS_ADMIN: u32 = 21;
 
-/// The part of running a node, such as opening `/dev/fuse`, that a system setting prevents.
+/// An operation that a node needs but a system setting forbids. An example is opening `/dev/fuse`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Prevents {
     /// A system setting prevents the node from opening `/dev/fuse`.
@@ -32,7 +32,7 @@ pub enum Prevents {
 /// A setting that prevents this machine from being a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Obstacle {
-    /// The operation that fails because of this setting.
+    /// The operation that a node needs but this system setting forbids, such as opening `/dev/fuse`.
     pub prevents: Prevents,
     /// A message for the user that names the setting and says how to change it.
     pub advice: String,
@@ -113,7 +113,8 @@ struct Environment {
     has_seccomp_filter: bool,
     /// The `NAME=VALUE` sysctl setting needed to enable user namespaces, if a sysctl disables them.
     sysctl_needed: Option<&'static str>,
-    /// `kernel.apparmor_restrict_unprivileged_userns` is set, and this process lacks `CAP_SYS_ADMIN`.
+    /// True if AppArmor's restriction on unprivileged user namespaces applies to this process. It does if
+    /// `kernel.apparmor_restrict_unprivileged_userns` is set and the process lacks `CAP_SYS_ADMIN`.
     restricts_user_namespaces: bool,
     /// The AppArmor profile and its mode, as in `docker-default (enforce)`. `None` if unconfined.
     profile: Option<String>,

@@ -83,8 +83,8 @@ fn held_by(shared: &Shared, thread: i32) -> Option<BTreeMap<u32, DescriptorTarge
     Some(held)
 }
 
-/// Identifies `path` if it is a character device with major number 1, such as `/dev/null`. Such stateless
-/// devices are equivalent on the node and at home.
+/// Returns the minor number if `path` is a character device with major number 1. These devices, such as
+/// `/dev/null`, are stateless and thus equivalent on the node and at home.
 fn device(path: &CStr) -> Option<DescriptorTarget> {
     let status = rustix::fs::stat(path).ok()?;
     let is_one = FileType::from_raw_mode(status.st_mode) == FileType::CharacterDevice

@@ -30,7 +30,8 @@ pub struct Server {
     pub supervisor: Arc<SupervisorState>,
     /// The migrations of guests to and from this node that are in progress.
     pub moves: Arc<Moves>,
-    /// Channel to the thread that starts guests through the sandbox's init.
+    /// The channel to the thread that starts guests. That thread asks the sandbox's init process to fork
+    /// them.
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,

@@ -64,7 +64,7 @@ const HANDSHAKE_LIMIT: Duration = Duration::from_secs(20);
 /// An error that made the node refuse a home or stop serving it.
 #[derive(Debug, Error)]
 pub enum SessionError {
-    /// The link failed.
+    /// The connection to home failed or was closed.
     #[error(transparent)]
     Link(#[from] LinkError),
     /// The home uses a different protocol version.
@@ -101,7 +101,7 @@ pub enum SessionError {
     /// The sandbox could not be created.
     #[error("cannot create a sandbox for this session: {0}")]
     Sandbox(#[from] SandboxError),
-    /// A system call failed.
+    /// A system call failed in the node process that serves the home.
     #[error("{0}")]
     Io(#[from] io::Error),
 }
@@ -132,7 +132,7 @@ pub struct SessionOptions {
     /// The socket on which the node daemon controls this process. To make the process disconnect its home,
     /// the daemon sends the reason as text, followed by EOF.
     pub control: Option<UnixStream>,
-    /// The home's key, if the link is authenticated.
+    /// The fingerprint of the home's key, or `None` if the connection is not authenticated.
     pub key: Option<Fingerprint>,
     /// The address at which the home reached this machine.
     pub address: Option<IpAddr>,
@@ -260,7 +260,7 @@ fn with_hidden_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Resu
     })
 }
 
-/// Serves a home once its sandbox has been created.
+/// Runs a home's guests in the newly created `sandbox` until the home disconnects.
 fn serve_sandbox(
     (mut reader, writer): (Reader, Writer),
     name: &str,

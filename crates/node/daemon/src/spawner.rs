@@ -53,7 +53,7 @@ pub struct PrecopySpawn {
 /// created earlier, to receive the guest's memory in advance.
 #[derive(Debug)]
 pub struct DescriptorTransfer {
-    /// The guest's descriptors.
+    /// The migrating guest's descriptors, which must be reopened on this node.
     pub descriptors: Vec<Descriptor>,
     /// The socket for sending the descriptors to the migrating guest's new process.
     pub channel: OwnedFd,
@@ -159,13 +159,14 @@ impl Spawner {
         }
     }
 
-    /// Returns true if the sandbox's init process has died, which ends the connection to home. A job's
-    /// failure to start is then not reported, because home will retry the job.
+    /// Returns true if the sandbox's init process has died. In that case the connection to home is about to
+    /// close. Failures to start a job need not be reported, because home will retry the job.
     fn is_dying(&self) -> bool {
         matches!(self.ready, Err(SandboxError::Died)) || (self.ready.is_ok() && self.sandbox.has_lost_init())
     }
 
-    /// Checks that the home may start a job now, and reserves quota for it.
+    /// Checks that the home may start a job on this node now. On success, counts the job's first guest
+    /// against the home's limit on guests.
     fn admit(&self) -> Result<QuotaPermit, SpawnError> {
         if let Some(why) = self.limits.closed(crate::sys::wall::moment()) {
             return Err(failure(&why, libc::EPERM));
@@ -386,7 +387,8 @@ fn failure(step: &str, errno: i32) -> SpawnError {
     }
 }
 
-/// Reads the error that a guest reported before it exited.
+/// Reads from `channel` the reason why a new guest failed to start. If the guest sent no valid message, the
+/// returned error says only that it died.
 fn read_failure(channel: &mut UnixStream, has_reported: bool) -> SpawnError {
     let mut text = Vec::new();
     if has_reported && let Err(error) = channel.take(4096).read_to_end(&mut text) {

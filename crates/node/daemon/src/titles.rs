@@ -23,19 +23,22 @@ struct Guest {
     serial: u64,
     pid: u32,
     leader: i32,
-    /// A live thread of the guest.
+    /// The tid through which the guest's open files are read. It is not always the thread group leader's,
+    /// since the leader may have exited.
     thread: i32,
-    /// Hash of the command line last reported.
+    /// Hash of the guest's command line as last reported to home.
     title: u64,
     /// True if the guest shares its descriptor table with another process. The table can then change even
     /// while the guest sleeps.
     shares_descriptors: bool,
 }
 
-/// A guest's state at the previous poll.
+/// A guest's CPU time, name and open files when the node last polled them. They are kept so that only changes
+/// are reported to home.
 #[derive(Debug, Default)]
 struct LastPoll {
-    /// CPU time that the guest had used.
+    /// The guest's total CPU time at the previous poll, in nanoseconds. If the total is unchanged, the guest
+    /// has not run since.
     ran_ns: Option<i128>,
     name: Vec<u8>,
     holdings: ReportedFiles,

@@ -160,8 +160,8 @@ fn a_hostile_home_loses_its_session_and_no_more() {
 }
 
 impl Attacked {
-    /// Asserts that the node process still responds. Asks it to start a nonexistent program, and expects the
-    /// error to name the setup step `step`.
+    /// Asserts that the node process still responds and exits cleanly. The node is asked to start a
+    /// nonexistent program, and must report that the operation named `step` failed.
     fn expect_start_of(&mut self, step: &str) {
         let imports = [&NODE_INTERFACE];
         // Call numbers continue from the previous client's.
@@ -210,8 +210,8 @@ fn an_announced_length_is_bounded() {
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }
 
-/// Corrupted replies to a real kernel's FUSE requests may make the node disconnect, but must not cause a
-/// panic.
+/// Checks that a node does not panic when home sends corrupted FUSE replies. The node may disconnect. The
+/// requests come from a real kernel.
 #[test]
 fn damaged_file_replies() {
     let seconds = std::env::var("AFIELD_FUZZ_SECONDS")

@@ -1,4 +1,5 @@
-//! Tests a node process against a mock home: handshake, an empty sandbox and refusals.
+//! Tests a node process against a mock home. The tests cover the handshake, creating a sandbox with an empty
+//! root, and requests that the node must refuse.
 
 mod common;
 
@@ -104,7 +105,8 @@ fn peer_that_sends_garbage_is_disconnected() {
     std::io::stderr().flush().unwrap();
 }
 
-/// A mock home with an empty root that answers every lookup with a non-expiring negative entry.
+/// A mock home whose root directory is empty. It answers every FUSE lookup with a negative entry that never
+/// expires.
 struct Empty {
     reader: Reader,
     writer: Writer,
@@ -155,7 +157,8 @@ impl Empty {
     }
 }
 
-/// Builds a lookup reply with a non-expiring negative entry.
+/// Builds a FUSE lookup reply saying that the name does not exist. The kernel may cache that answer
+/// indefinitely.
 fn none(unique: u64) -> Vec<u8> {
     let reply = ReplyHeader {
         length: (size_of::<ReplyHeader>() + size_of::<EntryReply>()) as u32,

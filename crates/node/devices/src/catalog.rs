@@ -13,7 +13,7 @@ use crate::{Grant, cdi, discovery, entries, name_of, reservations};
 pub(crate) struct Definition {
     pub name: String,
     pub description: String,
-    /// The CDI spec that defines the device.
+    /// The Container Device Interface (CDI) file that defines this device, if any.
     pub spec: Option<PathBuf>,
     /// Identifiers of the hardware behind this device name, such as individual GPUs. A job that uses the
     /// device reserves all of them.
@@ -84,7 +84,7 @@ impl Definition {
         self.name.split('=').next().unwrap_or_default()
     }
 
-    /// Returns the vendor if the device's class is `gpu`.
+    /// Returns the GPU's vendor, or `None` if this device is not a GPU.
     pub fn vendor(&self) -> Option<Vendor> {
         match self.kind().split_once('/')? {
             ("nvidia.com", "gpu") => Some(Vendor::Nvidia),

@@ -1,7 +1,8 @@
-//! Finds GPUs through `/proc` and `/sys`, for nodes without a CDI spec.
+//! Finds the node's GPUs through `/proc` and `/sys`. This is needed where no Container Device Interface (CDI)
+//! file describes them.
 //!
-//! NVIDIA's libraries must have the version of the kernel module, so they are part of the device. Mesa, ROCm and
-//! Intel's runtimes use stable kernel interfaces, and come from home.
+//! NVIDIA's libraries must match the kernel module's version, so guests get the node's copies. Mesa, ROCm and
+//! Intel's runtimes use stable kernel interfaces, so guests use home's copies.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -51,7 +51,7 @@ pub(crate) struct Edits {
     pub links: Vec<(PathBuf, PathBuf)>,
     /// Directories in the sandbox whose libraries belong in the dynamic linker's cache.
     pub library_directories: Vec<PathBuf>,
-    /// Assignments of the form `NAME=VALUE`.
+    /// The environment variables that guests need in order to use the devices, each as `NAME=VALUE`.
     pub environment: Vec<String>,
     /// The node's group IDs that a guest needs as supplementary groups in order to open the device files.
     pub groups: Vec<u32>,

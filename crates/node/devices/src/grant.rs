@@ -1,4 +1,5 @@
-//! The `devices=` option of `authorized_homes`.
+//! Decides which of the node's devices a home may use. The node's owner lists them with the `devices=` option
+//! in `authorized_homes`.
 
 use std::path::Path;
 
@@ -39,9 +40,9 @@ impl Grant {
         Ok(())
     }
 
-    /// Builds a suggested `afield trust limit` command for letting `home` use one more device. The caller
-    /// appends that device's name. The command replaces the whole list of allowed devices, so it repeats the
-    /// current ones.
+    /// Builds the start of an `afield trust limit` command that allows `home` another device. The caller
+    /// appends the device's name and suggests the command to the user. The command repeats the devices
+    /// already allowed, because it replaces the whole list.
     pub(crate) fn command(&self, home: &str) -> String {
         let start = format!("afield trust limit {home} devices=");
         self.patterns

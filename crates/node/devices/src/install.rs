@@ -211,7 +211,8 @@ fn read_cache() -> Option<LinkerCache> {
 /// Adds mount points, directories and symbolic links for devices to the sandbox's file tree.
 struct Tree<'a> {
     register: &'a mut dyn FnMut(Graft) -> io::Result<()>,
-    /// The parent directories used so far, each with its path after resolving symbolic links.
+    /// The sandbox directories opened so far in order to add device and driver files. Maps each path to the
+    /// directory's descriptor and its path with symbolic links resolved.
     directories: HashMap<PathBuf, (OwnedFd, PathBuf)>,
     /// The paths added to the sandbox so far, with symbolic links in their parent directories resolved. Used
     /// to skip duplicates.

@@ -44,7 +44,8 @@ fn entries(directory: impl AsRef<Path>) -> Vec<PathBuf> {
     paths
 }
 
-/// Returns the last component of a path, or an empty string if there is none in UTF-8.
+/// Returns the last component of `path`. Returns an empty string if that component is missing or not valid
+/// UTF-8.
 fn name_of(path: &Path) -> &str {
     path.file_name()
         .and_then(|name| name.to_str())

@@ -14,7 +14,7 @@ use crate::{entries, name_of};
 /// An entry for the dynamic linker's cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Library {
-    /// The name that programs ask for, such as `libcuda.so.1`.
+    /// The name by which programs load this shared library, such as `libcuda.so.1`.
     pub name: String,
     /// The path at which guests see this shared library.
     pub path: PathBuf,

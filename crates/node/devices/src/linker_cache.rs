@@ -50,7 +50,8 @@ fn push_words(bytes: &mut Vec<u8>, words: &[usize]) {
     bytes.extend(words.iter().flat_map(|word| (*word as u32).to_le_bytes()));
 }
 
-/// Returns a key that orders names as the linker's binary search expects: numbers by value, after all other characters.
+/// Returns the key for sorting a library name in `ld.so.cache`. The dynamic linker's binary search depends on
+/// this order. Runs of digits compare by numeric value, and sort after all other characters.
 fn sort_key(name: &[u8]) -> Vec<(bool, i64)> {
     let token = |run: &[u8]| match run {
         [byte] if !byte.is_ascii_digit() => (false, i64::from(*byte as i8)),

@@ -28,7 +28,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 #[derive(Debug, Clone)]
 pub struct Lender {
     pub grant: Grant,
-    /// The fingerprint of the home's key, for messages.
+    /// The fingerprint of the home's key. It identifies the home in messages to the user.
     pub home: String,
 }
 
@@ -39,8 +39,9 @@ pub struct Loan {
     pub(crate) edits: Edits,
     pub(crate) libraries: Vec<Library>,
     pub(crate) overrides: Overrides,
-    /// World-accessible copies of the device files, as detached mounts keyed by sandbox path. They are used
-    /// instead of the originals if the node runs as root.
+    /// Copies of the reserved device files with mode 0666, keyed by path in the sandbox. Each is a detached
+    /// mount. They replace the originals if the node runs as root, because its guests then have no rights to
+    /// those.
     pub(crate) copies: HashMap<PathBuf, OwnedFd>,
     /// The paths of the drivers' executables in the sandbox.
     tools: Vec<PathBuf>,

@@ -49,9 +49,9 @@ pub struct ConnectionSet(u64);
 const _: () = assert!(FILE_SYSTEMS_MAX <= u64::BITS as usize);
 
 impl ConnectionSet {
-    /// The set of all connections.
+    /// The set of all of the sandbox's FUSE connections.
     pub const ALL: Self = Self(u64::MAX);
-    /// The set containing only the root file system's connection.
+    /// The set that contains only the FUSE connection for the sandbox's root file system.
     pub const ROOT: Self = Self(1);
 
     /// Adds a connection to the set.
@@ -126,7 +126,7 @@ impl Connections {
         select(&self.devices, of)
     }
 
-    /// Blocks until a request is pending, and returns the connections that have one.
+    /// Blocks until the kernel has a FUSE request. Returns the FUSE connections with pending requests.
     ///
     /// # Errors
     /// Returns the error from `epoll_wait`.

@@ -69,9 +69,9 @@ pub struct Grafts {
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The device and driver entries that the node overlays on home's file tree. The `bool` is true once home
-    /// has listed a file of the same name. The entry then takes that file's place in listings instead of
-    /// being appended.
+    /// The directory entries that the node adds to home's file tree for devices and drivers. The `bool`
+    /// becomes true when a `readdir` reply from home contains the same name. The node's entry then replaces
+    /// home's in the listing instead of being appended.
     grafts: Vec<(Graft, bool)>,
     /// The index in `grafts` of each directory entry that the node has added, by parent inode ID and then by
     /// name.
@@ -116,15 +116,16 @@ impl Listing {
     }
 }
 
-/// Returns whether an inode ID belongs to an entry that the node has added.
+/// Returns whether `inode` is one of the node's device or driver entries. The node overlays these entries on
+/// home's file tree.
 pub fn is_graft(inode: u64) -> bool {
     inode >> 32 == FIRST_INODE >> 32
 }
 
 impl Grafts {
-    /// Starts adding the node's device and driver entries to the sandbox. Until [`finish`](Self::finish) is
-    /// called, the kernel may not cache lookups of home's non-directories, because a new entry may replace
-    /// one.
+    /// Records that the node has begun adding device and driver files to the sandbox. Each new file may
+    /// replace one of home's. Until [`finish`](Self::finish) is called, the kernel is therefore not allowed
+    /// to cache lookups of home's non-directories.
     pub fn begin(&self) {
         lock(&self.table).is_growing = true;
         self.is_active.store(true, Ordering::SeqCst);

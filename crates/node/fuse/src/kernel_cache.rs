@@ -15,12 +15,12 @@ use crate::connections::ConnectionSet;
 /// Maximum number of directory entries that the kernel may cache. Further names are looked up on every use.
 const NAMES_MAX: usize = 1 << 20;
 
-/// Maximum number of parent directories tracked per inode. Beyond this, every directory counts as a possible
-/// parent.
+/// Maximum number of parent directories remembered for a cached inode. If an inode has more, cache
+/// invalidation assumes that it may be in any directory.
 const PARENTS_MAX: usize = 8;
 
-/// Maximum number of cached entries in a directory that is searched for hard links. In a larger directory,
-/// every inode is assumed to have a second name.
+/// Maximum number of cached names to search when checking a directory for hard links. If a directory has
+/// more, each inode in it is assumed to have a second name.
 const NAMES_SEARCHED_MAX: usize = 4096;
 
 /// An invalidation to apply to the node's kernel.
@@ -57,7 +57,7 @@ impl Invalidation {
     }
 }
 
-/// The tracked state of an inode in home's tree.
+/// Records what the node's kernel may have cached about one of home's files.
 #[derive(Debug, Default)]
 struct Inode {
     /// The kernel's FUSE lookup count for the inode.
@@ -107,10 +107,11 @@ pub enum Contents {
     Target,
 }
 
-/// A directory in which the kernel caches entries.
+/// The names that the node's kernel has cached in one directory.
 #[derive(Debug, Default)]
 struct Directory {
-    /// The inode of each cached name; zero for a negative entry.
+    /// Maps each name that the kernel has cached in this directory to its inode ID. Zero means that the name
+    /// is cached as nonexistent.
     names: HashMap<Box<[u8]>, u64>,
 }
 
@@ -192,8 +193,8 @@ impl KernelCache {
         true
     }
 
-    /// Records that the kernel will cache `name` as `node` (zero for a negative entry). Returns false if the
-    /// entry must not be cached.
+    /// Records that the kernel will cache `name` in `directory` as inode `node`. A `node` of zero means that
+    /// the name does not exist. Returns false if the kernel must not cache the entry.
     #[must_use]
     pub fn cache_entry(&mut self, directory: u64, name: &[u8], node: u64) -> bool {
         if self.count >= NAMES_MAX || !self.expires && self.is_anchored(directory, name) {
@@ -213,8 +214,8 @@ impl KernelCache {
         self.anchored.contains(&(directory, name.into()))
     }
 
-    /// Builds the kernel cache invalidation for `name` in `directory`. An entry on the path to a mount is
-    /// revalidated rather than dropped, which would detach the mount.
+    /// Builds the invalidation for the kernel's cached entry `name` in `directory`. Dropping an entry
+    /// detaches any mounts on or below it, so such an entry is only marked for revalidation.
     fn notice(&self, directory: u64, name: Box<[u8]>) -> Invalidation {
         match self.is_anchored(directory, &name) {
             true => Invalidation::Anchor { directory, name },
@@ -222,7 +223,8 @@ impl KernelCache {
         }
     }
 
-    /// Returns the inode that the kernel has cached for a name, or zero for a negative entry.
+    /// Returns the inode ID that the kernel has cached for `name` in `directory`. Zero means that the name is
+    /// cached as nonexistent, and `None` that it is not cached.
     pub fn cached_entry(&self, directory: u64, name: &[u8]) -> Option<u64> {
         self.directories.get(&directory)?.names.get(name).copied()
     }
@@ -436,16 +438,16 @@ impl KernelCache {
         });
     }
 
-    /// Plans how to refresh the kernel's cached sizes of files that changed at home. Returns two lists of
-    /// refreshes, to run before and after a batch of cache invalidations.
+    /// Plans how to refresh the kernel's cached sizes of files that changed at home. Call once all of home's
+    /// changes have been passed to [`Self::changed`]. `now` holds current attributes from home; only the
+    /// files listed there are refreshed.
     ///
-    /// Call once all changes have been passed to [`Self::changed`]. `now` holds current attributes from home;
-    /// only the files listed there are refreshed.
+    /// Returns two lists of refreshes. Run the first before the cache invalidations. It covers sizes still
+    /// stale from an earlier change. The kernel could fall back on such a size, because an invalidation makes
+    /// it discard attribute replies in flight.
     ///
-    /// The second list gives the kernel each new size before any guest can learn of the change. The first
-    /// list covers files whose size may still be stale from an earlier change. An invalidation makes the
-    /// kernel discard attribute replies in flight, so the kernel could otherwise fall back on that stale
-    /// size.
+    /// Run the second list after the invalidations. It gives the kernel each new size before any guest can
+    /// learn of the change.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes {

@@ -18,7 +18,8 @@ const SLOT_BYTES: usize = 64 << 10;
 /// Number of fixed-size allocation units (slots) in the memory shared with home.
 const SLOTS: usize = AREA_BYTES / SLOT_BYTES;
 
-/// Minimum size of a shared memory buffer. Smaller payloads are sent inline in frames.
+/// Minimum size of a read or write whose data goes through memory shared with home. Smaller amounts of data
+/// are sent in the message itself.
 pub const LENGTH_MIN: usize = 8 << 10;
 
 /// Maximum size of a shared memory buffer.
@@ -60,8 +61,8 @@ impl SharedBuffers {
         }))
     }
 
-    /// Allocates a buffer of `length` bytes. Returns `None` if the length is out of range or no space is
-    /// free.
+    /// Allocates `length` bytes in the memory shared with home. Returns `None` if `length` is outside
+    /// `LENGTH_MIN..=LENGTH_MAX` or there is not enough free space.
     pub fn allocate(self: &Arc<Self>, length: usize) -> Option<SharedBuffer> {
         if !(LENGTH_MIN..=LENGTH_MAX).contains(&length) {
             return None;
@@ -98,13 +99,14 @@ impl SharedBuffer {
         (self.first * SLOT_BYTES, self.length)
     }
 
-    /// Copies `bytes`, which must fit, to the start of the buffer.
+    /// Copies `bytes` to the start of this shared memory buffer. `bytes` must not be longer than the buffer.
     pub fn put(&self, bytes: &[u8]) {
         let fits = bytes.len() <= self.length && self.leases.area.put(self.first * SLOT_BYTES, bytes);
         debug_assert!(fits);
     }
 
-    /// Fills `bytes`, which must not be longer than the buffer, from the start of the buffer.
+    /// Copies the start of this shared memory buffer into `bytes`. `bytes` must not be longer than the
+    /// buffer.
     pub fn get(&self, bytes: &mut [u8]) {
         let fits = bytes.len() <= self.length && self.leases.area.get(self.first * SLOT_BYTES, bytes);
         debug_assert!(fits);
@@ -119,13 +121,13 @@ impl SharedBuffer {
         self.count = count;
     }
 
-    /// Returns the whole buffer as the destination for a system call.
+    /// Returns this shared memory buffer as a raw slice for a system call's output.
     pub fn as_destination(&self) -> RawSliceMut<'_> {
         let buffer = self.leases.area.slice_mut(self.first * SLOT_BYTES, self.length);
         buffer.unwrap_or_else(|| (&mut [][..]).into())
     }
 
-    /// Returns the first `count` bytes of the buffer.
+    /// Returns up to `count` bytes from the start of this shared memory buffer.
     pub fn data(&self, count: usize) -> RawSlice<'_> {
         let data = self
             .leases

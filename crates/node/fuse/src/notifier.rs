@@ -18,7 +18,7 @@ use crate::kernel_cache::Invalidation;
 /// The descriptors used by the thread that sends FUSE cache invalidations to the kernel.
 #[derive(Debug)]
 pub struct NotifierDescriptors {
-    /// The devices of the sandbox's FUSE connections.
+    /// One `/dev/fuse` descriptor for each of the sandbox's FUSE connections.
     pub devices: Vec<OwnedFd>,
     /// Closing this descriptor signals that no more invalidations will be sent to the kernel.
     pub liveness: OwnedFd,
@@ -28,7 +28,8 @@ pub struct NotifierDescriptors {
 }
 
 impl NotifierDescriptors {
-    /// Returns the raw descriptor numbers, in the order that [`NotifierDescriptors::keep_only`] expects.
+    /// Returns the numbers of the descriptors needed to send FUSE cache invalidations. They are in the order
+    /// that [`NotifierDescriptors::keep_only`] expects.
     pub fn numbers(&self) -> Vec<RawFd> {
         let devices = self.devices.iter().map(AsRawFd::as_raw_fd);
         let others = [self.liveness.as_raw_fd(), self.revalidator.as_raw_fd()];
@@ -58,8 +59,8 @@ const ANY_NAME: &[u8] = b"\x7f";
 pub struct KernelNotifier<'a>(pub BorrowedFd<'a>);
 
 impl KernelNotifier<'_> {
-    /// Writes a notification to the FUSE device. Returns false if the kernel has not cached its target or the
-    /// write fails.
+    /// Sends the kernel a FUSE notification, such as a cache invalidation. Returns false if the inode or name
+    /// concerned is not cached, or if the write fails.
     fn notify(&self, what: Notification, parts: &[&[u8]]) -> bool {
         let length = parts.iter().map(|part| part.len()).sum::<usize>() + size_of::<ReplyHeader>();
         let mut message = Vec::with_capacity(length);

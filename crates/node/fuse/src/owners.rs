@@ -20,7 +20,8 @@ use crate::lock;
 pub enum Ids {
     /// All of home's user and group IDs are mapped in the sandbox, so file owners need no translation.
     Range,
-    /// The home user's IDs and all IDs below this value are mapped; others appear as `nobody`.
+    /// The sandbox maps all uids and gids below this value, plus those of home's user. Files with other
+    /// owners appear to belong to `nobody`.
     Below(u32),
     /// The sandbox maps only the home user's uid and gid. Any other file owner would appear as the kernel's
     /// overflow ID, so the node must correct the owners that guests see.
@@ -91,7 +92,8 @@ impl Owners {
         self.shown
     }
 
-    /// Replaces an unmapped owner or group in `attributes`.
+    /// Replaces an unmapped uid or gid in a file's `attributes`. The sandbox's user namespace may not map all
+    /// of home's IDs.
     pub fn hide_in(&self, attributes: &mut Attributes) {
         (attributes.uid, attributes.gid) = self.hide(attributes.inode, (attributes.uid, attributes.gid));
     }

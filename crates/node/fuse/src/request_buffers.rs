@@ -90,7 +90,7 @@ mod tests {
     use super::*;
     use crate::HANDLE;
 
-    /// Builds a request with `data_bytes` bytes after the write headers.
+    /// Builds a FUSE request for tests. It is as long as a write request with `data_bytes` bytes of data.
     fn request(opcode: Opcode, node: u64, data_bytes: usize) -> Vec<u8> {
         let header = RequestHeader {
             length: (WRITE_HEAD_BYTES + data_bytes) as u32,

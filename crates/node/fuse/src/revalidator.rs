@@ -42,8 +42,8 @@ struct RevalidateRequest {
 #[derive(Debug)]
 pub struct Revalidator {
     channel: UnixStream,
-    /// The sandbox pid of the helper process that makes the kernel refresh file attributes. `None` until the
-    /// helper has reported it.
+    /// The pid of the helper process that makes the kernel refresh file attributes. The pid is in the
+    /// sandbox's namespace, and is `None` until the helper has reported it.
     process: Option<u32>,
 }
 

@@ -16,9 +16,9 @@ pub const HIDDEN_DIRECTORY: &str = ".afield";
 pub struct Descriptor {
     /// Inode number. For files on the sandbox's root file system, this is the FUSE inode ID.
     pub inode: u64,
-    /// File offset.
+    /// The descriptor's current file offset, from the `pos` line of its `fdinfo`.
     pub offset: i64,
-    /// Open-file flags.
+    /// The descriptor's `O_*` flags, from the `flags` line of its `fdinfo`.
     pub flags: u64,
     /// ID of the mount on which the file was opened.
     pub mount: u64,
@@ -85,8 +85,9 @@ pub fn holds_inode(tid: i32, node: u64) -> bool {
     })
 }
 
-/// Whether a descriptor refers to a directory. This sends no FUSE request: a process outside the sandbox gets
-/// `EACCES` for a directory in it, and `ENOTDIR` for any other file.
+/// Returns whether descriptor `number` of guest thread `tid` refers to a directory. To avoid a FUSE request,
+/// this opens `/proc/TID/fd/N/.` from outside the sandbox. That fails with `EACCES` for a FUSE directory, but
+/// with `ENOTDIR` for any non-directory.
 pub fn is_directory(tid: i32, number: u32) -> bool {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let opened = rustix::fs::open(format!("/proc/{tid}/fd/{number}/."), flags, Mode::empty());
@@ -191,9 +192,9 @@ pub fn current_call(tid: i32) -> Option<CurrentCall> {
     }
 }
 
-/// Polls a thread until it blocks, so that its system call can be read. Its FUSE request can arrive before it
-/// sleeps, and it may be preempted in between for many time slices. Guessing instead could mistake `chdir`
-/// for `access`, or `read` for `pread`.
+/// Polls a thread until it blocks, so that its current system call can be read. A FUSE request can arrive
+/// long before the requesting thread sleeps, if that thread is preempted. Guessing the call from the request
+/// alone could mistake `chdir` for `access`, or `read` for `pread`.
 fn poll_until_blocked(mut poll: impl FnMut() -> Call) -> Call {
     let begun = Instant::now();
     let mut looks = 0;

@@ -90,7 +90,8 @@ impl QuotaTable {
         slots.map(|slot| slot.guests.load(Ordering::SeqCst)).sum()
     }
 
-    /// Returns true if the guest count in slot `place` is zero.
+    /// Returns true if a connection from a home has no guests. `place` is the connection's index in the
+    /// node's table of guest counts.
     pub fn is_idle(self, place: usize) -> bool {
         self.slots[place].guests.load(Ordering::SeqCst) == 0
     }
@@ -111,7 +112,7 @@ pub struct Quota {
     limit: Option<u32>,
 }
 
-/// Counts one guest against the quota until dropped.
+/// A guard that counts one guest against its home's limit on guests until dropped.
 #[derive(Debug, Default)]
 pub struct QuotaPermit {
     quota: Option<(QuotaTable, usize)>,
@@ -130,10 +131,10 @@ impl Quota {
         }
     }
 
-    /// Reserves quota for one more guest.
+    /// Counts one more guest against the home's limit, until the returned guard is dropped.
     ///
     /// # Errors
-    /// Returns the limit if it has been reached.
+    /// Returns the maximum number of guests if the home has already reached it.
     pub fn take(&self) -> Result<QuotaPermit, u32> {
         let Some((ledger, place)) = self.ledger else {
             return Ok(QuotaPermit::default());

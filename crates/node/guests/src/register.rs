@@ -32,7 +32,7 @@ impl Thread {
     }
 }
 
-/// A guest process.
+/// The node's record of one guest process, including its threads and migration state.
 #[derive(Debug)]
 pub struct Process {
     /// Serial number that distinguishes processes when a pid is reused.
@@ -51,7 +51,8 @@ pub struct Process {
     pub earlier_usage: afield_abi::usage::Usage,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
-    /// Hash of the command line that home shows for the process.
+    /// Hash of the guest's command line as last reported to home. It is used to detect when the guest
+    /// rewrites its arguments.
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
@@ -91,7 +92,7 @@ pub struct Process {
 /// The parts of the `SIGCHLD` disposition that home's kernel consults when a child exits or stops.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct SigchldDisposition {
-    /// Whether the handler is `SIG_IGN`.
+    /// True if the process ignores `SIGCHLD` (`SIG_IGN`).
     pub ignored: bool,
     /// The `SA_NOCLDWAIT` and `SA_NOCLDSTOP` bits of `sa_flags`.
     pub flags: u32,
@@ -245,7 +246,7 @@ impl Guests {
         result
     }
 
-    /// Returns whether the tracer is injecting system calls into a guest.
+    /// Returns whether the node is injecting system calls into guest `pid` with ptrace.
     pub fn is_injected(&self, pid: u32) -> bool {
         self.lock().process(pid).is_some_and(|process| process.injected)
     }

@@ -45,7 +45,8 @@ pub fn limits_of(tid: i32) -> io::Result<Vec<(u64, u64)>> {
     Ok(text.lines().skip(1).filter_map(limit_in).collect())
 }
 
-/// Parses a line such as `Max open files            1024                 524288               files`.
+/// Parses the soft and hard limit from one line of `/proc/PID/limits`. An example is `Max open files 1024
+/// 524288 files`.
 fn limit_in(line: &str) -> Option<(u64, u64)> {
     const NAME_LENGTH: usize = 26;
     let mut values = line

@@ -141,7 +141,8 @@ fn read(tid: i32, kind: &str) -> Option<(String, String)> {
     Some((status, map))
 }
 
-/// Returns the id on the `Uid:` or `Gid:` line of `status`, if all four values are equal.
+/// Parses the `Uid:` or `Gid:` line of `/proc/PID/status`. Returns the id only if the real, effective, saved
+/// and file-system ids are equal.
 fn parse_uniform_id(status: &str, kind: &str) -> Option<u32> {
     let ids = ids_of(status, kind)?;
     ids.iter().all(|id| *id == ids[0]).then_some(ids[0])

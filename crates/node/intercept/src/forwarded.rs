@@ -24,7 +24,7 @@ use crate::{SupervisorState, signal_checks, waits};
 /// Guests' forwarded system calls that await a reply from home.
 #[derive(Debug, Default)]
 pub struct PendingCalls {
-    /// Pending calls by frame id.
+    /// The system calls that await home's reply. The key is the id that the reply will carry.
     calls: Mutex<HashMap<u64, Call>>,
     /// The id most recently given to a forwarded call, by which home's reply is matched to it.
     last_id: AtomicU64,
@@ -73,7 +73,7 @@ impl Call {
 /// A call that could not be sent to home.
 #[derive(Debug)]
 pub struct Unsent {
-    /// The cause of the failure.
+    /// The errno that explains why the system call could not be sent to home.
     pub errno: i32,
     /// The system call that could not be sent to home. `None` if another thread has already taken the call
     /// from the table of pending calls.
@@ -84,11 +84,11 @@ pub struct Unsent {
 pub enum ReplyAction {
     /// Return home's result to the guest.
     Answer,
-    /// If home succeeded, the node's kernel executes the call too.
+    /// If the system call succeeded at home, let the node's kernel execute it too.
     Execute,
-    /// If home succeeded, install this descriptor in the guest.
+    /// If the forwarded system call succeeded at home, install this new descriptor in the guest.
     Install(NewDescriptor),
-    /// Pass the reply to this continuation.
+    /// Pass home's reply to this callback, which must complete the guest's system call.
     Continue(Continuation),
 }
 
@@ -250,7 +250,7 @@ impl SupervisorState {
         }
     }
 
-    /// Returns the frame ids of the pending calls that match `is_wanted`.
+    /// Returns the ids of the forwarded system calls that await home's reply and satisfy `is_wanted`.
     pub(crate) fn ids_of_calls(&self, is_wanted: impl Fn(&Call) -> bool) -> Vec<u64> {
         let calls = self.calls();
         let wanted = calls.iter().filter(|(_, call)| is_wanted(call));

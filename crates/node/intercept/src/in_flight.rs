@@ -54,8 +54,8 @@ enum Holder {
 pub struct InstalledDescriptor {
     /// The descriptor number in the guest.
     pub number: i32,
-    /// Whether `number` is a temporary socket from which the guest must receive the actual descriptor
-    /// (`SCM_RIGHTS`).
+    /// True if descriptor `number` is only a temporary socket. The guest must still receive the real
+    /// descriptor from that socket with `SCM_RIGHTS`.
     pub in_socket: bool,
 }
 

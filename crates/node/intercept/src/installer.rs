@@ -30,16 +30,19 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 struct InitRequest {
     /// The request code, such as `INSTALL`.
     opcode: u32,
-    /// Id of the seccomp listener.
+    /// The id of the seccomp listener that intercepts the guest's system calls. Some opcodes, such as `HOLD`,
+    /// put a descriptor number here instead.
     listener: u32,
-    /// Notification id of the blocked call.
+    /// The seccomp notification id of the guest's blocked system call. Some opcodes, such as `HOLD`, put the
+    /// guest's pid here instead.
     notification: u64,
     /// For `INSTALL`, the id of the file or socket at home for which the guest gets a descriptor. Other
     /// opcodes may use this field differently.
     handle: u64,
-    /// The file's offset; negative for none.
+    /// The initial file offset of the guest's new descriptor. It is negative if the file is not seekable.
+    /// `OPEN` and `INSTALL_HELD` use this field differently.
     offset: i64,
-    /// Open flags.
+    /// The `O_*` flags for the descriptor that the guest is to receive.
     flags: u32,
     /// For `INSTALL`, 1 if init must also complete the guest's blocked system call, with the new descriptor
     /// number as its result.
@@ -49,7 +52,8 @@ struct InitRequest {
 /// Request to give a guest a descriptor for a file or socket open at home. The four-byte reply is the
 /// descriptor number or a negated errno.
 const INSTALL: u32 = 1;
-/// Registers a seccomp listener, whose descriptor accompanies the request.
+/// Gives the sandbox's init a seccomp listener, through which it can install descriptors in guests. The
+/// listener's descriptor is attached with `SCM_RIGHTS`.
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
 /// Asks the sandbox's init to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the
@@ -101,13 +105,13 @@ const IDENTIFY_FILE: u32 = 12;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct Target {
-    /// Notification id of the blocked call.
+    /// The seccomp notification id of the system call in which the guest is blocked.
     pub notification: u64,
-    /// Id of the call's seccomp listener.
+    /// The id of the seccomp listener that intercepted the guest's blocked system call.
     pub listener: u32,
     /// The descriptor number to replace.
     pub number: u32,
-    /// 1 if the descriptor is close-on-exec.
+    /// 1 if the guest's replacement descriptor must be close-on-exec, otherwise 0.
     pub cloexec: u32,
     /// Explicit padding; always zero.
     pub padding: u32,
@@ -146,9 +150,10 @@ pub struct NewDescriptor {
 pub struct ExpectedFile<'a> {
     /// The file's expected inode number, used to verify that `path` still leads to the same file.
     pub inode: u64,
-    /// The expected device number inside the sandbox, if known.
+    /// The `st_dev` that the file must have inside the sandbox, if known. Used to verify that `path` still
+    /// leads to the intended file.
     pub device: Option<u64>,
-    /// The path that the sandbox's init opens to find the file.
+    /// The path of the file to open for the guest. The sandbox's init process resolves this path.
     pub path: &'a [u8],
 }
 
@@ -189,7 +194,7 @@ impl Default for Installer {
 }
 
 impl Installer {
-    /// Sets the connection to init.
+    /// Sets the socket for sending requests to the sandbox's init process.
     pub fn set_channel(&self, channel: UnixStream) {
         *lock(&self.channel) = Some(channel);
     }
@@ -396,7 +401,8 @@ impl Installer {
             .map(|count| count as usize)
     }
 
-    /// Returns a `NETLINK_SOCK_DIAG` socket for the sandbox's network namespace. Blocks on init.
+    /// Returns a `NETLINK_SOCK_DIAG` socket for the sandbox's network namespace. Blocks until the sandbox's
+    /// init process has created the socket.
     pub fn open_sock_diag(&self) -> io::Result<OwnedFd> {
         let request = InitRequest {
             opcode: OPEN_SOCK_DIAG,

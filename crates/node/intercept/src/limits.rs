@@ -18,7 +18,7 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 /// A new `RLIMIT_FSIZE` value.
 #[derive(Debug, Clone, Copy)]
 struct FileLimit {
-    /// Home pid of the target process.
+    /// The process whose `RLIMIT_FSIZE` is being set, identified by its pid at home.
     process: u32,
     /// The soft limit, in bytes.
     soft: u64,

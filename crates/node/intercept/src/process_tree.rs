@@ -51,7 +51,8 @@ pub struct ProcessTree {
     families: HashMap<u32, ProcessEntry>,
 }
 
-/// A guest and its children.
+/// One guest's entry in the node's process tree. It records the guest's parent, children and blocked `wait4`
+/// or `waitid` calls.
 #[derive(Debug)]
 struct ProcessEntry {
     /// The parent's pid, if the parent is a guest.
@@ -125,7 +126,7 @@ pub struct PendingWait {
     pub payload: Vec<u8>,
 }
 
-/// The result of a wait call.
+/// The result of a guest's `wait4` or `waitid`, as determined by the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitResult {
     /// No matching child has exited yet.
@@ -155,7 +156,8 @@ pub struct ExitActions {
     /// The pid of the parent to notify, and the details of the child's exit. Set only if the node, rather
     /// than home, answers the parent's `wait4` and `waitid` calls.
     pub parent: Option<(u32, ChildExit)>,
-    /// Wait calls completed by the exit, as frame id and result.
+    /// The parent's blocked `wait4` and `waitid` calls that a guest's exit completes. Each entry holds the
+    /// call's id and result.
     pub answers: Vec<(u64, WaitResult)>,
     /// Wait calls that must now be forwarded to home.
     pub to_forward: Vec<PendingWait>,
@@ -208,7 +210,8 @@ impl ProcessEntry {
         Some(WaitResult::Ended(end, !wait.leaves_waitable))
     }
 
-    /// Returns whether a wait call requests resource usage that the node does not know.
+    /// Returns whether a `wait4` or `waitid` asks for resource usage that the node cannot supply. This
+    /// happens if the usage of any exited child is unknown.
     fn lacks_usage(&self, wait: Wait) -> bool {
         let unknown = |child: &Child| child.end.is_some_and(|end| end.usage.is_none());
         wait.wants_usage && self.children.iter().any(unknown)
@@ -249,8 +252,8 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of guest `pid` as orphans. Call when that guest has exited. An earlier call is
-    /// allowed if no other guest can receive a message from home before the exit.
+    /// Marks the children of guest `pid` as orphans. This is normally called once that guest has exited. It
+    /// may be called earlier, provided that no other guest receives a message from home in between.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families

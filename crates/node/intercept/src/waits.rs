@@ -55,8 +55,8 @@ pub(super) fn parse_wait(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
 }
 
 impl SyscallSupervisor {
-    /// Handles two special waits: `wait4` for a thread that the caller traces, and `waitid` on a node-local
-    /// pidfd.
+    /// Handles the special cases of a guest's `wait4` and `waitid`. A `wait4` for a `ptrace` tracee is
+    /// emulated. A `waitid` on a pidfd from the node's kernel is rewritten to use the pid.
     pub(super) fn wait_for_child(&self, call: &mut InterceptedCall) -> Result<Option<Verdict>, i32> {
         if call.number == nr::WAIT4 {
             return Ok(self.wait_for_attached(call));

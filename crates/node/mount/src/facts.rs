@@ -20,7 +20,7 @@ const KINDS: usize = 12;
 /// A system call that is forwarded to home and whose result the node can cache, such as `getpgrp` or `uname`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FactQuery {
-    /// `getppid` of a guest whose parent is not a guest.
+    /// The parent pid (`getppid`) of a guest whose parent is not itself a guest.
     Parent,
     /// The caller's process group (`getpgrp`).
     Group,
@@ -36,8 +36,8 @@ pub enum FactQuery {
 }
 
 impl FactQuery {
-    /// Returns the cacheable query that a system call makes, if any, and the guest address of its output
-    /// buffer.
+    /// Recognizes a system call whose result the node can cache, such as `uname`. Also returns the guest
+    /// address of the call's output buffer, if it has one. Returns `None` for other system calls.
     pub fn of(number: u32, arguments: &[u64; 6], pid: u32) -> Option<(Self, Option<u64>)> {
         let is_own = matches!(arguments[0] as u32, 0) || arguments[0] as u32 == pid;
         match number {
@@ -71,7 +71,7 @@ pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
 /// The cached result of a system call executed at home.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CachedResult {
-    /// The call's return value; never an error.
+    /// The system call's return value. Errors are never cached.
     pub result: i64,
     /// The bytes that the call wrote to its output buffer.
     pub data: Vec<u8>,
@@ -80,7 +80,7 @@ pub struct CachedResult {
 /// The effect of a forwarded system call on the node's cache of system call results.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum CacheEffect {
-    /// The call does not affect the cache.
+    /// The system call's result is not cacheable, and the call makes no cached result stale.
     #[default]
     None,
     /// The system call's result can be cached. The number is the cache's generation when the call was sent to
@@ -166,7 +166,8 @@ impl Facts {
         }
     }
 
-    /// Clears the cache, and prevents replies to queries already in flight from being cached.
+    /// Discards all cached system call results. Results already requested from home will not be cached when
+    /// they arrive.
     pub fn invalidate_all(&self) {
         let mut state = self.lock();
         state.generation += 1;

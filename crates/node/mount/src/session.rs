@@ -63,9 +63,10 @@ pub trait Session: Debug + Send + Sync {
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Tries to serve a guest's I/O request `id` without contacting home. This is possible on a message
-    /// queue's socket, if the queue's two clients exchange messages directly. Returns false if the request
-    /// must be sent to home as usual.
+    /// Tries to serve a guest's I/O request `id` without contacting home. This works only on a socket
+    /// connected to an afield mailbox (message queue), while sender and receiver exchange messages directly.
+    ///
+    /// Returns false if the request must be sent to home as usual.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
     /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for I/O on a message

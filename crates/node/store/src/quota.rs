@@ -34,7 +34,8 @@ pub struct Quota {
 }
 
 impl Quota {
-    /// Opens the usage counter in `directory`, with a limit of `most_bytes`.
+    /// Opens the file in `directory` that records the disk cache's total size. `most_bytes` is the cache's
+    /// size limit.
     pub fn open(directory: &Path, most_bytes: u64) -> io::Result<Self> {
         let total = OpenOptions::new()
             .read(true)

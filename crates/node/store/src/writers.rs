@@ -79,19 +79,19 @@ impl Writers {
         file.handles.is_empty()
     }
 
-    /// Records that home has executed all of the guests' changes to a file. Home's reply to a later FUSE
-    /// request proves this. The file stays unconfirmed if a guest may still be writing to it.
+    /// Records that home has executed all of the guests' changes to a file. Call once home has answered a
+    /// FUSE request sent after those changes. The file stays marked as unconfirmed if a guest may still be
+    /// writing to it.
     pub fn confirm(&mut self, inode: u64) {
         if let Some(file) = self.0.get_mut(&inode) {
             file.is_confirmed = file.unbound == 0 && file.handles.is_empty();
         }
     }
 
-    /// Returns whether home's data or hashes for `inode` include all writes by that home's guests on this
-    /// node.
+    /// Returns whether file data or hashes from home reflect all local guests' writes to `inode`.
     ///
-    /// `requested_at` is when the node requested the data or hashes. It is `None` if they were unsolicited,
-    /// so that their age is unknown.
+    /// `requested_at` is when the node requested the data or hashes. It is `None` if home sent them unasked,
+    /// in which case their age is unknown.
     pub fn is_current(&self, inode: u64, requested_at: Option<Instant>) -> bool {
         self.0.get(&inode).is_none_or(|file| {
             let is_later = requested_at.map_or(file.is_confirmed, |at| file.closed_at < Some(at));
@@ -99,7 +99,7 @@ impl Writers {
         })
     }
 
-    /// Drops the record of an inode that the kernel has forgotten.
+    /// Stops tracking guests' writes to `inode`. Called when the kernel sends `FUSE_FORGET` for it.
     pub fn forget(&mut self, inode: u64) {
         self.0.remove(&inode);
     }

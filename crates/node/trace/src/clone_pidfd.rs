@@ -85,7 +85,8 @@ impl Tracer {
         true
     }
 
-    /// Handles the entry or exit stop of a call injected to replace a pidfd.
+    /// Handles a ptrace syscall stop while the pidfd from a guest's `clone` is being replaced. The tracer
+    /// injects `pidfd_open`, `dup3` and `close` in turn, so that the pidfd refers to the child's deputy.
     pub(super) fn handed_over(&mut self, tid: i32, mut handover: Box<Handover>) {
         if !handover.begun {
             handover.begun = true;

@@ -35,7 +35,7 @@ pub(super) enum Death {
     None,
     /// The guest migrates home, if it can, and dumps core there.
     Home,
-    /// The guest dies on the node.
+    /// The crashing guest dies on the node instead of migrating home to dump core.
     Here,
 }
 

@@ -370,8 +370,8 @@ impl Tracer {
         self.resume_or_park(tid, how);
     }
 
-    /// Dispatches a ptrace syscall stop. After a fork that the tracer rewrote into `clone3`, restores the
-    /// caller's registers and handles failure.
+    /// Handles a ptrace syscall stop of thread `tid`. If the call was a fork that the tracer rewrote into
+    /// `clone3`, restores the thread's registers and handles any failure.
     pub(super) fn call_ended(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -593,8 +593,8 @@ fn is_valid(arguments: &CloneArguments) -> bool {
 /// The highest signal number.
 const SIGNALS: u64 = 64;
 
-/// Rewrites the stopped call into a `clone3` that requests pid `child`. The arguments are placed below the
-/// caller's stack.
+/// Rewrites a stopped thread's fork into a `clone3` that requests pid `child`. The `clone3` arguments are
+/// written below the thread's stack pointer.
 fn rewrite(tid: i32, fork: &Fork, child: u32) -> std::io::Result<()> {
     let below = RED_ZONE_BYTES + CLONE_ARGUMENTS_BYTES as u64 + 16;
     let place = fork.registers.rsp.wrapping_sub(below) & !15;

@@ -47,8 +47,8 @@ struct Sent {
 pub(super) struct RecentSignals(VecDeque<Sent>);
 
 impl RecentSignals {
-    /// Records a signal for process `receiver` as a possible process-group signal. Only signals from `kill`
-    /// or a terminal can target a group, so others are ignored.
+    /// Remembers a signal to process `receiver`, in case its whole process group was signalled. Only signals
+    /// from `kill` or a terminal can target a group, so others are ignored.
     pub(super) fn note(&mut self, receiver: u32, siginfo: &[u8; INFO_BYTES], when: Instant) {
         let word = |at: usize| {
             siginfo[at..]

@@ -103,9 +103,11 @@ struct Thread {
     parked: Option<Resume>,
     /// Whether the thread is stopped just before returning to user mode, with no system call in progress.
     at_safe_point: bool,
-    /// The tracer has requested a stop that the guest must not notice.
+    /// True if the tracer has requested a ptrace stop that the guest must not notice. Any system call
+    /// interrupted by the stop must be restarted or completed.
     has_hidden_stop: bool,
-    /// The remainder of a write that a stop cut short.
+    /// The unwritten part of a guest's write that a ptrace stop interrupted. The tracer writes this part
+    /// before the guest continues.
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
@@ -163,7 +165,7 @@ impl Thread {
 enum PendingOperation {
     /// The thread is in `rt_sigtimedwait`. The value is the address at which the call stores the siginfo.
     SignalWait(u64),
-    /// A read from a signalfd.
+    /// The thread is reading from a signalfd. The tracer corrects the returned siginfos when the read ends.
     Read(signalfd::Read),
     /// The thread is executing an injected `seccomp` call that adds a filter. The saved registers describe
     /// the guest's own system call, which runs afterwards.
@@ -186,7 +188,8 @@ enum PendingOperation {
     /// System calls that the tracer makes a thread execute while its process is stopped, for example to
     /// receive descriptors.
     Injected(Box<quiesce::Injection>),
-    /// Injected calls that complete a partial write.
+    /// The thread is executing injected system calls to finish a write. A ptrace stop had cut the write
+    /// short.
     PartialWrite(Box<partial_writes::PartialWrite>),
     /// An `open` that is being retried without `O_NOFOLLOW`.
     Opening(Box<open_retry::OpenRetry>),
@@ -234,7 +237,8 @@ struct Process {
     /// The scheduling priorities that the process's threads had before migrating here. The node may lower
     /// them on arrival, and restores these values when the process leaves.
     priorities: OwnPriorities,
-    /// Whether the process has the seccomp filter that stops `getrusage` in the tracer.
+    /// Whether the tracer intercepts this process's `getrusage` calls with a seccomp filter. After a
+    /// migration, the tracer must add the resources used on earlier machines.
     has_usage_filter: bool,
 }
 
@@ -254,7 +258,7 @@ const EARLY_SIGNALS_MAX: usize = 4096;
 /// How to resume a stopped thread.
 #[derive(Debug, Clone, Copy)]
 enum Resume {
-    /// Run until the next event, delivering this signal (0 for none).
+    /// Run the thread until its next ptrace stop. The field is the signal to deliver, or 0 for none.
     Run(i32),
     /// Run until the next syscall stop (`PTRACE_SYSCALL`).
     ToCallEnd,
@@ -289,9 +293,9 @@ pub struct Tracer {
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// Maps each new guest whose deputy is not ready yet to its fork time. These deputies were forked in
-    /// advance, and may not be in the right process group yet. The fork time determines which process-group
-    /// signals a guest has missed.
+    /// The fork times of new guests whose deputies are still being set up, by pid. Home forked these deputies
+    /// in advance, so they may not be in the right process group yet. The fork time determines which
+    /// process-group signals a guest has missed.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,

@@ -44,7 +44,8 @@ pub(super) struct Exempt {
 }
 
 impl Exempt {
-    /// Restores `RLIMIT_FSIZE` in a child that was forked while its parent's limit was temporarily lifted.
+    /// Restores `RLIMIT_FSIZE` in a newly forked child, if necessary. The tracer lifts the parent's limit
+    /// during some writes, and a child forked meanwhile inherits the lifted limit.
     pub(super) fn inherit(&self, child: i32) {
         if self.lifted {
             set(child, self.soft);

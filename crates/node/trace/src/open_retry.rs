@@ -15,7 +15,9 @@ use super::{PendingOperation, Resume, Tracer};
 pub(crate) struct OpenRetry {
     /// The thread's registers at the exit of the `open` that is being retried.
     registers: Registers,
-    /// The `O_PATH` descriptor for the symlink itself, if that is what the original `open` returned.
+    /// The unwanted descriptor, if any, that the guest's original `open` returned. With `O_PATH |
+    /// O_NOFOLLOW`, that call opens a symlink instead of its target. The tracer closes this descriptor before
+    /// retrying.
     link: Option<u64>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,

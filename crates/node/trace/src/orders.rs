@@ -201,7 +201,7 @@ pub struct CallAnswer {
     pub listener: Arc<Listener>,
     /// The seccomp notification id.
     pub notification: u64,
-    /// The return value or a negated errno.
+    /// The value that the guest's system call returns, or a negated errno.
     pub result: i64,
 }
 

@@ -64,8 +64,8 @@ impl Tracer {
         }
     }
 
-    /// Frees a guest's memory on the node after home has swapped it out to disk. The guest must be stopped
-    /// and checkpointed.
+    /// Frees a guest's memory on the node. Home must already have saved that memory to disk, and the guest
+    /// must be stopped and checkpointed.
     pub fn release_memory(&mut self, pid: u32, swap: &Swap) -> Result<(), String> {
         let released = self.mount.guests.inject(pid, || swap.release());
         released.map_err(|error| error.to_string())

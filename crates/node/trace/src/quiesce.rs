@@ -158,8 +158,8 @@ impl Tracer {
         }
     }
 
-    /// Returns whether `quiesce` has stopped guest `pid` or is stopping it. afield stops a guest this way to
-    /// replace its descriptors or to migrate it.
+    /// Returns whether the tracer has suspended guest `pid` with `quiesce`, or is doing so. Guests are
+    /// suspended this way for migration, or to have their descriptors replaced.
     pub(super) fn is_quiescing(&self, pid: u32) -> bool {
         self.quiesced.contains(&pid)
     }
@@ -177,8 +177,8 @@ impl Tracer {
         })
     }
 
-    /// Checks whether the guests passed to `quiesce` have stopped. Once all their threads are stopped or
-    /// blocked, schedules the callback passed to `quiesce`.
+    /// Completes a pending request to stop guests, once all their threads are stopped or blocked. Completion
+    /// schedules the callback that was passed to `quiesce`.
     pub(super) fn check_quiesced(&mut self) {
         let Some(stilling) = &self.quiesce_request else {
             return;
@@ -241,8 +241,9 @@ impl Tracer {
         }
     }
 
-    /// Returns whether the tracer is waiting for guests' threads to stop or block. It must then poll, because
-    /// no event reports that a thread has blocked in a call forwarded to home.
+    /// Returns whether the tracer is still waiting for some guests to stop. A thread blocked on a call to
+    /// home counts as stopped, but no event reports that state. The tracer must therefore poll while it
+    /// waits.
     pub(super) fn awaits_quiescence(&self) -> bool {
         self.quiesce_request.is_some()
     }

@@ -1,8 +1,8 @@
-//! `O_PATH` descriptors that a guest receives in a message.
+//! Installs the `O_PATH` descriptors that a guest receives with `SCM_RIGHTS`.
 //!
-//! `SECCOMP_IOCTL_NOTIF_ADDFD` refuses such descriptors. The guest therefore gets a carrier socket with the
-//! descriptor queued in it. Before the receive returns, the tracer injects calls that receive the descriptor,
-//! duplicate it over the socket, and close the temporary descriptor.
+//! `SECCOMP_IOCTL_NOTIF_ADDFD` refuses such descriptors, so the guest first gets a temporary socket with the
+//! descriptor queued in it. Before the guest's call returns, the tracer injects three system calls. They
+//! receive the descriptor, duplicate it over the socket, and close the extra copy.
 
 use std::io;
 
@@ -29,8 +29,8 @@ pub struct Received {
 }
 
 impl Received {
-    /// Returns whether a guest can use its newly received descriptors without the tracer's help. Help is
-    /// needed to install `O_PATH` descriptors and to intercept `lseek`.
+    /// Returns whether the descriptors that a guest received with `SCM_RIGHTS` are ready for use. If not, the
+    /// tracer must still install `O_PATH` descriptors or start intercepting `lseek`.
     pub fn is_complete(&self) -> bool {
         self.sockets.is_empty() && !self.seekable
     }

@@ -185,10 +185,10 @@ fn show_file_system(tid: i32, registers: &Registers, kind: u32, flags: u32) -> s
     memory::write(tid, registers.rsi + FLAGS, &u64::from(flags).to_ne_bytes())
 }
 
-/// Makes a guest thread repeat its `readlink`, so that afield can answer it.
+/// Rewinds a guest thread so that it repeats its `readlink`. The node's kernel answered the first attempt;
+/// the second uses a fake system call number so that afield answers instead.
 ///
-/// The node's kernel answered the first attempt, so the output buffer is restored from `former`. The second
-/// attempt uses a fake system call number, which afield intercepts.
+/// `former` holds the output buffer's original contents, which are written back first.
 fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Result<()> {
     let Some(number) = link_at_home(registers.orig_rax) else {
         return Ok(());
@@ -215,11 +215,11 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
     )
 }
 
-/// Overwrites a guest's `stat` result, `shown`, with home's `struct stat`, `truth`. `shown` is a `struct
-/// statx` if `extended` is true, otherwise a `struct stat`.
+/// Overwrites a guest's `stat` result with the attributes that home reported. `truth` is home's `struct
+/// stat`. `shown` is the guest's result: a `struct statx` if `extended` is true, otherwise a `struct stat`.
 ///
-/// Regular files, directories and devices do not get home's `st_dev`. The guest can also `stat` them by path,
-/// and both results must agree. Their `st_dev` is set to `here`, or left unchanged if `here` is `None`.
+/// For regular files, directories and devices, `st_dev` must match what a `stat` by path returns on the node.
+/// It is therefore set to `here`, or left unchanged if `here` is `None`.
 fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];

@@ -33,7 +33,7 @@ pub trait Session: Debug + Send + Sync {
     /// home's reply.
     fn waits(&self, tid: i32) -> bool;
 
-    /// Interrupts a forwarded call because its thread has a signal.
+    /// Interrupts a system call forwarded to home, because the calling thread has a pending signal.
     fn cancel_call(&self, id: u64);
 
     /// Interrupts a thread's forwarded call so that the thread can be stopped.

@@ -20,16 +20,17 @@ const FIRST_REAL_TIME: i32 = 32;
 
 /// Maximum number of siginfos stored per process for one non-real-time signal.
 ///
-/// The kernel coalesces repeated sends of such a signal into one pending instance. Several siginfos are
-/// stored because the tracer cannot tell which instance is pending. Normally it is the first one sent since
-/// the last delivery, but the process may have discarded that instance.
+/// If such a signal is sent repeatedly, the kernel keeps only one instance pending, and the tracer cannot
+/// tell which. It is normally the first one sent since the last delivery. But the process may have discarded
+/// that one, so later siginfos are stored too.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
 const SIGINFOS_MAX: usize = 1 << 16;
 
-/// The original siginfos of pending signals from home. The kernel does not allow forging a sender, so the
-/// queued signals carry only a key into this table.
+/// A table of the original siginfos of pending signals relayed from home. The kernel does not let afield
+/// forge a signal's sender. So each signal is queued with a key into this table, and the tracer substitutes
+/// the original siginfo on delivery.
 #[derive(Debug, Default)]
 pub struct SignalInfos {
     kept: Mutex<Stored>,
@@ -145,11 +146,12 @@ impl SignalInfos {
     }
 }
 
-/// Returns whether the siginfo `shown` indicates a sender on the node but outside the sandbox.
+/// Returns whether a signal appears to come from a process outside the guests' sandbox. `shown` is the
+/// siginfo from the node's kernel.
 ///
-/// afield itself sends two kinds of signals from outside, and both yield false. It relays signals from home,
-/// and it sends thread-directed signals to emulate those of the kernel. No other outside process is expected
-/// to send thread-directed signals.
+/// afield's own signals do not count. These are the signals relayed from home, and the thread-directed
+/// signals with which afield emulates the kernel. No other outside process is expected to send
+/// thread-directed signals.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()

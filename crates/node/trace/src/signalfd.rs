@@ -109,7 +109,8 @@ impl Tracer {
         Ok(())
     }
 
-    /// Installs a seccomp filter that stops `calls` in the tracer, in a guest that is migrating here.
+    /// Installs a seccomp filter in a guest that is migrating to this node. The filter causes a ptrace stop
+    /// for each system call listed in `calls`.
     pub(crate) fn restore_filter(&self, pid: u32, restore: &mut Restore, calls: &[u32]) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
         let on_scratch = Registers {

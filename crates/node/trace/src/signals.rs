@@ -76,11 +76,10 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Keeps the tracer from discarding a legitimate signal for guest `pid`.
+    /// Records that guest `pid` is due to get a legitimate signal without a sender pid.
     ///
-    /// The tracer assumes that a signal without a sender pid comes from outside the sandbox, and discards it.
-    /// But the pid can also be missing if a guest queued the signal, or if the signal was pending during
-    /// migration.
+    /// The tracer normally discards such signals, assuming that they come from outside the sandbox. But the
+    /// pid can also be missing if a guest queued the signal, or if the signal was pending during migration.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -249,11 +248,11 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Delivers a signal that home sent before guest `pid` had started.
+    /// Sends a signal to guest `pid` from the tracer thread. One use is for signals that arrived before the
+    /// guest had started.
     ///
-    /// If the signal targeted a process group, any child that the guest is forking must get it too. This
-    /// method therefore records the signal immediately, not through the tracer's command queue. Otherwise the
-    /// fork could complete first, and the child would miss the signal.
+    /// The signal is recorded immediately, bypassing the tracer's command queue. Otherwise a fork in progress
+    /// could finish first, and the child would miss a signal meant for its whole process group.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {

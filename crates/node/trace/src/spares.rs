@@ -1,8 +1,8 @@
-//! Tracks spare deputies, which home forks in advance so that a guest's `fork` needs no round trip.
+//! Tracks spare deputies. Home forks these in advance, so that a guest's `fork` needs no round trip.
 //! `home::agent::spares` describes which guests get spares and when.
 //!
-//! The table of spares is updated directly by the thread that reads home's messages. A discarded spare is
-//! therefore gone from the table before any later reply from home lets a guest resume and fork.
+//! A guest must never use a spare that home has discarded. The thread that reads home's messages therefore
+//! removes such a spare immediately, before a later reply can let the guest resume and fork.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -83,10 +83,10 @@ impl Tracer {
         Some(child)
     }
 
-    /// Delivers the process-group signals that the new guest `child` has missed since its fork.
+    /// Delivers the process-group signals that the new guest `child` has missed.
     ///
-    /// The child's deputy was forked in advance, and may have been in another process group. This method is
-    /// called once home confirms that the deputy is in the group of `parent`.
+    /// Home forked the child's deputy in advance, so the deputy may have been in the wrong process group when
+    /// the child started. Call this once home confirms that the deputy is in the same group as `parent`.
     pub(super) fn settled(&mut self, parent: u32, child: u32) {
         let Some(since) = self.settling.remove(&child) else {
             return;

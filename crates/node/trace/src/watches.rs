@@ -1,17 +1,17 @@
-//! System calls that the node's kernel normally executes, but that in some processes may refer to a file held
-//! open at home.
+//! Intercepts `lseek` and `readlink` only in the processes that need it.
+//!
+//! The node's kernel normally executes these calls, but cannot answer them for a file open at home. This
+//! affects `lseek` after a process receives a regular file over a socket, because home keeps the offset. It
+//! affects `readlink` when the working directory is `/proc/PID/fd`.
 //!
 //! Such a process gets an additional seccomp filter that stops these calls in the tracer. If a call refers to
-//! such a file, the tracer changes its number so that the syscall supervisor handles it. All other calls
-//! continue unchanged.
+//! a file at home, the tracer changes the call's number so that afield answers it. All other calls continue
+//! unchanged.
 //!
-//! Examples are `lseek` in a process that received a regular file over a socket (the offset is shared with
-//! home), and `readlink` in a process whose working directory is `/proc/PID/fd`.
-//!
-//! `readlink` is not intercepted by default, because a compiler driver calls it a thousand times. A path
-//! through `/proc/self/fd` crosses a symlink served by the FUSE server, which thus notices a `readlink` of a
-//! descriptor. The tracer then stops the thread after the call, restores the buffer, and repeats the call
-//! under an intercepted number.
+//! `readlink` is not intercepted by default, because a compiler driver calls it a thousand times. Instead,
+//! the FUSE server notices a `readlink` under `/proc/self/fd`, since the path crosses a symlink that it
+//! serves. The tracer then stops the thread after the call, restores the buffer, and repeats the call under
+//! an intercepted number.
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, nr};
 use afield_guests::descriptors::look_up;
@@ -23,8 +23,8 @@ use tracing::debug;
 use super::limits::has_no_guest_filters;
 use super::{Resume, Tracer};
 
-/// A kind of system call that the tracer intercepts on demand: `lseek` or `readlink`. Interception starts in
-/// a process once these calls could refer to a descriptor held at home.
+/// Selects `lseek` or `readlink` for interception in one process. The node's kernel normally executes these
+/// calls. The tracer starts intercepting them once the process could use them on a file open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
     /// Intercept `lseek`, because the process has received a seekable file with `SCM_RIGHTS`. Home keeps that

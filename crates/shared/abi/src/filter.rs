@@ -27,7 +27,7 @@ const JUMP_AT_LEAST: u16 = (libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K) as u16;
 const JUMP_SET: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
 const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
 
-/// Run-time inputs to the filter, in addition to the system-call table.
+/// Options that make the guests' seccomp filter intercept additional system calls.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FilterOptions {
     /// The descriptor numbers of the regular files that guests inherit from home. Home keeps their offsets,
@@ -152,7 +152,8 @@ impl Action {
     }
 }
 
-/// A leaf of the seccomp filter's binary search over system call numbers. It determines the verdict.
+/// The seccomp filter's handling of one range of system call numbers. The filter finds the range by binary
+/// search, then returns a fixed verdict or tests the call's arguments.
 #[derive(Clone, Copy)]
 enum Leaf {
     /// A fixed verdict, regardless of arguments.
@@ -160,7 +161,8 @@ enum Leaf {
     /// The seccomp verdict depends on the call's arguments, as specified by this row of the system call
     /// table.
     Rules(&'static Row),
-    /// Intercept `lseek` only if its descriptor number is that of a file inherited from home.
+    /// Intercept `lseek` only on the descriptor numbers of files inherited from home. Home keeps those files'
+    /// offsets.
     Seek,
 }
 
@@ -359,8 +361,8 @@ mod tests {
         }
     }
 
-    /// Returns argument values for testing the seccomp filter: boundary values for each constant that it
-    /// compares, with and without the upper 32 bits set.
+    /// Returns system call argument values for testing the seccomp filter. They include each constant in the
+    /// filter's rules, the neighboring values, and variants with upper bits set.
     fn interesting() -> Vec<u64> {
         let mut values = vec![0, 1, 2, 3, 7, u64::from(u32::MAX), u64::MAX, 1 << 31, 1 << 32];
         for rule in rows().flat_map(|row| row.rules) {

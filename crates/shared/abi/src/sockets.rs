@@ -134,7 +134,8 @@ pub enum OptionValue {
     /// The option value is a `struct sock_fprog`. The BPF instructions that it points to are sent to home in
     /// place of the struct.
     Filter,
-    /// The value contains pointers or descriptors that cannot be forwarded.
+    /// Guests cannot use this socket option. Its value contains pointers or descriptors that cannot be
+    /// forwarded to home.
     Refused,
     /// Reading the option creates a pidfd for the socket's peer process.
     Process,
@@ -154,8 +155,8 @@ pub fn option_value(level: i32, name: i32, set: bool) -> OptionValue {
     const SOL_SCTP: i32 = 132;
     const SCTP_CONNECTX: [i32; 2] = [110, 111];
     const SOL_PACKET: i32 = 263;
-    /// Packet socket options that are refused: `PACKET_RX_RING` and `PACKET_TX_RING`, whose memory would have
-    /// to be mapped, and `PACKET_FANOUT_DATA`.
+    /// The packet socket options that guests cannot use: `PACKET_RX_RING`, `PACKET_TX_RING` and
+    /// `PACKET_FANOUT_DATA`. The two rings would require the guest to map the memory of a socket at home.
     const PACKET_REFUSED: [i32; 3] = [5, 13, 22];
     const SOL_XDP: i32 = 283;
     use OptionValue::{Bytes, Filter, Process, Refused};

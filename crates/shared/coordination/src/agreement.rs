@@ -40,7 +40,7 @@ pub enum Action {
     Send(usize, String),
     /// The lock was acquired, with this fencing token.
     Granted(u64),
-    /// Another client is waiting for the lock.
+    /// Another client is waiting for the lock that this client holds.
     Wanted,
     /// The lock was not granted before the deadline.
     TimedOut,
@@ -48,7 +48,8 @@ pub enum Action {
     Failed(String),
 }
 
-/// The state of the lock request at one server.
+/// A client's progress in getting a lock from one server. The client needs the lock from a majority of the
+/// servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Vote {
     /// The client has not yet asked this lock server for the lock.
@@ -57,10 +58,11 @@ enum Vote {
     Asked,
     /// The server granted the lock with this fencing token.
     Granted(u64),
-    /// The server has granted the lock, and has been asked to raise its fencing token so that all servers use
-    /// the same one. Its reply is pending.
+    /// This server has granted the lock but has yet to confirm a higher fencing token. The client requested
+    /// the higher token because it needs the same one from all servers.
     Raising,
-    /// The server granted the lock and will issue only higher fencing tokens to later holders.
+    /// This server has granted the lock and accepted the client's final fencing token. It will give later
+    /// holders only higher tokens.
     Agreed,
     /// This lock server is unreachable, or has revoked the lock that it granted to the client.
     Gone,
@@ -72,11 +74,13 @@ enum Vote {
 pub struct Agreement {
     terms: LockRequest,
     votes: Vec<Vote>,
-    /// The final fencing token, set once all reachable servers have granted the lock.
+    /// The fencing token that the client will use with this lock. It is chosen once all reachable lock
+    /// servers have granted the lock.
     token: Option<u64>,
     is_granted: bool,
     is_over: bool,
-    /// The most recent error, for the failure message.
+    /// The most recent reason why a lock server became unavailable. It is reported if the client cannot get
+    /// or keep the lock on a majority of servers.
     last_error: String,
     actions: VecDeque<Action>,
 }

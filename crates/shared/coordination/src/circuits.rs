@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 pub const PACKETS_MAX: usize = 256;
 pub const BYTES_MAX: usize = 2 << 20;
 
-/// Number of consumed packets after which a mailbox (message queue) client sends its peer a pure
-/// acknowledgement. Until then, acknowledgements are piggybacked on data packets. `UNACKED_BYTES_MAX` is the
-/// corresponding threshold in bytes.
+/// Maximum number of packets that a mailbox (message queue) client consumes without acknowledging them.
+/// Acknowledgements normally ride on data packets; at this limit, the client sends one separately.
+/// `UNACKED_BYTES_MAX` is the corresponding limit in bytes.
 const UNACKED_MAX: u64 = 32;
 const UNACKED_BYTES_MAX: usize = BYTES_MAX / 4;
 
@@ -65,15 +65,16 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// A mailbox (message queue) client's final state on a direct channel to another client. After the channel
-/// closes, the queue's server uses this state to resume relaying their messages.
+/// The packet counts and buffers left at one end of a closed channel. Two clients of a mailbox (message
+/// queue) can use such a channel to bypass their server. The server needs this state to resume relaying their
+/// messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that this mailbox (message queue) client has sent directly to its peer.
     pub written: u64,
     /// The unacknowledged packets that this mailbox (message queue) client has sent directly to its peer.
     pub kept: Vec<Vec<u8>>,
-    /// Number of packets that the client has read.
+    /// Number of packets from its peer that this mailbox (message queue) client has read.
     pub read: u64,
     /// The unread packets that this mailbox (message queue) client has received directly from its peer.
     pub unread: Vec<Vec<u8>>,
@@ -257,8 +258,8 @@ pub struct Outstanding {
 /// (message queue) server must still deliver them.
 ///
 /// `front` is the sender's final state, and `back` is the receiver's. Pass `None` for a client whose node is
-/// gone, or to avoid delaying other clients for an unreachable receiver. If `back` is `None`, only
-/// acknowledged messages count as processed.
+/// gone. `back` may also be `None` if the receiver is unreachable, so that other clients need not wait for
+/// it. Without `back`, only acknowledged messages count as processed.
 pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&EndpointState>) -> Outstanding {
     let done = match (back, front) {
         (Some(back), _) if is_call => back.written,
@@ -284,7 +285,7 @@ pub fn settle(is_call: bool, front: Option<&EndpointState>, back: Option<&Endpoi
     }
 }
 
-/// Returns the unprocessed packets that one mailbox (message queue) client sent directly to another. `done`
+/// Recovers the unprocessed packets from a closed channel between two mailbox (message queue) clients. `done`
 /// is the number of packets already processed.
 ///
 /// The packets come from the writer's send buffer or, if the writer's state is lost, from the reader's

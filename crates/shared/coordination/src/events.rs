@@ -59,7 +59,7 @@ pub enum Kind {
     Lock,
     /// A message was sent or received.
     Message,
-    /// A service was registered or ended.
+    /// A service was added to or removed from the service registry.
     Name,
     /// The link to a machine was lost or restored.
     Link,

@@ -59,7 +59,7 @@ pub enum Outcome {
     TimedOut,
     /// The lock was revoked because its holder was unreachable for longer than its lease.
     Lost,
-    /// Another client is waiting for the lock that this request holds.
+    /// Tells a lock's holder that another client is waiting for the lock.
     Wanted,
 }
 
@@ -291,7 +291,7 @@ impl LockTable {
         self.outcomes.pop_front()
     }
 
-    /// Returns the number of requests that currently hold a lock.
+    /// Returns the number of granted lock requests. A shared lock counts once per holder.
     pub fn held(&self) -> usize {
         self.held
     }

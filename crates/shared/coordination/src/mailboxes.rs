@@ -51,7 +51,7 @@ pub enum Acknowledgement {
     Kept,
     /// The sender gets an acknowledgement once a receiver has confirmed receipt of the message.
     Received,
-    /// Acknowledge with the receiver's reply, as in a remote procedure call.
+    /// The sender waits for the receiver's reply, as in a remote procedure call.
     Answered,
 }
 
@@ -127,8 +127,8 @@ pub struct MailboxInfo {
 #[derive(Debug)]
 struct QueuedMessage {
     message: Message,
-    /// Whether the queue has accepted this message for storage. A stored message counts against the queue's
-    /// size limits while it awaits delivery. Any other message stays queued only while its sender waits.
+    /// Whether this message stays in its queue even if the sender stops waiting. Such a message counts
+    /// against the queue's size limits while it awaits delivery.
     is_stored: bool,
     is_repeated: bool,
     /// Whether the client that sent this message has disconnected or stopped waiting for the result of the

@@ -30,7 +30,8 @@ pub struct Service {
     pub address: String,
     /// The pid of the process that registered the service.
     pub pid: u32,
-    /// Keys that identify the home machines whose clients may look up the service. If empty, all may.
+    /// The home machines allowed to look up this service, identified by their keys. An empty list allows
+    /// every home.
     pub homes: Vec<String>,
     /// The connection that registered the service.
     pub connection: Connection,
@@ -104,7 +105,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// Returns whether the registry can accept another service or watch.
+    /// Returns whether the service registry is below its limits on services and on subscriptions.
     pub fn has_capacity(&self) -> bool {
         self.services.len().max(self.watches.len()) < SERVICES_MAX
     }

@@ -27,7 +27,7 @@ pub const PACKET_BYTES_MAX: usize = 128 << 10;
 /// Maximum length of a header line, including its newline.
 pub const LINE_BYTES_MAX: usize = 4096;
 
-/// Maximum length of a name in bytes, after unescaping.
+/// Maximum length of a lock, mailbox or service name, in bytes after unescaping.
 pub const NAME_BYTES_MAX: usize = 200;
 
 /// An error in parsing a message.
@@ -46,10 +46,10 @@ pub enum ProtocolError {
     /// the request's verb.
     #[error("`{0}` needs a name")]
     Name(String),
-    /// The name is empty, too long or wrongly escaped.
+    /// A request's lock, mailbox or service name is empty, too long or wrongly escaped.
     #[error("a name must be 1 to {NAME_BYTES_MAX} bytes of text")]
     BadName,
-    /// The value of this key is not a valid number.
+    /// A `key=value` pair in a message header has an invalid number. The field holds the key.
     #[error("`{0}` must be a number")]
     Number(&'static str),
 }
@@ -188,9 +188,11 @@ fn unescape(word: &str) -> Option<Cow<'_, str>> {
     String::from_utf8(bytes).ok().map(Cow::Owned)
 }
 
-/// Builds the start of a message's first packet. Returns the header line, with `length=` if needed and its
-/// newline, and the number of body bytes that fit in the same packet. The rest of the body is sent in packets
-/// without a header.
+/// Builds the header line for a message's first packet, including the newline. Also returns how many bytes of
+/// `body` fit in that packet.
+///
+/// If the body does not fit, the header gets a `length=` field. The remainder is sent in packets without a
+/// header.
 pub fn first_packet(line: &str, body: &[u8]) -> (Vec<u8>, usize) {
     let mut first = Vec::with_capacity(line.len() + 24);
     first.extend_from_slice(line.as_bytes());

@@ -342,8 +342,8 @@ fn ignore_traps(injector: &mut Injector, leader: &Caller, status: &Status) -> Re
 /// Returns the index of the process's executable in `maps.files`, adding an entry if necessary.
 ///
 /// Files are compared by path, because `stat` could deadlock: the machine that serves the file may be waiting
-/// for this capture. A path's "(deleted)" suffix need not match. The kernel also appends that suffix
-/// temporarily, while a FUSE entry needs a new lookup.
+/// for this checkpoint. Paths that differ only in a "(deleted)" suffix still match. The kernel can append
+/// that suffix to an existing file's path while the FUSE entry awaits a new lookup.
 fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     let path = std::fs::read_link(format!("/proc/{tid}/exe")).step("the program's path")?;
     let shown = path.as_os_str().as_encoded_bytes();
@@ -552,8 +552,9 @@ fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> 
     Ok((libc::MCL_FUTURE | if on_fault { libc::MCL_ONFAULT } else { 0 }) as u32)
 }
 
-/// Returns the bitmask of allocated memory protection keys. Probes each with `pkey_mprotect` on an unmapped
-/// address, which gives `ENOMEM` only for an allocated key.
+/// Returns a bitmask of the memory protection keys that a process has allocated. Each key is tested by
+/// injecting `pkey_mprotect` on an unmapped address. The call fails with `ENOMEM` only if the key is
+/// allocated.
 fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error> {
     let protect = |key| Call::new(libc::SYS_pkey_mprotect, [ADDRESS_END, PAGE_BYTES, 0, key]);
     let results = injector.run(leader, &(1..16).map(protect).collect::<Vec<_>>())?;

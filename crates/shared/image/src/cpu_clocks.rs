@@ -12,9 +12,11 @@ use crate::image::{Image, Timer};
 use crate::origin;
 use crate::sys::memory;
 
-/// Offset of afield's replacement `clock_gettime` within a migrated process's [origin page](crate::origin).
+/// Offset of afield's `clock_gettime` code in the [page that migration adds to a process](crate::origin). The
+/// code adds the CPU time used on earlier machines to the CPU-time clocks.
 pub(crate) const CODE: u64 = origin::TRAMPOLINES - CPU_CLOCK_CODE.len() as u64;
-/// Offset of the [`ClockOffsets`] table within the [origin page](crate::origin).
+/// Position of the [`ClockOffsets`] table in the [page that migration adds to a process](crate::origin). The
+/// table holds the CPU time used on earlier machines.
 pub(crate) const TABLE: u64 = CODE - CPU_CLOCK_TABLE_DISTANCE;
 /// Maximum number of threads whose CPU-time clocks are preserved. The table must fit into half a page.
 const THREADS_MAX: usize = 168;
@@ -32,9 +34,11 @@ struct Entry {
 #[derive(FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub(crate) struct ClockOffsets {
-    /// Changes with every move, so that a thread that was reading a clock reads it again.
+    /// A value that changes with every migration. A thread that migrates in the middle of reading a CPU-time
+    /// clock sees the change and retries the read.
     generation: U64,
-    /// The offsets for the process and its threads, terminated by an entry with clock ID 0.
+    /// The time to add to each CPU-time clock of the process and its threads. An entry with clock ID 0 ends
+    /// the list.
     entries: [Entry; THREADS_MAX + 2],
 }
 

@@ -186,11 +186,11 @@ impl Credentials {
         })
     }
 
-    /// Checks that `execve` leaves the process enough privilege to restore these credentials; see
-    /// capabilities(7).
+    /// Checks that a process could restore these credentials after calling `execve`. The call may drop the
+    /// necessary privileges; see capabilities(7).
     ///
     /// # Errors
-    /// A refusal that names the capabilities or id that would be lost.
+    /// Refuses the migration, naming the capabilities, user ID or group ID that would be lost.
     pub fn check(&self) -> Result<(), Error> {
         let before = &self.privileges;
         let Ids { users, groups } = before.ids;

@@ -1,4 +1,5 @@
-//! Errors, worded for the user who moves a process.
+//! Errors from checkpointing or restoring a process. Their messages are written for the user who requested
+//! the migration.
 
 use std::io;
 
@@ -29,7 +30,8 @@ pub enum Refusal {
     /// kernel object.
     #[error("{}", KERNEL_MEMORY.refusal(.what))]
     KernelMemory { what: &'static str },
-    /// The process has attached a System V shared memory segment, which others may attach to.
+    /// The process cannot migrate because it has a System V shared memory segment attached. Other processes
+    /// may attach the same segment.
     #[error("{}", afield_abi::state::shared::SYSTEM_V.refusal(format_args!("shared memory segment {id}")))]
     SharedSegment { id: u64 },
     /// A thread uses registers that the target's CPU lacks.
@@ -65,7 +67,7 @@ pub enum Error {
     /// A thread stopped for an unexpected signal during an injected call.
     #[error("thread {tid} stopped with signal {signal} during an injected system call")]
     Signalled { tid: i32, signal: i32 },
-    /// A system call failed.
+    /// A system call failed during a checkpoint or restore. `step` describes what was being done.
     #[error("{step}: {source}")]
     Kernel { step: String, source: io::Error },
     /// The image is invalid or has another format version.

@@ -17,7 +17,7 @@ use crate::{maps, monitor, procfs};
 const VDSO_ATTEMPTS_MAX: u32 = 200;
 const VDSO_RUN_TIME: Duration = Duration::from_micros(20);
 
-/// The ptrace options that this crate relies on.
+/// The ptrace options required to checkpoint a process and inject system calls into it.
 pub(crate) const OPTIONS: i32 = libc::PTRACE_O_TRACESYSGOOD
     | libc::PTRACE_O_TRACEFORK
     | libc::PTRACE_O_TRACEVFORK
@@ -47,8 +47,9 @@ impl StoppedProcess {
         Self::stop_for(pid, Injection::Fast)
     }
 
-    /// Like [`stop`](Self::stop), with a choice of how system calls are injected. Falls back to
-    /// [`Injection::Fast`] if the kernel does not let a tracer write to code.
+    /// Stops all threads of a process, like [`stop`](Self::stop). `injection` selects how system calls will
+    /// be injected into the process. [`Injection::Fast`] is used instead if the kernel does not let a tracer
+    /// write to code pages.
     pub fn stop_for(pid: i32, injection: Injection) -> Result<Self, Error> {
         let mut held = Self {
             threads: Vec::new(),

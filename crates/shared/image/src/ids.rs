@@ -41,8 +41,8 @@ pub fn has_patchable_tids<'a>(image: &Image, pieces: impl IntoIterator<Item = &'
 }
 
 impl Image {
-    /// Searches the captured memory in `pieces` for possible lock owner fields. A word is a candidate if it
-    /// equals the id of a non-leader thread. Returns the candidates' addresses and values.
+    /// Searches a process's saved memory, `pieces`, for the IDs of its non-leader threads. Each match may be
+    /// the owner field of a lock, such as a mutex. Returns the address and value of each match.
     pub fn find_lock_owners<'a>(&self, pieces: impl IntoIterator<Item = &'a Vec<u8>>) -> BTreeMap<u64, u32> {
         find_ids(
             self.threads.iter().skip(1).map(|thread| thread.id).collect(),
@@ -91,10 +91,10 @@ pub(crate) fn transfer_lock(pid: i32, address: u64, old: u32, new: u32) -> std::
 }
 
 /// Finds the fields that hold thread ID `id` in a `pthread_mutex_t` or `pthread_rwlock_t`. `address` points
-/// to a word that may be the lock's owner field. Each returned value `n` denotes a field at `address - n`.
+/// to the suspected owner field. Each field is returned as its distance in bytes before `address`.
 ///
-/// The caller will overwrite these fields. So none are returned unless the surrounding memory looks like a
-/// lock held by `id`.
+/// Returns no fields unless the surrounding memory looks like a lock held by `id`, because the caller will
+/// overwrite them.
 fn owner_fields(pid: i32, address: u64, id: u32) -> &'static [u64] {
     const RECURSIVE: u32 = 1;
     const ERROR_CHECKING: u32 = 2;

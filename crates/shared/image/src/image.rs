@@ -110,7 +110,8 @@ pub struct Image {
     /// Descriptor state that only the restored process itself can set up, such as open files in its own
     /// `/proc/PID`. Filled in by the caller of [`crate::capture()`].
     pub bindings: Vec<crate::Binding>,
-    /// The System V IPC objects that the process can access. They are not restored.
+    /// The System V IPC objects that the process can access. They are listed so that afield can check whether
+    /// migration is safe; they are not restored.
     pub system_v: Vec<crate::IpcObject>,
     /// Saved threads, leader first.
     pub threads: Vec<Thread>,
@@ -162,10 +163,10 @@ impl Signal {
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// Returns a copy of this siginfo that can stay pending during system call injection.
+    /// Copies this siginfo, changing `si_code` to `SI_USER` for a kernel-generated `SIGTRAP` or `SIGSYS`.
     ///
-    /// The kernel dequeues synchronous signals first, even if blocked, so one would be delivered between
-    /// injected calls. To prevent that, a kernel-generated `SIGTRAP` or `SIGSYS` gets the code `SI_USER`.
+    /// The change keeps the signal pending while system calls are injected. The kernel dequeues synchronous
+    /// signals first, even if blocked, and would otherwise deliver this one between two injected calls.
     pub(crate) fn as_sent(&self) -> Self {
         let mut info = self.0.clone();
         if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())

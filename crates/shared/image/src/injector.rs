@@ -24,7 +24,7 @@ use crate::{maps, procfs};
 pub struct Caller {
     /// Thread ID in the tracer's pid namespace.
     pub tid: i32,
-    /// Registers from which each injected call starts.
+    /// The thread's saved registers, used as a template for each injected system call.
     pub registers: Registers,
 }
 
@@ -54,7 +54,8 @@ struct Stub {
 pub struct Injector {
     tid: i32,
     instruction: u64,
-    /// Whether injection must use syscall stops, because single steps and breakpoints would raise `SIGTRAP`.
+    /// Whether system calls must be injected without raising `SIGTRAP` in the tracee. If so, syscall stops
+    /// replace single steps and breakpoints.
     avoids_traps: bool,
     stub: Option<Stub>,
     /// The tracee memory that holds recovery code; `None` with `Injection::Fast`. If the tracer dies during
@@ -94,8 +95,9 @@ impl Injector {
         })
     }
 
-    /// Like [`Injector::new`], but `injection` selects whether the process must survive the death of its
-    /// tracer. Each thread that is to make calls must be set up with [`Injector::prepare`].
+    /// Creates a system call injector, like [`Injector::new`]. `injection` selects whether the tracee must
+    /// survive if its tracer dies during an injected call. Call [`Injector::prepare`] on each thread before
+    /// injecting calls into it.
     pub(crate) fn with(tid: i32, injection: Injection) -> Result<Self, Error> {
         let mut injector = Self::new(tid)?;
         if injection == Injection::Recoverable {

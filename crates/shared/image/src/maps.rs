@@ -32,7 +32,7 @@ pub struct Mapping {
     pub memory_policy: Option<crate::MemoryPolicy>,
 }
 
-/// The backing of a mapping.
+/// The source of a memory mapping's contents: anonymous memory, a file or the kernel.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Content {
     /// Private anonymous memory, optionally named (`PR_SET_VMA_ANON_NAME`).

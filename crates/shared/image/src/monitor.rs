@@ -21,8 +21,9 @@ use crate::origin::{self, Origin};
 use crate::procfs;
 use crate::sys::ptrace::{self, Resume};
 
-/// Shortest polling interval of the `SIGILL` monitor; it backs off to `POLL_MAX` while idle. The monitor
-/// polls because `waitpid` and a channel cannot be awaited together.
+/// Shortest polling interval of the thread that traces processes to catch `SIGILL`. While nothing happens,
+/// the interval grows up to `POLL_MAX`. The thread polls because it cannot block on `waitpid` and a channel
+/// at once.
 const POLL_MIN: Duration = Duration::from_micros(50);
 const POLL_MAX: Duration = Duration::from_millis(20);
 /// Maximum time to wait for all threads of a process to stop.
@@ -137,7 +138,8 @@ impl Parked {
         let _ = ptrace::set_blocked(self.tid, self.blocked);
     }
 
-    /// Asks the `SIGILL` monitor to attach to the thread and resume its program.
+    /// Hands this thread to the `SIGILL` monitor, which attaches with ptrace and resumes the program. Until
+    /// then, the thread spins in an injected loop so that its program cannot run untraced.
     pub(crate) fn give_back(self) {
         send(Request::Adopt(Box::new(self)));
     }
@@ -160,10 +162,12 @@ enum State {
 struct Monitor {
     /// Maps the id of each thread that is traced for `SIGILL` to its process's pid and its tracing state.
     threads: HashMap<i32, (i32, State)>,
-    /// Pending requests from other tracers to [`take`] over a monitored process. The key is the pid, and the
-    /// value is the reply channel and the deadline.
+    /// Pending requests to [`take`] a process over from the `SIGILL` monitor, keyed by pid. A process can
+    /// have only one tracer, so the monitor must detach before a migration. Each value holds the reply
+    /// channel and the deadline.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
-    /// Pids of the processes with a reported but unresolved `SIGILL`. A call to `resolve` removes the pid.
+    /// Pids of the processes whose `SIGILL` has been reported and awaits a decision. afield either migrates
+    /// such a process or delivers the signal; `resolve` then removes the pid.
     reported: Vec<i32>,
 }
 
@@ -287,8 +291,9 @@ impl Monitor {
         self.threads.insert(tid, (pid, state));
     }
 
-    /// Hands monitored processes over to the other tracers that have asked for them. A handover waits until
-    /// all of the process's threads have stopped. If that takes too long, the process is resumed instead.
+    /// Detaches the `SIGILL` monitor from the processes that other tracers want to attach to. A process is
+    /// handed over only once all its threads have stopped. If they do not stop in time, the monitor keeps the
+    /// process and resumes it.
     fn serve_takers(&mut self) {
         for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
             let tids = procfs::threads(pid).unwrap_or_default();

@@ -135,8 +135,8 @@ fn check_thread(injector: &mut Injector, caller: &Caller, scratch: u64) -> Resul
     }
 }
 
-/// Returns whether the thread is confined by Landlock. A temporary clone of the thread tries to add the
-/// maximum number of rulesets, which fails if it has inherited any.
+/// Returns whether a thread is confined by Landlock. To find out, a temporary clone of the thread tries to
+/// stack the maximum number of rulesets. The attempt fails if the clone has already inherited a ruleset.
 fn has_landlock_layer(injector: &mut Injector, caller: &Caller, scratch: u64) -> Result<bool, Error> {
     const STEP: &str = "checking for Landlock rules";
     const ACCESS_FS_EXECUTE: u64 = 1;

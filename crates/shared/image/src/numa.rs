@@ -10,7 +10,8 @@ use crate::sys::memory::{self, Span};
 
 const MPOL_F_ADDR: u64 = 2;
 const MPOL_MF_MOVE: u64 = 2;
-/// The `maxnode` argument for a mask of three words. The kernel expects the number of bits plus one.
+/// The `maxnode` argument of NUMA calls such as `mbind`, for a 192-bit node mask. The kernel expects the
+/// number of bits plus one.
 pub(crate) const MAX_NODE: u64 = 3 * 64 + 1;
 
 /// A NUMA memory policy other than the default.

@@ -15,21 +15,26 @@ use crate::arch::local_cpu;
 use crate::image::{Image, PAGE_BYTES};
 use crate::sys::memory::{self, Span};
 
-/// Offset of the serialized `Origin` in the page below a migrated process's original vDSO. It records where
-/// the program started. The start of that page must stay zero, because the vDSO reads it as kernel data.
+/// Offset of the serialized `Origin` within its page in a migrated process. The `Origin` describes the
+/// machine on which the program started.
+///
+/// The page lies directly below the program's original vDSO. The start of the page must stay zero, because
+/// that vDSO reads it as kernel data.
 pub(crate) const RECORD: u64 = 0xc00;
 const RECORD_BYTES: usize = 0x100;
-/// Offset of a spin loop in the page below a migrated process's original vDSO. While one tracer hands a
-/// thread over to another, the thread spins there so that its program does not run untraced.
+/// Offset of a spin loop in the page that migration adds to a process. A thread runs this loop while passing
+/// from one tracer to another, so that its program never runs untraced. The page lies directly below the
+/// program's original vDSO.
 pub(crate) const SPIN: u64 = 0xd00;
-/// Offset of the trampolines in the page below a migrated process's original vDSO. The program still calls
-/// that vDSO, and the trampolines redirect the calls to the current kernel's.
+/// Offset of the vDSO trampolines within their page. A migrated program still calls its original vDSO, and
+/// the trampolines redirect those calls to the current kernel. Their page lies directly below the original
+/// vDSO.
 pub(crate) const TRAMPOLINES: u64 = 0xe00;
 
 const MAGIC: &[u8] = b"afield origin 1\n";
 
-/// The CPU and vDSO history of a migrated process. It records the CPU on which the program started and the
-/// vDSO copies left by earlier moves.
+/// Facts about a process's earlier machines that must survive migration. They include the CPU on which the
+/// program started, and the addresses of vDSO copies left by earlier migrations.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Origin {
     /// The CPU on which the process last called `execve`.

@@ -17,7 +17,8 @@ const THREADS_MAX: usize = 8;
 /// the restored process, and batching keeps them from contending for the same page table.
 const BATCH_CHUNKS: usize = 16;
 
-/// The latest contents of each page from any number of pre-copy rounds.
+/// Buffers memory pages copied from a running process during migration. If a page arrives more than once,
+/// only its latest contents are kept.
 #[derive(Debug, Default)]
 pub struct PageBuffer {
     chunks: VecDeque<Vec<u8>>,
@@ -58,11 +59,11 @@ impl PageBuffer {
         Ok(())
     }
 
-    /// Updates the buffer of pre-copied pages with a chunk read after the process's final stop. Overwriting
-    /// the older versions in the buffer means that each page is restored only once.
+    /// Adds a migrating process's final page contents to this buffer. They overwrite the versions copied
+    /// while the process ran, so each page is restored only once.
     ///
-    /// `present` lists the process's populated private memory, in ascending order. If the chunk contains
-    /// anything else, such as shared memory, it is returned to the caller instead.
+    /// `present` lists the process's populated private memory, in ascending order. If `chunk` contains
+    /// anything else, such as shared memory, the chunk is returned to the caller instead.
     pub fn merge(&mut self, chunk: Vec<u8>, present: &[Span]) -> io::Result<Option<Vec<u8>>> {
         let is_present = |&span: &Span| crate::reuse::contains(present, span);
         match pages::parse(&chunk).is_some_and(|(spans, _)| spans.iter().all(is_present)) {

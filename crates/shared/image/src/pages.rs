@@ -37,7 +37,7 @@ pub(crate) enum PageSelection {
     /// Selects every page. This is needed for shared memory with no backing file, because another process may
     /// have written any of its pages.
     All,
-    /// Pages that have ever been written.
+    /// Selects every page that the process has ever written.
     Present,
     /// Selects all pages ever written, but only in mappings registered for dirty-page tracking.
     ///
@@ -364,8 +364,8 @@ const HEAD_BYTES: usize = 16;
 /// Size of the last field of a chunk of memory pages, which gives its number of address ranges.
 const COUNT_BYTES: usize = 4;
 
-/// Packs a buffer of memory pages into a chunk for transfer, in place. The pages to send are moved to the
-/// front, overwriting those that need not be sent.
+/// Compacts a buffer of memory pages in place, for transfer to another machine. The pages to send are moved
+/// to the front, overwriting those that can be skipped.
 #[derive(Default)]
 pub(crate) struct ChunkBuilder {
     pub(crate) spans: Vec<Span>,

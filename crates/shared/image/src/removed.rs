@@ -107,8 +107,8 @@ impl Image {
         })
     }
 
-    /// Marks memfd copies of deleted files, so that migration transfers all their mapped pages. An earlier
-    /// move created these memfds because its target could not open the deleted files.
+    /// Marks the mappings that replace deleted files, so that migration transfers all their pages. An earlier
+    /// migration copied each such file into a memfd, because the target machine could not open it.
     pub(crate) fn keep_copies(&mut self, tid: i32) -> Result<(), Error> {
         self.copy_files(tid, |_, file| copied_from(file).is_some())
     }

@@ -161,7 +161,8 @@ fn undo_prepare_exec(
     Ok(())
 }
 
-/// Injects the `execve`, which terminates the other threads.
+/// Makes a stopped process's main thread call `execve`. Also reaps the other threads, because `execve` kills
+/// them and waits until they are gone.
 fn execute(
     injector: &mut Injector,
     callers: &[Caller],

@@ -55,7 +55,8 @@ impl RescueArea {
         })
     }
 
-    /// Writes the code that resumes a thread with `registers` and the signal mask `blocked`.
+    /// Writes recovery code into the tracee before a system call is injected. If the tracer dies, that code
+    /// resumes the thread with `registers` and the signal mask `blocked`.
     pub fn save(&self, registers: &Registers, blocked: u64) -> io::Result<()> {
         self.memory
             .write_all_at(&arch::rescue_code(registers, blocked), self.address)

@@ -34,7 +34,8 @@ pub enum IpcKind {
 pub struct IpcObject {
     pub kind: IpcKind,
     pub id: u32,
-    /// Pids of a shared memory segment's creator, or of the last users of a semaphore set or message queue.
+    /// Pids of the processes known to have used this IPC object. For a shared memory segment, this is the
+    /// creator. For a semaphore set or message queue, these are the most recent users.
     pub pids: Vec<u32>,
     /// Seconds since the IPC object was last used or changed.
     pub idle_seconds: u64,

@@ -48,8 +48,8 @@ impl Tracking {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
-    /// Starts tracking a process's dirty pages without first capturing its state. This needs a shorter stop
-    /// than [`begin`](Self::begin), which requires a captured image.
+    /// Starts tracking which pages a stopped process writes. Unlike [`begin`](Self::begin), this needs no
+    /// checkpoint of the process, so the process can resume sooner.
     pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {
         let leader = process
             .threads
@@ -84,10 +84,10 @@ impl Tracking {
         })
     }
 
-    /// Resumes dirty-page tracking after [`finish`](Self::finish). The caller must first have read all of
-    /// `pages`, the result of `finish`.
+    /// Continues tracking a process's dirty pages after [`finish`](Self::finish). Pass the page reader that
+    /// `finish` returned as `pages`, after reading it to the end.
     ///
-    /// Returns `None` if the process has called `execve`; tracking must then start from scratch.
+    /// Returns `None` if the process has called `execve`, in which case tracking must start from scratch.
     pub fn resume(tid: i32, pages: Pages, image: &Image) -> Option<Self> {
         let tracked = image
             .mappings
@@ -103,11 +103,10 @@ impl Tracking {
         })
     }
 
-    /// Starts a pre-copy round and returns a reader for the pages to send. The first round covers all tracked
-    /// pages, and each later round covers those written since the previous one.
+    /// Starts one pass of copying a running process's memory, and returns a page reader. The first pass
+    /// covers all tracked pages. Each later pass covers those written since the previous one.
     ///
-    /// The process may keep running. After the first round, however, no system call may be writing to the
-    /// process's memory during a round.
+    /// During any pass but the first, no system call may be writing to the process's memory.
     pub fn round(&mut self) -> io::Result<Pages> {
         let wanted_pages = match std::mem::replace(&mut self.begun, true) {
             true => PageSelection::Written,
@@ -167,11 +166,11 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Starts a pre-copy round like [`next_round`](Self::next_round), but also tracks new private mappings in
-    /// `image`.
+    /// Returns the pages written since the last copy, and starts tracking new private mappings.
     ///
-    /// The destination does not know those mappings yet. It must therefore accept pages at any address, as a
-    /// checkpoint file does.
+    /// Unlike [`next_round`](Self::next_round), this also returns the pages of mappings that are new in
+    /// `image`. The destination does not know those mappings yet, so it must accept pages at any address, as
+    /// a checkpoint file does.
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();

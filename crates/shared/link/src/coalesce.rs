@@ -13,8 +13,8 @@ use crate::frame::Frame;
 /// Maximum time that a frame is delayed so that more data can be merged into it.
 pub const DELAY_MAX: Duration = Duration::from_millis(1);
 
-/// Idle time after which the thread that sends delayed frames stops polling. The thread then sleeps until
-/// another frame is delayed for coalescing.
+/// How long the frame coalescer's background thread keeps polling while it has nothing to send. After that,
+/// the thread sleeps until a new frame wakes it.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// Briefly delays one outgoing frame so that more data can be merged into it. A background thread sends the
@@ -59,8 +59,8 @@ impl Coalescer {
         }
     }
 
-    /// Sends the delayed frame, if any. The lock stays held while sending, so that another thread's frame
-    /// cannot overtake it.
+    /// Sends the frame that is being delayed for coalescing, if any. The caller holds the `state` lock
+    /// throughout, so no other thread's frame can overtake this one.
     fn release_locked<T>(&self, state: &mut State, send: impl FnOnce(Frame) -> T) -> Option<T> {
         let (frame, _) = state.held.take()?;
         let sent = send(frame);
@@ -110,7 +110,7 @@ impl Coalescer {
         Ok(())
     }
 
-    /// Stops the flush thread and disables coalescing.
+    /// Disables frame coalescing, and stops the background thread that sends delayed frames.
     pub fn end(&self) {
         self.lock().stopped = true;
         self.changed.notify_one();

@@ -63,7 +63,7 @@ pub struct Contents<'a> {
     pub size: u64,
     /// A path at which the node may have its own copy of this file. Empty if there is none.
     pub path: &'a [u8],
-    /// The chunk hashes or inline data, if any.
+    /// The file's data or the hashes of its chunks, if home sent either.
     pub info: ContentInfo<'a>,
 }
 

@@ -28,13 +28,13 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn start(&self, spawn: Spawn) -> Result<(), SpawnError>;
-    /// Sends the node an updated list of home's mounts. Jobs that start from now on use it instead of the
-    /// list from [`Hello`](crate::wire::Hello). A file system that is in both lists keeps its `file_system`
+    /// Sends the node an updated list of home's mounts. For jobs started from now on, this replaces the list
+    /// sent in [`Hello`](crate::wire::Hello). A file system that was already listed keeps its `file_system`
     /// index.
     #[maybe]
     fn mounts(&self, points: Vec<MountPoint>);
-    /// Tells the node that guests with home's uid may now differ in their Linux capabilities. A FUSE reply
-    /// cached for one guest may therefore be wrong for another.
+    /// Warns the node that guests with the home user's uid may now have different capabilities. Capabilities
+    /// affect file access, so a FUSE reply cached for one guest may be wrong for another.
     #[maybe]
     fn rights_differ(&self);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
@@ -59,11 +59,11 @@ pub trait Node {
     /// guest's future children. The node calls [`Home::unfork`] for each one that it has not used.
     #[maybe]
     fn recall_spares(&self, parent: u32);
-    /// Acknowledges a fork that the node reported with [`Home::forked`].
+    /// Tells the node that home has processed a fork reported with [`Home::forked`].
     ///
-    /// The child ran before home knew of the fork, so it may have missed signals sent to its process group.
-    /// Before acknowledging, home forwards all signals that the parent's deputy has received. The node can
-    /// then pass the missed ones to the child.
+    /// The child started before home knew of it, and may have missed signals sent to its process group. Home
+    /// forwards the parent's signals before making this call, so the node can now copy the missed ones to the
+    /// child.
     #[maybe]
     fn settled(&self, parent: u32, pid: u32);
     /// Pauses a guest because its deputy has been stopped.
@@ -132,28 +132,33 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
-    /// Starts a round of pre-copying a guest's memory. Home then fetches the round's memory with
-    /// [`pages`](Self::pages). The first round has all pages, and each later round has those dirtied since
+    /// Starts one pass of copying a running guest's memory. Home then fetches the data with
+    /// [`pages`](Self::pages). The first pass covers all pages; each later pass covers those dirtied since
     /// the previous one began.
     ///
-    /// After a periodic checkpoint, the guest is stopped and its memory has been read. In that state, this
-    /// call resumes the guest and keeps tracking its dirty pages.
+    /// If the guest is still stopped after a periodic checkpoint, this call resumes it and keeps tracking its
+    /// dirty pages.
     #[at_most_once]
     #[later]
     fn round(&self, pid: u32) -> Result<(), String>;
-    /// Starts another pre-copy round if the guest has dirtied between `least` and `most` bytes. Starting a
-    /// round briefly pauses the guest. Returns that pause in nanoseconds, or `None` if no round was started.
+    /// Starts another pass of copying a running guest's dirty pages for migration. Does so only if those
+    /// pages total between `least` and `most` bytes.
+    ///
+    /// Starting a pass briefly pauses the guest. Returns the pause in nanoseconds, or `None` if no pass was
+    /// started.
     #[at_most_once]
     #[later]
     fn next_round(&self, pid: u32, least: u64, most: u64) -> Result<Option<u64>, String>;
-    /// Performs one step in moving a stopped guest's memory to home's disk or back.
+    /// Swaps a stopped guest's memory out to home's disk, or finishes swapping it in. `step` tells the node
+    /// to start saving the memory, free it, or resume the guest.
     #[at_most_once]
     #[later]
     fn swap(&self, pid: u32, step: SwapStep) -> Result<(), String>;
     /// Pauses guests, independently of job control, until [`unpause`](Self::unpause) is called with this `id`.
     #[maybe]
     fn pause(&self, id: u64, pids: Vec<u32>);
-    /// Ends the [pause](Self::pause) with this `id` for all guests.
+    /// Resumes the guests stopped by the [pause](Self::pause) call with this `id`. A guest that is also
+    /// paused for another reason stays stopped.
     #[maybe]
     fn unpause(&self, id: u64);
     /// Stops a guest for a move to another node and returns its state. The guest remains stopped until
@@ -205,20 +210,22 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Asks the node to bypass home for a guest's connection to a mailbox (message queue). The switch takes
-    /// effect when the node confirms it with [`Home::lent`].
+    /// Asks the node to carry a guest's mailbox (message queue) traffic directly, bypassing home. The switch
+    /// takes effect when the node confirms it with [`Home::lent`].
     ///
-    /// `end` is the id of the guest's connection, and `end ^ 1` is the id of the peer guest's connection.
-    /// `way` identifies the channel to the peer's node, or is 0 if both guests are on this node.
+    /// `end` identifies the guest's connection to the mailbox. The guest exchanges messages with one other
+    /// guest, whose connection is `end ^ 1`. `way` identifies the channel to that other guest's node, or is 0
+    /// if the two guests share this node.
     #[maybe]
     fn lend(&self, end: u64, socket: MailSocket, way: u64);
     /// Tells the node to stop bypassing home for the mailbox (message queue) connection `end`. The node sends
     /// the connection's state with [`Home::returned`], so that home can relay the messages again.
     #[maybe]
     fn recall(&self, end: u64);
-    /// Tells the node that home is relaying the mailbox (message queue) connection `end` again. This includes
-    /// messages that were already queued. The node can now unblock the guest's system calls on the
-    /// connection, which it blocked during the switch from direct delivery.
+    /// Tells the node to unblock a guest's calls on the mailbox (message queue) connection `end`.
+    ///
+    /// The node blocks these calls while the connection switches from direct delivery back to relaying
+    /// through home. Home has now taken over all messages, including those already queued.
     #[maybe]
     fn restore(&self, end: u64);
     /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
@@ -237,11 +244,11 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Delivers an ordering barrier that another node [sent through home](Home::mark).
+    /// Passes the node an ordering barrier that another node [sent through home](Home::mark).
     ///
-    /// Messages sent directly between nodes must not overtake earlier traffic through home. So this node
-    /// holds such messages until their barrier arrives. `way` identifies the direct channel, and `mark` is
-    /// the barrier's sequence number.
+    /// Messages sent directly between two nodes must not overtake earlier traffic through home. The barrier
+    /// follows that traffic, so the node may now deliver the direct messages that it delayed. `way`
+    /// identifies the direct channel, and `mark` is the barrier's sequence number.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
@@ -309,8 +316,8 @@ pub trait Home {
     /// particular kernel object. `why` names the object and says what would work instead.
     #[maybe]
     fn refused(&self, pid: u32, call: u32, errno: i32, why: String);
-    /// Tells home that guest `pid`'s parent thread has exited. This is the thread that forked the guest;
-    /// other threads of the parent process are still running.
+    /// Tells home that the thread that forked guest `pid` has exited. Other threads of the parent process are
+    /// still running.
     #[maybe]
     fn deserted(&self, pid: u32);
     /// Asks home to show `text` to the user who started the job that guest `pid` belongs to.
@@ -333,7 +340,7 @@ pub trait Home {
     /// descriptor that it made for [`HandleOp::Share`](crate::wire::HandleOp::Share).
     #[maybe]
     fn released(&self, handle: u64);
-    /// Makes a round trip and does nothing else.
+    /// Asks home for an empty reply. The call makes one round trip and has no other effect.
     #[at_least_once(timeout = "5s")]
     fn ping(&self);
     /// Tells home how a guest's descriptor table has changed since the previous call.
@@ -365,10 +372,10 @@ pub trait Home {
     /// relaying the messages.
     #[maybe]
     fn returned(&self, end: u64, state: Vec<u8>);
-    /// Sends an ordering barrier through home to another node.
+    /// Asks home to relay an ordering barrier to another node.
     ///
-    /// Messages sent directly between nodes must not overtake earlier traffic through home. So home queues
-    /// the barrier behind that traffic, and the receiving node holds the messages until the barrier arrives.
+    /// Messages sent directly between two nodes must not overtake earlier traffic through home. The barrier
+    /// follows that traffic, and the receiving node delays the direct messages until the barrier arrives.
     /// `way` identifies the direct channel, and `mark` is the barrier's sequence number.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
@@ -403,8 +410,8 @@ pub struct MailSocket {
     pub messages: u64,
 }
 
-/// Maximum number of inode ids in one `opened` RPC. That RPC tells home which files guests have opened from
-/// prefetched FUSE replies.
+/// Maximum number of inode IDs in one `opened` RPC. A node uses that RPC to report files that guests opened
+/// without a round trip to home.
 pub const OPENED_REPORTED_MAX: usize = 4096;
 
 /// Exclusive upper bound on the guest descriptor numbers reported to home.
@@ -446,7 +453,7 @@ pub const NAME_BYTES_MAX: usize = 15;
 /// Statistics that a node reports to a home, such as the number of that home's guests.
 #[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
 pub struct Statistics {
-    /// Number of guests.
+    /// Number of this home's guests on the node.
     pub guests: u32,
     /// Number of paused guests.
     pub held: u32,
@@ -509,7 +516,7 @@ pub struct GuestUsage {
 pub enum Availability {
     /// The node accepts new programs.
     Open,
-    /// The node's owner is using it; other nodes should be preferred.
+    /// The node is busy with its owner's programs, so home should prefer other nodes.
     OwnerBusy,
     /// The node will shut down once its current guests have exited.
     Draining,

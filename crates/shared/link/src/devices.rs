@@ -79,7 +79,7 @@ pub struct Device {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     pub devices: Vec<Device>,
-    /// Messages about CDI specs that the node ignores, in whole or in part.
+    /// Warnings about Container Device Interface (CDI) specs that the node ignores in whole or part.
     pub warnings: Vec<String>,
     /// The command that grants this home access to a device. The node's owner runs it with the device's name
     /// appended.
@@ -171,8 +171,8 @@ impl Inventory {
             .fold(text, |text, warning| format!("{text}; {warning}"))
     }
 
-    /// Marks devices as being in one job's exclusive use. `units` identifies the job's hardware; every device
-    /// that shares any of that hardware is marked.
+    /// Marks every device that uses any hardware in `units` as reserved for one job. The same hardware, such
+    /// as a GPU, may be listed as several devices.
     pub fn reserve(&mut self, units: &[String]) {
         for device in &mut self.devices {
             if device.units.iter().any(|unit| units.contains(unit)) {

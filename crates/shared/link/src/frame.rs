@@ -69,11 +69,12 @@ pub enum Kind {
     /// Home to node: read-ahead data and state updates for sockets and pipes; see
     /// [`streams`](crate::streams).
     Streams = 13,
-    /// Memory pages of process `id`, which is being [moved](crate::migration).
+    /// Carries memory pages of a [migrating](crate::migration) process. The frame's `id` is the pid.
     Memory = 14,
-    /// Node to home: a report of messages that guests exchanged without home relaying them. The payload has
-    /// one [`wire::DirectMessage`](crate::wire::DirectMessage) for each such message that a guest has read
-    /// from a mailbox (message queue). The node sends the report before forwarding that guest's next request.
+    /// Node to home: a report of mailbox (message queue) messages that bypassed home.
+    ///
+    /// The payload has one [`wire::DirectMessage`](crate::wire::DirectMessage) per message read by a guest.
+    /// The node sends the report before forwarding that guest's next request.
     DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,
@@ -129,7 +130,7 @@ pub enum FrameError {
 pub struct Head {
     /// The type of the payload.
     pub kind: Kind,
-    /// Pairs requests with replies.
+    /// The frame's ID, whose meaning depends on `kind`. It usually matches a reply to its request.
     pub id: u64,
     /// Length of the frame's payload in bytes.
     pub length: usize,
@@ -175,9 +176,9 @@ pub fn decode_head(bytes: &[u8; HEADER_BYTES]) -> Result<Head, FrameError> {
 pub struct Frame {
     /// The type of the payload.
     pub kind: Kind,
-    /// Pairs requests with replies.
+    /// The frame's ID, whose meaning depends on `kind`. It usually matches a reply to its request.
     pub id: u64,
-    /// The payload.
+    /// The bytes that follow the frame's header. Their format depends on `kind`.
     pub payload: Vec<u8>,
 }
 

@@ -62,7 +62,7 @@ pub struct FreshAttributes {
 /// The decoded payload of a cache invalidation frame, which home sends to a node.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Invalidations<'a> {
-    /// The invalidations, in wire order.
+    /// The file changes at home that invalidate the node's cache, in the order sent.
     pub changes: Vec<Change<'a>>,
     /// Fresh attributes for some of the invalidated files.
     pub fresh_attributes: Vec<FreshAttributes>,
@@ -74,7 +74,8 @@ pub struct Invalidations<'a> {
 /// Wire tag of a [`FreshAttributes`] entry.
 const TAG_FRESH_ATTRIBUTES: u8 = 4;
 
-/// Wire tag of the entry that sets [`Invalidations::process_info_stale`].
+/// Wire tag that invalidates a node's cached parent pids, resource limits and host name. It is decoded as
+/// [`Invalidations::process_info_stale`].
 const TAG_PROCESS_INFO: u8 = 5;
 
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]

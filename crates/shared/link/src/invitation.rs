@@ -1,9 +1,10 @@
-//! Invitations, which let a home and a node trust each other after the user has copied one line.
+//! Pairs a home with a node, so that each trusts the other's key. The node prints an *invitation*: one line
+//! with its addresses, key fingerprint and a one-time secret. The user copies that line to home.
 //!
-//! Home connects with [`SESSION`] in its preamble and pins the key from the invitation, so only the inviting
-//! node can read the secret. Inside TLS, home sends the secret followed by a remark. The node replies with an
-//! empty message if it has admitted the key that home authenticated with, and otherwise with the reason. Each
-//! message is preceded by a length byte.
+//! Home connects with [`SESSION`] as its session ID and checks the node's TLS key against the fingerprint, so
+//! only that node can read the secret. Inside TLS, home sends the secret followed by a text label for its
+//! key. The node replies with an empty message if it has authorized home's key, and otherwise with the reason
+//! for refusing. Each message is preceded by a length byte.
 
 use std::fmt;
 use std::io;
@@ -17,22 +18,23 @@ use crate::packets;
 use crate::preamble::SessionId;
 use crate::secure::Fingerprint;
 
-/// Reserved id that home sends when it connects to pair with a node. Home then presents the secret from the
-/// node's invitation, and the node authorizes home's key.
+/// The reserved session ID with which home asks to pair with a node. On such a connection, home presents the
+/// one-time secret printed by `afield node --invite`, and the node authorizes home's key.
 pub const SESSION: SessionId = SessionId([0xfe; 16]);
 
-/// The prefix of an invitation's text.
+/// The prefix of the pairing URL that `afield node --invite` prints.
 pub const SCHEME: &str = "afield://";
 
-/// Timeout for each message while home presents an invitation to a node to have its key authorized.
+/// Timeout for sending or receiving one message while a home pairs with a node.
 const MESSAGE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The random secret in an invitation. Home presents it to the inviting node to have its key authorized.
+/// A random one-time secret for pairing a home with a node. The node generates the secret and authorizes the
+/// key of the home that presents it.
 #[derive(Clone, Copy)]
 pub struct Secret(pub [u8; 16]);
 
 impl Secret {
-    /// Generates the secret for an invitation to use a node, from the kernel's random source.
+    /// Generates a secret for pairing a home with a node, using the kernel's random source.
     pub fn random() -> io::Result<Self> {
         let mut bytes = [0; 16];
         let filled = SystemRandom::new().fill(&mut bytes);
@@ -40,7 +42,8 @@ impl Secret {
         Ok(Self(bytes))
     }
 
-    /// Returns the invitation secret's BLAKE3 hash in hexadecimal. A node stores this instead of the secret.
+    /// Returns the BLAKE3 hash of this pairing secret, in hexadecimal. A node stores only the hash, and uses
+    /// it to check the secret that a home presents.
     pub fn digest(&self) -> String {
         blake3::hash(&self.0).to_string()
     }
@@ -52,12 +55,14 @@ impl Secret {
     }
 }
 
-/// An invitation to use a node, written as `afield://SECRET@HOST:PORT[,HOST:PORT…]/FINGERPRINT`.
+/// The addresses and credentials that a home needs to pair with a node. `afield node --invite` prints them as
+/// `afield://SECRET@HOST:PORT[,HOST:PORT…]/FINGERPRINT`, for the user to copy to home.
 #[derive(Clone)]
 pub struct Invitation {
     /// The addresses at which the node may be reachable, best first.
     pub addresses: Vec<String>,
-    /// Fingerprint of the public key that the inviting node must present in the TLS handshake.
+    /// Fingerprint of the node's public key. During pairing, home checks the node's TLS key against this
+    /// fingerprint.
     pub key: Fingerprint,
     pub secret: Secret,
 }
@@ -96,14 +101,15 @@ impl FromStr for Invitation {
     }
 }
 
-/// Sends one message of the invitation exchange, truncated to 255 bytes.
+/// Sends one length-prefixed message while a home pairs with a node. The message is truncated to 255 bytes.
 pub fn send(stream: &dyn ByteStream, message: &[u8]) -> io::Result<()> {
     let length = u8::try_from(message.len()).unwrap_or(u8::MAX);
     let packet = [&[length][..], &message[..usize::from(length)]].concat();
     packets::send_all(stream, &packet, MESSAGE_TIME_MAX)
 }
 
-/// Receives one message of the invitation exchange.
+/// Receives one length-prefixed message while a home pairs with a node. The node receives a one-time secret,
+/// and home receives the node's acceptance or refusal.
 pub fn receive(stream: &dyn ByteStream) -> io::Result<Vec<u8>> {
     let deadline = Instant::now() + MESSAGE_TIME_MAX;
     // The deadline is checked for each byte, so that a slow peer cannot prolong the exchange.

@@ -98,9 +98,9 @@ impl Cpus {
         self.allowed.min(1.0)
     }
 
-    /// Returns how many CPUs this process loses to other programs. Normally that is `others`, the number of
-    /// CPUs that they keep busy. It is 0 if a cgroup quota already limits this process to part of the
-    /// machine, as in a container.
+    /// Returns how many CPUs are unavailable to this process because other programs use them. This is
+    /// normally `others`, the number of CPUs that those programs keep busy. It is 0 if a cgroup quota already
+    /// limits this process to part of the machine, as in a container.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,
@@ -136,7 +136,8 @@ pub(crate) fn physical_memory() -> Memory {
 /// few milliseconds.
 pub fn speed() -> f64 {
     static SPEED: OnceLock<f64> = OnceLock::new();
-    /// Number of benchmark rounds; enough that some finish without being preempted.
+    /// Number of times to run the CPU speed benchmark. The fastest run counts, so there must be enough runs
+    /// for some to escape preemption.
     const ROUNDS: u32 = 8;
     *SPEED.get_or_init(|| (0..ROUNDS).map(|_| measure()).fold(0.0, f64::max))
 }

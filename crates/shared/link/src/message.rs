@@ -35,7 +35,7 @@ pub enum PassedDescriptor {
     File {
         /// The passed file's absolute path at home.
         path: Vec<u8>,
-        /// Open flags.
+        /// The `O_*` flags with which the deputy reopens the passed file.
         flags: u32,
         /// File offset.
         offset: i64,

@@ -34,10 +34,12 @@ impl PiggybackFrames {
 /// Hook that supplies updates, such as cache invalidations, to send ahead of each frame. It runs under the
 /// lock that orders frames, so it must not write to any link and should be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Adds to `news` the updates, such as cache invalidations, to send before an outgoing frame.
+    /// Supplies updates, such as cache invalidations, to send ahead of an outgoing frame. The implementation
+    /// adds them to `news`.
     ///
-    /// If that frame carries part of a file, `about` is the file's inode id. The implementation must not
-    /// invalidate earlier parts of that file merely because another part is being sent.
+    /// If the frame carries file data, `about` is that file's inode id. Sending more of a file must not by
+    /// itself invalidate the data sent earlier. Otherwise a guest that needs several mapped pages at once
+    /// would livelock.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 

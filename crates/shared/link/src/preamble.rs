@@ -67,7 +67,7 @@ pub struct Preamble {
     pub session: SessionId,
 }
 
-/// The node's reply to a preamble.
+/// The node's reply to home's first message on a connection. It says whether the node accepts the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// The node accepts home's connection. The TLS handshake comes next.
@@ -87,7 +87,7 @@ pub enum PreambleError {
     /// The cleartext exchange that starts a connection between home and a node timed out.
     #[error("timed out waiting for its preamble")]
     Timeout,
-    /// The peer did not send a valid afield preamble or reply.
+    /// The peer's first message on the connection is not valid in afield's protocol.
     #[error("the other side is not afield, or is too old to resume links")]
     Unrecognized,
     /// The peer uses a different protocol version.

@@ -18,20 +18,20 @@ pub enum Kind {
     /// An `eventfd`. In `ObjectSpec`, `ends[0]` is the handle for the new descriptor, `value` is the counter,
     /// and the flags may include `EFD_SEMAPHORE`.
     Eventfd = 2,
-    /// An empty memfd that allows sealing. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the
-    /// wire, the memfd's name follows the `ObjectSpec`.
+    /// Create an empty memfd that allows sealing. `ObjectSpec::ends[0]` is the id by which the node will
+    /// refer to the new descriptor. On the wire, the memfd's name follows the `ObjectSpec`.
     Memory = 3,
     /// A pair of UNIX sockets. `ObjectSpec::value` is their type (`SOCK_*`), and a [`Pair`] with their state
     /// is sent after the `ObjectSpec`.
     Pair = 4,
-    /// A timerfd. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the wire, a [`Timer`]
-    /// follows the `ObjectSpec`.
+    /// Recreate a timerfd. `ObjectSpec::ends[0]` is the id by which the node will refer to the new
+    /// descriptor. On the wire, a [`Timer`] follows the `ObjectSpec`.
     Timer = 5,
-    /// A `signalfd`. In `ObjectSpec`, `ends[0]` is the handle for the new descriptor and `value` is the
-    /// signal mask.
+    /// Recreate a signalfd. `ObjectSpec::value` is the signal mask, and `ObjectSpec::ends[0]` is the id by
+    /// which the node will refer to the new descriptor.
     Signals = 6,
-    /// An epoll instance. `ObjectSpec::ends[0]` is the handle for the new descriptor. On the wire, one
-    /// [`EpollEntry`] per watched descriptor follows the `ObjectSpec`.
+    /// Recreate an epoll instance. `ObjectSpec::ends[0]` is the id by which the node will refer to the new
+    /// descriptor. On the wire, one [`EpollEntry`] per watched descriptor follows the `ObjectSpec`.
     Epoll = 7,
 }
 

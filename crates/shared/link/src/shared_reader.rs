@@ -20,12 +20,12 @@ use crate::stream::{LinkError, Reader};
 /// The action that a reader thread takes after handling a frame.
 #[derive(Debug)]
 pub enum Next<T> {
-    /// Read the next frame.
+    /// This thread continues by reading the next frame from the link.
     More,
-    /// Stop reading in this thread and return the value from `next`. Another thread can read the link while
-    /// the caller handles the value.
+    /// This thread stops reading the link, and the reader's `next` method returns the enclosed value. Another
+    /// thread can read the link while this thread handles the value.
     Leave(T),
-    /// Stop reading, in all threads.
+    /// All threads stop reading frames from the link.
     Stop,
 }
 

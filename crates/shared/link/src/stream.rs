@@ -51,12 +51,12 @@ pub enum LinkError {
     /// A payload could not be decoded.
     #[error("link: {0}")]
     Wire(#[from] crate::wire::WireError),
-    /// The first frame was of the wrong kind.
+    /// The peer's first frame on the link is not of the type that the protocol requires.
     #[error("link: expected {expected:?}, got {got:?}")]
     Unexpected {
         /// The frame kind that the protocol requires as the first frame.
         expected: Kind,
-        /// The kind that was received.
+        /// The type of the frame that the peer actually sent first.
         got: Kind,
     },
 }
@@ -76,7 +76,7 @@ impl From<CarrierError> for LinkError {
 /// Payload size above which a data frame is sent as bulk data, so that later frames may overtake it.
 const BULK_BYTES: usize = 16 << 10;
 
-/// The transport of a link.
+/// The connection that carries frames between home and a node.
 #[derive(Debug)]
 pub enum Socket {
     /// A transport that survives reconnections, used between machines or network namespaces.
@@ -261,7 +261,8 @@ impl Direct {
         Ok(payload)
     }
 
-    /// Fills all of `target`. An error includes the number of bytes already stored.
+    /// Reads from the socket until `target` is full. On failure, returns the number of bytes already stored
+    /// along with the error.
     fn fill(&mut self, target: &mut [u8]) -> Result<(), (usize, io::Error)> {
         let mut done = 0;
         while done < target.len() {
@@ -302,15 +303,16 @@ struct WriterShared {
     write_lock: Mutex<()>,
     /// Hook that supplies pending updates, such as cache invalidations, to send before each frame.
     piggyback: OnceLock<Arc<dyn Piggyback>>,
-    /// The frame delayed for coalescing, which is sent before the next frame.
+    /// Holds an outgoing frame that is briefly delayed so that more data can be appended. The delayed frame
+    /// is sent before any later frame.
     held: Arc<Coalescer>,
     /// The id of the last frame written, or 0 once the peer has answered it. A socketpair preserves order, so
     /// 0 means that the peer has read every frame. A frame without an id is recorded as [`NO_ID`].
     last: AtomicU64,
 }
 
-/// Sentinel recorded as a link's last written frame id when that frame has no id. The peer does not reply to
-/// such a frame.
+/// Stands in for the id of the last frame written, if that frame has none. The peer does not reply to a frame
+/// without an id.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -348,8 +350,8 @@ impl Writer {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame, immediately followed by any cache invalidations that the callback in `answer`
-    /// produces. Later frames cannot overtake this frame, even if it is large.
+    /// Writes a frame and, immediately after it, any cache invalidations from `answer.trailer`. Even a large
+    /// frame is sent in order, so later frames cannot overtake it.
     pub fn write_frame_then<'a>(
         &'a self,
         kind: Kind,
@@ -371,19 +373,19 @@ impl Writer {
         }
     }
 
-    /// Lets `extend` append to the frame that is delayed for coalescing. Returns true if there is such a
-    /// frame and it was extended.
+    /// Lets the callback `extend` append data to a delayed outgoing frame. The link can delay one frame
+    /// briefly, to coalesce small writes. Returns true if there is such a frame and it was extended.
     pub fn extend_held(&self, extend: impl FnOnce(&mut Frame) -> bool) -> bool {
         self.shared.held.extend(extend)
     }
 
-    /// Returns true if a frame is being delayed for coalescing.
+    /// Returns true if an outgoing frame is being delayed so that more data can be appended.
     pub fn holds(&self) -> bool {
         self.shared.held.has_frame()
     }
 
-    /// Enables frame coalescing by starting the thread that flushes delayed frames. Until then no frame is
-    /// delayed.
+    /// Allows the link to delay an outgoing frame so that more data can be appended. This starts the thread
+    /// that sends delayed frames. Before this call, no frame is delayed.
     pub fn start_holding(&self) -> io::Result<()> {
         let shared = Arc::downgrade(&self.shared);
         self.shared.held.start_flusher(move |frame| {
@@ -525,7 +527,8 @@ impl Writer {
         }
     }
 
-    /// Starts the thread that keeps the link alive. Until then a lost connection is not replaced.
+    /// Starts the thread that keeps the link between home and a node alive. Without that thread, the link
+    /// does not reconnect after losing its connection.
     pub fn start_maintenance(&self) -> io::Result<()> {
         match &*self.shared.socket {
             Socket::Carried(carrier) => carrier.start_maintenance(),

@@ -70,15 +70,17 @@ pub const DIRECT: u32 = 32;
 /// write to the socket directly for now, because the new data would overtake those writes.
 pub const WRITES_PENDING: u32 = 256;
 
-/// Flag: this update only grants write credit for a job's inherited pipe, terminal or file. The credit lets
-/// the node write without waiting for home. Any other access still needs a request to home.
+/// Flag: the node may write to an inherited descriptor without waiting for home. The descriptor is a pipe,
+/// terminal or file that the job was started with. Any other access to it still needs a request to home.
 ///
-/// If the pipe or terminal is new to the node, the update's data is an `fstat` result.
+/// If the pipe or terminal is new to the node, home also sends its `fstat` result in place of read-ahead
+/// data.
 pub const OUTPUT: u32 = 512;
 
-/// A special byte count in a `Consume` message: the node has stopped reading directly. A node on home's
-/// machine can read home's socket itself. After this message, home must send the socket's incoming data to
-/// the node instead.
+/// Tells home that the node has stopped reading one of home's sockets directly. Only a node on home's machine
+/// can read a socket that way. From now on, home must forward the socket's incoming data.
+///
+/// The node sends this value in place of the byte count in a `Consume` message.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
@@ -86,8 +88,10 @@ pub const NOT_DIRECT: u64 = u64::MAX;
 pub struct StreamUpdate<'a> {
     /// The header, which identifies the socket or pipe and gives its readiness and write credit.
     pub head: Head,
-    /// Data that home has read ahead from the socket or pipe. If the header has the `DIRECT` flag, this field
-    /// holds a byte count instead; with `OUTPUT`, it may hold an `fstat` result.
+    /// Data that home has read ahead from the socket or pipe.
+    ///
+    /// Two header flags change the meaning. With `DIRECT`, the field is the number of bytes that the node may
+    /// read from home's socket itself. With `OUTPUT`, the field may hold an `fstat` result.
     pub data: &'a [u8],
 }
 

@@ -8,7 +8,8 @@ use afield_rpc::BindError;
 
 use crate::PROTOCOL;
 
-/// One end of a link. Its `Display` output explains how to upgrade that end.
+/// Identifies either home or the node in a version mismatch. The `Display` output explains how to upgrade
+/// afield on that machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
     /// The machine that starts jobs.

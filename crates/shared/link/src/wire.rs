@@ -88,7 +88,7 @@ pub struct MountPoint {
     /// Index of the mounted file system among home's file systems; the root file system is 0. Indexes are
     /// capped at [`FILE_SYSTEMS_MAX`], so all further file systems share that value.
     pub file_system: u32,
-    /// The device number at home (`st_dev`).
+    /// The mounted file system's device number (`st_dev`) at home.
     pub device: u64,
     /// The mount id in home's `mountinfo`.
     pub id: u32,
@@ -167,7 +167,8 @@ pub enum Inherited {
     },
     /// A device that the node provides locally: `null`, `zero`, `full`, `random` or `urandom`.
     Device { name: String, flags: u32 },
-    /// A directory or `O_PATH` descriptor in home's tree, with its absolute path and read position.
+    /// A descriptor of a directory at home, or an `O_PATH` descriptor. `path` is the absolute path at home,
+    /// and `offset` is the read position.
     Path { path: Vec<u8>, flags: u32, offset: i64 },
     /// A file in home's file system that a [migrating](crate::migration) guest has open.
     ///
@@ -244,7 +245,8 @@ pub struct Spawn {
     pub ignored: u64,
     /// Signals blocked, bit `n - 1` for signal `n`.
     pub blocked: u64,
-    /// Real, effective, saved user ids, then the same for groups.
+    /// The guest's user and group ids. The order is real, effective and saved uid, followed by real,
+    /// effective and saved gid.
     pub ids: [u32; 6],
     /// The guest may access any System V IPC object regardless of its mode (`CAP_IPC_OWNER`).
     pub ipc_owner: bool,
@@ -272,7 +274,7 @@ pub struct Spawn {
 pub struct SpawnError {
     /// The step that failed, for example `chdir /home/me`. The step that executes the program is `execve`.
     pub step: String,
-    /// The errno of the failed step.
+    /// The errno of the operation that failed while the node was starting the guest.
     pub errno: i32,
 }
 
@@ -288,7 +290,7 @@ impl SpawnError {
         }
     }
 
-    /// Returns true if the job's pid is already in use in the node's sandbox.
+    /// Returns true if the guest failed to start because its pid is in use on the node.
     pub fn pid_is_taken(&self) -> bool {
         self.errno == libc::EEXIST && self.step.starts_with(CLONE_STEP)
     }
@@ -343,8 +345,9 @@ pub struct BufferHeader {
     pub length: U32,
 }
 
-/// Header of the reply to a forwarded call, followed by the data of all out and in-out buffers in request
-/// order. No buffers follow an error (negative `result`).
+/// Header of home's reply to a forwarded system call. It is followed by the contents of the call's output and
+/// input/output buffers, in the order in which the node listed them. No buffers follow an error (negative
+/// `result`).
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct CallReply {
@@ -352,7 +355,8 @@ pub struct CallReply {
     pub result: I64,
 }
 
-/// Operations on a home object: an open file that a deputy holds and the node refers to by a handle.
+/// An operation that a node asks a deputy to perform on an open file. The node identifies the file by a
+/// numeric handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum HandleOp {
@@ -379,7 +383,8 @@ pub enum HandleOp {
     /// Call `lseek` on the deputy's open file, with `offset` as the offset and `argument` as `whence`. Reply:
     /// the new file position.
     Seek = 5,
-    /// `fstat`. Reply: 0, the kernel's `struct stat` (144 bytes).
+    /// Call `fstat` on the deputy's open file. Home replies with 0 and the kernel's `struct stat` (144
+    /// bytes).
     Stat = 6,
     /// Close the deputy's descriptor for an open file, because the guest has closed its last descriptor for
     /// that file. Home does not reply.
@@ -387,7 +392,7 @@ pub enum HandleOp {
     /// Set the status flags of the deputy's open file to `argument` with `fcntl(F_SETFL)`. `offset` holds the
     /// guest's descriptor number, which is needed for `O_ASYNC` signals. Reply: 0.
     SetFlags = 8,
-    /// `fcntl(F_GETFL)`. Reply: flags.
+    /// Call `fcntl(F_GETFL)` on the deputy's open file. Home replies with the file's status flags.
     GetFlags = 9,
     /// Flush the deputy's open file, with `fsync` if `argument` is 0 or `fdatasync` if it is 1. Reply: 0.
     Sync = 10,
@@ -433,11 +438,12 @@ pub enum HandleOp {
     ///
     /// Reply: the return value and the buffer's final contents.
     Control = 19,
-    /// `setsockopt` for a packet filter. `argument` has the level in its upper half and the option name in
-    /// its lower half; the data holds the BPF instructions. Reply: 0.
+    /// Attach a BPF filter to the deputy's socket with `setsockopt`. `argument` has the level in its upper
+    /// half and the option name in its lower half. The operation's data holds the BPF instructions. Home
+    /// replies with 0.
     Filter = 20,
-    /// `getsockopt(SO_PEERPIDFD)`. `argument` is the handle by which the node will refer to the resulting
-    /// pidfd. Reply: 0.
+    /// Get a pidfd for the peer of the deputy's socket, with `getsockopt(SO_PEERPIDFD)`. `argument` is the
+    /// handle by which the node will refer to the pidfd. Home replies with 0.
     PeerProcess = 21,
     /// Tell home that the guest has consumed `argument` bytes of the data read ahead from a socket or pipe
     /// (see [`streams`](crate::streams)). Home does not reply.
@@ -590,8 +596,8 @@ pub mod reply_flags {
     pub const NO_RESTART: u32 = 4;
     /// The deputy's system call raised `SIGXFSZ` at home, so the node must raise it in the guest.
     pub const SIZE_SIGNAL: u32 = 8;
-    /// Flag: the write that raised [`PIPE_SIGNAL`] was to a socket. With a socket, the guest gets `SIGPIPE`
-    /// only if its system call has not yet written any data.
+    /// Flag: the deputy's failed write was to a socket rather than a pipe. This qualifies [`PIPE_SIGNAL`]:
+    /// for a socket, the guest gets `SIGPIPE` only if its system call has not yet written any data.
     pub const SOCKET: u32 = 16;
 
     /// The poll events that home watches for on a deputy's open file and reports to the node: `POLLIN`,

@@ -38,7 +38,7 @@ impl Parse for Head {
 /// A parameter of an RPC operation.
 pub struct Parameter {
     pub name: Ident,
-    /// The parameter's type, without the `&mut` if it is `#[inout]`.
+    /// The RPC parameter's type. For an `#[inout]` parameter declared as `&mut T`, this is `T`.
     pub kind: Type,
     pub inout: bool,
 }
@@ -48,9 +48,9 @@ pub struct Operation {
     pub documentation: Vec<Attribute>,
     pub name: Ident,
     pub parameters: Vec<Parameter>,
-    /// The return type; `()` if none is declared.
+    /// The RPC method's return type; `()` if the method declares none.
     pub result: Type,
-    /// The name of the operation's `Semantics` variant.
+    /// The RPC's execution guarantee, given as the name of a `Semantics` variant such as `AtMostOnce`.
     pub semantics: Ident,
     pub timeout_ms: Option<u64>,
     pub replies: bool,

@@ -49,7 +49,8 @@ struct Server {
     latest: Binding,
     /// Sequence number of the next request.
     next_number: u64,
-    /// Sequence number of the next notification.
+    /// Sequence number for the client's next one-way RPC to this server. RPCs that expect a reply are
+    /// numbered separately.
     next_notice: u64,
     /// Outstanding requests, by sequence number.
     open: BTreeMap<u64, CallId>,
@@ -92,7 +93,7 @@ pub struct Client {
     next_call: CallId,
     /// Deadlines and retransmission times of outstanding calls.
     timers: BTreeSet<(Time, CallId)>,
-    /// Calls waiting for a usable server.
+    /// The RPCs that are queued because no server can currently accept them.
     waiting: BTreeSet<CallId>,
     transmits: VecDeque<Transmit>,
     events: VecDeque<Event>,
@@ -131,8 +132,8 @@ impl Client {
         client
     }
 
-    /// Creates an RPC client for a single server without a handshake. Both sides must already have agreed on
-    /// the session id `binding`.
+    /// Creates an RPC client for a single server, skipping the session handshake. The client and server must
+    /// already have agreed on the session id `binding`.
     pub fn bound(
         settings: Settings,
         interface: &'static Interface,
@@ -665,7 +666,7 @@ impl Client {
         self.finish(id, Err(why));
     }
 
-    /// Sends a cancellation to the call's server.
+    /// Tells the server to cancel the RPC `id`. Does nothing if the client has not sent that RPC yet.
     fn send_cancel(&mut self, id: CallId) {
         if let Some((index, number)) = self.calls.get(&id).and_then(|call| call.assignment)
             && let State::Bound(binding) = self.servers[index].state

@@ -25,7 +25,8 @@ use crate::{CallError, Settings, Time, stub};
 
 /// A transport that delivers whole messages to the peer.
 pub trait Connection: Send + Sync + 'static {
-    /// Sends a message. By the time this returns, no later message can overtake it.
+    /// Sends an encoded RPC message to the peer. Any message sent after this method returns must arrive after
+    /// this one.
     fn send(&self, message: &[u8]) -> Result<(), CallError>;
 }
 
@@ -47,7 +48,7 @@ pub trait Caller: Clone {
     fn tick(&self) -> Option<Duration>;
 }
 
-/// An invalid or unserviceable message from the peer. The connection must be closed.
+/// An error caused by an invalid RPC message from the peer. The caller must close the connection.
 #[derive(Debug, Error)]
 pub enum ReceiveError {
     /// The message cannot be decoded.
@@ -59,7 +60,7 @@ pub enum ReceiveError {
     Violation,
 }
 
-/// Error from a generated server stub.
+/// An error while decoding, executing or answering an incoming RPC.
 #[derive(Debug, Error)]
 pub enum DispatchError<F> {
     /// The RPC request has an unknown operation number or arguments that cannot be decoded.
@@ -71,7 +72,7 @@ pub enum DispatchError<F> {
     /// The server's handler for the RPC returned a fatal error.
     #[error("{0}")]
     Fault(F),
-    /// The result could not be sent.
+    /// The server could not send the RPC's result to the client.
     #[error(transparent)]
     Call(#[from] CallError),
 }
@@ -303,8 +304,8 @@ impl Inner {
         ended
     }
 
-    /// Dequeues the outgoing RPC messages for the peer's interface with index `import`. The caller holds the
-    /// endpoint's lock, so these are all messages that the caller itself has just queued.
+    /// Dequeues the outgoing RPC messages for one of the peer's interfaces. `import` is that interface's
+    /// index. The caller holds the endpoint's lock, so it gets only messages that it has just queued itself.
     fn messages(&mut self, import: usize) -> Vec<Vec<u8>> {
         let client = &mut self.imports[import].1;
         std::iter::from_fn(|| client.next_transmit().map(|message| message.bytes)).collect()
@@ -519,7 +520,7 @@ pub struct Execution {
 }
 
 impl Execution {
-    /// Unmarshals the arguments.
+    /// Deserializes the arguments of this incoming RPC.
     #[doc(hidden)]
     pub fn arguments<T: DeserializeOwned, F>(&self) -> Result<T, DispatchError<F>> {
         stub::decode(&self.arguments).map_err(|_| DispatchError::Arguments {

@@ -14,7 +14,7 @@ pub type Binding = u64;
 pub enum Envelope<'a> {
     /// A client's request to open a session for one of the server's RPC interfaces.
     Bind {
-        /// The client's identity.
+        /// The id by which the RPC server recognizes this client, even after the client restarts.
         client: u64,
         /// The client's incarnation number, which increases each time the client restarts. A new incarnation
         /// supersedes all earlier ones.
@@ -52,7 +52,8 @@ pub enum Envelope<'a> {
     Notification {
         /// The id of the caller's RPC session. The server granted it in reply to the caller's `Bind` message.
         binding: Binding,
-        /// Sequence number assigned by the client, independent of request numbers.
+        /// The client's sequence number for this one-way RPC. RPCs that expect a reply are numbered
+        /// separately.
         number: u64,
         /// The index of the operation to call within the session's RPC interface.
         operation: u16,
@@ -74,7 +75,7 @@ pub enum Envelope<'a> {
     Cancel {
         /// The id of the RPC session in which the cancelled request was sent.
         binding: Binding,
-        /// The sequence number of the RPC request that this reply answers.
+        /// The sequence number of the earlier RPC request that this message refers to.
         number: u64,
     },
     /// A client keepalive, which also acknowledges finished requests.

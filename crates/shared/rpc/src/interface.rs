@@ -88,7 +88,7 @@ pub struct Offer {
     pub version: u32,
 }
 
-/// The reason a client cannot bind to a server.
+/// Why a client cannot open an RPC session with a server.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum BindError {
     /// The server does not offer the interface.
@@ -107,7 +107,8 @@ pub enum BindError {
         /// The version of the RPC interface that the server offers.
         theirs: u32,
     },
-    /// The server has already seen a later incarnation of this client.
+    /// The session request comes from before the RPC client's latest restart. The server has already seen a
+    /// higher incarnation number from this client.
     #[error("this is incarnation {ours} of a client that is at incarnation {theirs} already")]
     Stale {
         /// The incarnation number that the client sent in its bind request.

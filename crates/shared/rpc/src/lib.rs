@@ -104,7 +104,7 @@ pub enum CallError {
     /// No RPC server accepts this client for the requested interface and version.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// Too many calls are outstanding.
+    /// The RPC was not sent, because the client has reached its limit of outstanding calls.
     #[error("too many calls at a time")]
     TooMany,
     /// The server is at capacity. The call was not executed.
@@ -156,7 +156,7 @@ pub enum Transport {
         retry_first: Duration,
         /// Maximum retransmission timeout.
         retry_max: Duration,
-        /// Number of unanswered transmissions before failing over to the next server.
+        /// How many times the client sends an unanswered RPC before trying the next server.
         tries_per_server: u32,
     },
 }

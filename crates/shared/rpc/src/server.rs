@@ -24,7 +24,8 @@ pub struct ExecutionId {
 /// An action that the code driving the server state machine must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// Execute an RPC, then call [`Server::complete`] unless the call has no reply (sequence number 0).
+    /// Asks the caller to execute an incoming RPC and pass the result to [`Server::complete`]. A one-way RPC
+    /// has sequence number 0 and needs no `complete` call.
     Execute {
         /// Identifies this request in a later `Server::complete` call or `Cancel` event.
         execution: ExecutionId,

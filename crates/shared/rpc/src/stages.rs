@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 pub enum Stage {
     /// The client has marshalled the RPC's arguments, or the server has marshalled its result.
     Marshalled,
-    /// The RPC message, with its header and sequence number, has been built around the marshalled data.
+    /// The outgoing RPC message has been assembled from its header and its serialized arguments or result.
     Enveloped,
     /// The outgoing RPC message has been encrypted. This stage applies only to encrypted links.
     Encrypted,
@@ -23,7 +23,7 @@ pub enum Stage {
     Sent,
     /// The RPC message's bytes have been read from the socket, but not yet decrypted.
     Arrived,
-    /// The data has been decrypted, if the link uses encryption.
+    /// The incoming RPC message has been decrypted. This stage applies only to encrypted links.
     Decrypted,
     /// The incoming RPC message has been passed from the link to the RPC endpoint.
     Dispatched,
@@ -38,7 +38,7 @@ const COUNT: usize = 9;
 static ENABLED: AtomicBool = AtomicBool::new(false);
 static TIMES: [AtomicU64; COUNT] = [const { AtomicU64::new(0) }; COUNT];
 
-/// Enables the recording of stage timestamps.
+/// Turns on RPC timing. From now on, this process records a timestamp at each processing stage of an RPC.
 pub fn enable() {
     ENABLED.store(true, Ordering::Relaxed);
 }
@@ -72,7 +72,7 @@ pub fn between_ns(from: Stage, to: Stage) -> u64 {
 /// the previous call, since this call's reply is not sent yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerTimings {
-    /// Time to decrypt the request; 0 without encryption.
+    /// Nanoseconds that the server took to decrypt the incoming RPC; 0 on an unencrypted link.
     pub decrypt: u64,
     /// Nanoseconds that the server took to pass the incoming request from the link to its RPC endpoint.
     pub dispatch: u64,
@@ -80,13 +80,13 @@ pub struct ServerTimings {
     pub begin: u64,
     /// Nanoseconds that the server spent in the RPC's handler.
     pub execute: u64,
-    /// Time to marshal the result.
+    /// Nanoseconds that the server took to serialize an RPC's result.
     pub marshal: u64,
     /// Nanoseconds that the server took to wrap the RPC's marshalled result in a reply message.
     pub envelope: u64,
     /// Time to encrypt the reply; 0 without encryption.
     pub encrypt: u64,
-    /// Time to pass the reply to the kernel.
+    /// Nanoseconds that the server took to write an RPC reply to the socket.
     pub send: u64,
 }
 
@@ -116,7 +116,8 @@ impl ServerTimings {
         }
     }
 
-    /// Returns the sum of all stage timings.
+    /// Returns the server's total time for the RPC, from decrypting the request to sending the reply. The
+    /// unit is nanoseconds.
     pub fn total(&self) -> u64 {
         [
             self.decrypt,

@@ -196,7 +196,8 @@ impl ReturnPolicy {
         self.lost = 0.0;
     }
 
-    /// Returns the migration's estimated cost in seconds, doubled for each earlier attempt.
+    /// Estimates the seconds needed to migrate the job home. The result is doubled for each earlier attempt,
+    /// so that the job does not keep moving back and forth.
     fn migration_cost(&self, trip: f64, burden: &MigrationSize) -> f64 {
         let trips = f64::from(MOVE_TRIPS) + f64::from(PROCESS_TRIPS) * f64::from(burden.processes);
         let move_seconds = trips * trip + burden.memory as f64 / burden.rate.max(1.0);

@@ -79,7 +79,7 @@ pub enum PlacementReason {
     Pinned,
     /// The program stays at home because an earlier run shared memory or IPC objects with other processes.
     Shares,
-    /// No node exists or has free capacity.
+    /// The program stays at home because no suitable node has free capacity, or there are no nodes.
     NoCapacity,
     /// The program goes to a node because home has less free memory than the program needed in earlier runs.
     Memory,
@@ -91,7 +91,7 @@ pub enum PlacementReason {
     Soonest {
         /// The expected run time at home.
         home: Duration,
-        /// The expected run time on the best node.
+        /// The program's expected run time on the node that the scheduler ranked best.
         node: Duration,
     },
 }
@@ -145,8 +145,8 @@ const LONG: Duration = Duration::from_millis(30);
 /// count. Below this threshold, the program stays at home so that its children can be distributed to nodes.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
-/// Initial estimate of an unknown program's load at home, in thousandths of a CPU. It applies to programs
-/// with no recorded runs.
+/// CPU load initially assumed for a program that starts at home with no recorded runs. The unit is
+/// thousandths of a CPU.
 const UNKNOWN_SHARE: u32 = 500;
 
 /// Ratio of CPU demand to CPU capacity at which home counts as saturated.
@@ -162,13 +162,14 @@ const COMPUTING_SHARE: f64 = 0.3;
 /// Minimum time between two samples from which a program's CPU utilization is computed.
 const SHARE_TIME_MIN: Duration = Duration::from_millis(2);
 
-/// Minimum idle fraction of a CPU that a machine needs to accept a program.
+/// Minimum idle capacity, in CPUs, at which a machine counts as free for another program.
 const FREE_CPU_MIN: f64 = 0.6;
 
-/// Minimum allowance of extra compilers per CPU when a node is overcommitted.
+/// Lower bound on how many extra compilers a busy node accepts per CPU.
 ///
 /// When all machines are busy, a node accepts more compilers than it has CPUs, because some will be waiting
-/// for home. The allowance grows with a compiler's waiting time, up to one extra compiler per CPU.
+/// for home. The more of its time a compiler spends waiting, the more extra compilers are accepted, up to one
+/// per CPU.
 const OVERCOMMIT_MIN: f64 = 0.25;
 
 /// How strongly the planner prefers a node that caches a program's input files.
@@ -178,7 +179,8 @@ const OVERCOMMIT_MIN: f64 = 0.25;
 /// load.
 const LOCALITY_BONUS: f64 = 0.1;
 
-/// Maximum number of tracked programs. Further programs are placed but not tracked.
+/// Maximum number of running programs that the scheduler tracks. Beyond this limit, it still chooses a
+/// machine for each new program, but does not monitor that program.
 const TICKETS_MAX: usize = 1 << 16;
 
 /// The planner's state for one machine.
@@ -256,7 +258,7 @@ pub struct Planner {
     random: Random,
     moves: moves::Moves,
     drivers: trees::Drivers,
-    /// The nodes that cache the files which earlier programs have used.
+    /// Records which nodes probably cache each file, judging by where earlier programs ran.
     pub holders: FileHolders,
     /// Factor by which a program's expected CPU time at home is inflated when choosing a machine. 1 unless
     /// the user prefers nodes.
@@ -264,7 +266,8 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Creates a planner with home's load, the given profiles, and no nodes.
+    /// Creates a scheduler that knows no nodes yet. `home` is home's current load, and `profiles` holds
+    /// programs' resource usage from past runs.
     pub fn new(home: Load, profiles: Profiles, pins: Pins, seed: u64) -> Self {
         Self {
             pins,
@@ -337,8 +340,8 @@ impl Planner {
         machine.recent_memory = 0;
     }
 
-    /// Returns and resets the peak number of CPUs that this planner's programs used on `site`. This lets the
-    /// caller separate the planner's job from home's other jobs in the machine's load.
+    /// Returns the job's peak CPU load on the machine `site` since the previous call. The unit is CPUs. The
+    /// caller uses the value to tell this job's load apart from that of home's other jobs.
     pub fn take_peak_usage(&mut self, site: Site) -> f64 {
         let machine = self.machine(site);
         let most = std::mem::replace(&mut machine.taken_max, machine.taken);
@@ -430,8 +433,9 @@ impl Planner {
         }
     }
 
-    /// Reports a running program's own CPU time so far. `is_ready` means that it is currently runnable. Call
-    /// this periodically for each program, less often as it ages.
+    /// Records the CPU time that a running program has used so far, excluding its children. `is_ready` means
+    /// that the program is currently runnable. Call this periodically for each program, less often as the
+    /// program gets older.
     pub fn record_progress(&mut self, ticket: Ticket, cpu: Duration, is_ready: bool, now: Duration) {
         let home_speed = self.home.speed();
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {

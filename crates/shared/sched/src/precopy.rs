@@ -17,7 +17,8 @@ const DIRTY_BYTES_MIN: u64 = 2 << 20;
 /// process, which is not worthwhile if there is little to copy.
 const GAIN_FACTOR: f64 = 3.0;
 
-/// The pre-copy rounds of one migration so far.
+/// Counts the passes and bytes of one migration's pre-copy. Each pass copies dirty memory while the process
+/// keeps running.
 #[derive(Debug, Default)]
 pub struct PrecopyRounds {
     count: u32,

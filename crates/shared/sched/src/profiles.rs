@@ -8,21 +8,23 @@ use thiserror::Error;
 
 use crate::{CpuMatch, Program};
 
-/// Name of the flag that marks a program as needing all of home's CPU features.
+/// Name of the flag that marks a program as needing all of home's CPU features. The flag is set when the
+/// program executes an instruction that its node's CPU lacks.
 ///
-/// The flag is set when the program executes an instruction that its node's CPU lacks. Flags are stored as
-/// empty entries in the profile table, so they need no change to the file format.
+/// Flags are saved as empty entries among the programs' resource usage records, so they need no change to the
+/// file format.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
 /// Name of the flag that marks a program as sharing memory or IPC objects with other processes. The flag is
 /// keyed by program name, options and first operand, so marking one Python script does not mark all others.
 const SHARES: &str = "shares";
 
-/// The label under which the profile table counts a program's completed runs at home. There is one such
+/// Name of the counter that records how often a program has finished at home. The scheduler keeps one such
 /// counter per program name.
 const HOME_RUNS: &str = "home runs";
 
-/// Magic prefix of the profiles file. The version number changes with the format.
+/// Magic prefix of the file that stores programs' past resource usage. The version number in the prefix
+/// changes with the file format.
 const FORMAT: &[u8] = b"afield programs 2\n";
 
 /// Maximum number of stored resource usage profiles of programs. The least recently used are evicted.
@@ -50,7 +52,8 @@ const UNKNOWN_BYTES: f32 = 500_000.0;
 /// The resource usage of one run of a program.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct RunUsage {
-    /// CPU time excluding children. Profiles store it scaled to home's speed.
+    /// The CPU time that the program used, excluding its children. The scheduler scales this time to home's
+    /// CPU speed before storing it.
     pub cpu: Duration,
     /// Peak resident set size in bytes, or 0 if unknown.
     pub memory: u64,
@@ -128,7 +131,8 @@ struct Profile {
     remote_runs: u32,
     waits: f32,
     bytes: f32,
-    /// The profile table's update count when this profile was last updated. Used for LRU eviction.
+    /// A logical timestamp of the last update to this resource usage record. When there are too many records,
+    /// those with the lowest timestamps are evicted.
     used: u64,
 }
 
@@ -231,7 +235,8 @@ impl Profiles {
         all
     }
 
-    /// Estimates a program's resource usage from the most specific matching profile.
+    /// Estimates a program's resource usage from its past runs. The runs with the most similar command line
+    /// are used. A program with no recorded runs gets default values.
     pub fn estimate(&self, program: &Program) -> Estimate {
         let keys = program.keys();
         let mut known = keys.iter().filter_map(|key| self.by_key.get(key));
@@ -287,7 +292,8 @@ impl Profiles {
         self.shrink();
     }
 
-    /// Updates a program's profiles with a completed run.
+    /// Adds a completed run to a program's resource usage history. If the program ran at home, its count of
+    /// runs at home is also incremented.
     pub fn learn(&mut self, program: &Program, run: &RunUsage) {
         if run.home.is_none() {
             let counter = self.by_key.entry(program.fact_key(HOME_RUNS)).or_default();

@@ -113,16 +113,18 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// Returns the profile table key for a flag or counter about this program. All programs with the same
-    /// name share the key. `fact` names the flag or counter; for example, "missed instruction" marks programs
-    /// that need all of home's CPU features.
+    /// Returns the key under which the scheduler stores a flag or counter about this program. All programs
+    /// with the same name share the key. `fact` names the flag or counter; for example, "missed instruction"
+    /// marks programs that need all of home's CPU features.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
 
-    /// Returns the profile table key for a flag about this command line. `fact` names the flag; for example,
-    /// "shares" marks commands that share memory. Command lines get the same key if their program name,
-    /// options and first operand match, ignoring digits in the operand.
+    /// Returns the key under which the scheduler stores a flag about this command line. `fact` names the
+    /// flag; for example, "shares" marks commands that share memory.
+    ///
+    /// Command lines get the same key if their program name, options and first operand match, ignoring digits
+    /// in the operand.
     pub(crate) fn subject_fact_key(&self, fact: &str) -> u64 {
         Key(self.pattern).word(fact.as_bytes()).0
     }

@@ -22,7 +22,8 @@ pub enum QueueKind {
     Any,
 }
 
-/// A queue's sort key: the priority, negated so that the highest comes first, then the arrival number.
+/// A job's sort key in a run queue: (negated priority, arrival number). The negation puts the highest
+/// priority first.
 type Rank = (i64, i64);
 
 #[derive(Debug)]
@@ -45,7 +46,8 @@ impl<Job> Queue<Job> {
         self.length.load(Ordering::SeqCst) == 0
     }
 
-    /// Runs `change` on the locked queue and updates the cached length.
+    /// Locks the run queue and calls `change` on its jobs. Afterwards updates `length`, the job count that
+    /// other threads read without the lock.
     fn with<T>(&self, change: impl FnOnce(&mut BTreeMap<Rank, Job>) -> T) -> T {
         let mut jobs: MutexGuard<'_, _> = self.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         let result = change(&mut jobs);
@@ -108,19 +110,20 @@ impl<Job> RunQueues<Job> {
             .with(|jobs| jobs.insert((-i64::from(priority), arrival), job));
     }
 
-    /// Enqueues a job ahead of the others of its priority.
+    /// Adds a job to the run queue `line`, ahead of other jobs with equal priority.
     pub fn push_front(&self, line: QueueKind, priority: i32, job: Job) {
         let arrival = self.arrivals.fetch_add(1, Ordering::SeqCst) as i64;
         self.queue(line)
             .with(|jobs| jobs.insert((-i64::from(priority), -arrival), job));
     }
 
-    /// Returns the number of jobs in both queues.
+    /// Returns the total number of jobs waiting in the home-only and run-anywhere queues.
     pub fn len(&self) -> usize {
         self.home.length.load(Ordering::SeqCst) + self.any.length.load(Ordering::SeqCst)
     }
 
-    /// Dequeues a job for a node: the first that may run on any machine and satisfies `fits`.
+    /// Dequeues the first waiting job that satisfies `fits`, to run it on a node. Jobs that must run at home
+    /// are not considered.
     pub fn take_for_node(&self, fits: impl Fn(&Job) -> bool) -> Option<Job> {
         self.any.take(fits)
     }
@@ -131,12 +134,12 @@ impl<Job> RunQueues<Job> {
         self.home.take(|_| true).or_else(|| self.any.take(fits))
     }
 
-    /// Returns whether both queues are empty.
+    /// Returns true if no job is waiting in the home-only or the run-anywhere queue.
     pub fn is_empty(&self) -> bool {
         self.home.is_empty() && self.any.is_empty()
     }
 
-    /// Removes and returns all jobs that satisfy `is_it`.
+    /// Removes all jobs that satisfy `is_it` from the run queues, and returns those jobs.
     pub fn remove(&self, is_it: impl Fn(&Job) -> bool) -> Vec<Job> {
         let queues = [&self.home, &self.any].into_iter();
         queues

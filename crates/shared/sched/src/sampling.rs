@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::Random;
 
-/// Maximum number of nodes asked for their load in one round.
+/// Maximum number of nodes that home asks for their load in one polling interval.
 const QUERIES_MAX: usize = 16;
 
 /// Minimum time after a node's load report before home asks that node for a new one.

@@ -50,8 +50,8 @@ fn program(name: &str) -> Program {
     program
 }
 
-/// Trains the planner with two simulated runs of the program `parent` on an idle home. Its `children` run
-/// `width` at a time and use one CPU second each.
+/// Lets the scheduler learn about the program `parent` from two simulated runs. In each run, `parent` starts
+/// its `children` on an idle home, `width` at a time. Each child uses one CPU second.
 fn train(planner: &mut Planner, parent: &str, children: &[&str], width: usize) {
     for _ in 0..2 {
         let ticket = planner.place(program(parent), START).ticket;

@@ -44,7 +44,7 @@ enum What {
     },
     /// The simulated home asks nodes for their load.
     Look,
-    /// The external load on machines changes.
+    /// The simulation randomly changes how many of each node's CPUs are busy with unrelated work.
     Others,
 }
 

@@ -102,7 +102,7 @@ pub(crate) fn views(tid: i32) -> Vec<View> {
 /// A descriptor of a file or memfd that some process maps with `MAP_SHARED`.
 #[derive(Debug, Clone)]
 pub struct OpenFile {
-    /// A thread of the process that holds the descriptor.
+    /// The id of any thread in the process that has this descriptor open.
     pub tid: i32,
     pub number: u32,
     pub object: Object,

@@ -87,8 +87,8 @@ impl Survey {
         survey
     }
 
-    /// Extends the migrating group with the processes that share memory with a current member. Returns
-    /// whether any were added.
+    /// Adds processes to a migration if they share memory with an already included process. Returns whether
+    /// any were added.
     fn grow(&mut self) -> bool {
         let known: HashSet<ObjectId> = self.objects().iter().map(|object| object.id).collect();
         let mut has_grown = false;

@@ -16,8 +16,8 @@ enum Meaning {
     /// The worker sets a file property, such as a size or mode. The fields are the property's name and its
     /// new value. The consistency check counts the write only if the worker reports no error.
     Write(String, u64),
-    /// The worker reads the named piece of file state. The value read is the second word of the worker's
-    /// reply.
+    /// The test process reads a value from a file, and reports it as its reply's second word. The field is
+    /// the consistency check's name for the location that was read.
     Word(String),
     /// The worker reads the first two 8-byte values of the test file `c`. The consistency check treats them
     /// as two independent reads.
@@ -52,7 +52,8 @@ fn name(name: &str) -> String {
     format!("name {name}")
 }
 
-/// Returns the worker commands that create the test files `c`, `s` and `m` in an empty directory.
+/// Returns the commands that create the concurrent test's initial files, `c`, `s` and `m`. A test process
+/// runs the commands in an empty directory.
 pub fn setup() -> Vec<String> {
     let parts = format!("put c ={}", "00000000".repeat(PARTS as usize));
     [

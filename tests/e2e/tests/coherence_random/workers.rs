@@ -140,7 +140,7 @@ impl Worker {
     }
 }
 
-/// A group of workers that share a directory.
+/// A group of test processes that perform file operations in one shared directory.
 pub struct Fleet {
     pub workers: Vec<Worker>,
     /// The parent of the directories in which the worker processes perform their file operations.

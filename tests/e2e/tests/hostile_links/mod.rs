@@ -16,7 +16,7 @@ const EMBEDDED: Mode = Mode {
     user: false,
 };
 
-/// Timeout for every expected event.
+/// How long these tests wait for home or a node to react before failing.
 const BOUND: Duration = Duration::from_secs(20);
 
 fn soon() -> Instant {

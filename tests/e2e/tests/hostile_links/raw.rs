@@ -86,7 +86,7 @@ impl Raw {
         }
     }
 
-    /// Waits for the peer's second data record (`PIECE`) on the link. Its arrival shows that the peer
+    /// Waits until the peer sends its second frame fragment (`PIECE`). That fragment shows that the peer
     /// accepted the test's first frame.
     pub fn expect_more(&self) {
         loop {

@@ -1,4 +1,5 @@
-//! `afield setup --apparmor`, in a user namespace with its own `/opt`. No profile is loaded.
+//! Tests `afield setup --apparmor` in a user namespace with a private `/opt`. The tests load no AppArmor
+//! profile into the kernel.
 
 use afield_e2e::Outcome;
 

@@ -68,8 +68,11 @@ fn start_without(omitted: &str) -> Option<Podman> {
     Some(podman)
 }
 
-/// The documented podman options suffice, and omitting one gives an error that names it. Both checks are in
-/// one test, because all podman stores of a user share their locks in `/dev/shm`.
+/// A node works in a container started with the documented podman options. If an option is omitted, afield's
+/// error message names that option.
+///
+/// These two checks share one test, because all of a user's podman instances use the same locks in
+/// `/dev/shm`.
 #[test]
 fn podman_recipe() {
     the_documented_options_suffice();

@@ -130,8 +130,8 @@ fn the_notice_before_the_time_limit_drains_the_node() {
     drains(|arena| touch(arena, "limit"));
 }
 
-/// Jobs still migrate home when Slurm signals every process of a job step, guests included, as it does with
-/// cgroups.
+/// Guests migrate home even if Slurm's shutdown signal also reaches the guests themselves. When Slurm uses
+/// cgroups, it signals every process in the job step, not only the node daemon.
 #[test]
 fn signals_to_the_whole_step_drain_the_node() {
     for signal in [Signal::USR1, Signal::TERM] {

@@ -23,8 +23,9 @@ impl Workload {
         differential(&(parts.concat() + script)).tools(self.tools)
     }
 
-    /// Runs the job twice with `--scratch`. The first run's changes are discarded, and the second's are
-    /// applied.
+    /// Builds a test case that runs this workload twice with `--scratch`. That option keeps a job's file
+    /// modifications separate from the real files. The first run's modifications are discarded, and the
+    /// second run's are applied.
     fn scratch(&self) -> Case {
         self.case(
             r#"bash -ec "$setup"; before=$(state)

@@ -529,10 +529,11 @@ fn syncing_is_allowed_and_changes_nothing() {
     scene.finish(0);
 }
 
-/// When a deputy retries a failed start, the program must still run on the node.
+/// A program still runs on the node when its deputy retries a failed start.
 ///
-/// The retry comes from a guest's pid, so home could mistake it for a nested `afield run`. A nested run
-/// executes its program directly, which here would run the program at home.
+/// The deputy's pid already belongs to a guest, so home could mistake the retry for a guest invoking `afield
+/// run`. Such a nested `afield run` simply executes its program. If the deputy did that, the program would
+/// run at home.
 #[test]
 fn a_deputy_that_starts_again_does_not_execute_the_program() {
     let mut scene = Scene::before_start(true, &["./script"]);
@@ -555,10 +556,9 @@ fn a_deputy_that_starts_again_does_not_execute_the_program() {
     scene.finish(7);
 }
 
-/// A job keeps its node's file access restrictions when it is retried elsewhere.
-///
-/// Here the restricted node disconnects without having started the job. The restrictions must still apply,
-/// because the node could have modified the program's file.
+/// A job that is retried on another machine keeps its original node's file access restrictions. In this test,
+/// the restricted node disconnects without having started the job. The restrictions must still apply, because
+/// that node could have modified the program's file.
 #[test]
 fn a_job_that_the_node_never_started_keeps_the_grant() {
     let mut scene = Scene::before_start(true, &["--retry=1", "cat", "link/file"]);

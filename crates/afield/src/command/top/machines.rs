@@ -11,13 +11,14 @@ use ratatui::widgets::{Paragraph, RenderDirection, Sparkline, Wrap};
 use super::model::{Meters, Model};
 use super::style::{machine_colour, panel, size};
 
-/// Maximum number of rows per machine: one for the meters, the rest for the histories.
+/// Maximum number of screen rows per machine in `afield top`. One row shows the current load, and the others
+/// show graphs of past load.
 const ROWS_MAX: usize = 4;
 
 /// Minimum full scale of a traffic history in bytes per second, so that keep-alives do not look like load.
 const TRAFFIC_SCALE_MIN: f64 = 65536.0;
 
-/// The colours of CPU, memory and link traffic.
+/// The colours of `afield top` for CPU usage, memory usage and network traffic, respectively.
 const COLOURS: [Color; 3] = [Color::Green, Color::Yellow, Color::Magenta];
 
 /// Returns the panel's height on a screen of `rows` rows, most of which are left to the processes.

@@ -91,7 +91,7 @@ pub struct Model {
     pub selected: Option<u32>,
     /// Whether the user has moved the selection. Until then it stays in the first row.
     has_selected: bool,
-    /// Index of the first process on the screen.
+    /// The scroll position of the process table: the index of its first visible row.
     pub scroll: usize,
     pub input_mode: InputMode,
     /// Status or error message shown in the footer.

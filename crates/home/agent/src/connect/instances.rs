@@ -24,9 +24,9 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
-    /// The node of each starting job that needs devices, such as GPUs. Such a job needs its own allocation
-    /// from a launcher such as `srun`. The launcher may block until home closes its other connections to that
-    /// node.
+    /// The nodes on which jobs are starting with a request for devices, such as GPUs. There is one entry per
+    /// job. Each such job needs its own batch allocation from a command such as `srun`. That command may
+    /// block until home closes its other connections to the node.
     allocating: Mutex<Vec<Shell>>,
 }
 
@@ -36,8 +36,8 @@ pub struct Instances {
 pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
-    /// Whether dropping this reservation must remove an entry from [`Instances::allocating`]. Only jobs that
-    /// need devices have such an entry.
+    /// Whether this reservation is for a starting job that needs devices, such as GPUs. If so, the job's node
+    /// is listed in [`Instances::allocating`] until the reservation is dropped.
     is_allocating: bool,
 }
 

@@ -22,8 +22,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use crate::{Agent, Event};
 
 impl Agent {
-    /// Returns a connector that reaches a node by running ssh or a configured command. The connector runs one
-    /// such command at a time.
+    /// Returns a closure that connects to a node by running ssh or a configured command. The closure is
+    /// called again to reconnect, and runs only one such command at a time.
     pub(crate) fn by_login(
         &self,
         place: &Place,

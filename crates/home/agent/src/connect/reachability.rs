@@ -35,7 +35,8 @@ const SIGNALS_MAX: usize = 64;
 #[derive(Debug, Default)]
 pub struct Reachability {
     is_lost: AtomicBool,
-    /// Whether the current outage has been reported on the standard error of jobs.
+    /// Whether home has reported the node's current outage on its jobs' standard error. Only long outages are
+    /// reported there.
     is_long: AtomicBool,
     /// The last time data arrived from the node before it became unreachable.
     last_received: Mutex<Option<Instant>>,

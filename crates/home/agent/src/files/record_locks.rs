@@ -24,8 +24,8 @@ use crate::session::{Outstanding, Session, SessionError};
 /// The state of a node's pending request to acquire, test or release a file lock.
 #[derive(Debug)]
 pub enum PendingLock {
-    /// Home's file server is still processing the lock request. The flag is set if the request was cancelled
-    /// meanwhile.
+    /// Home's file server has received a file lock request and is still examining it. The `bool` is `true` if
+    /// the node has meanwhile cancelled the request.
     Beginning(bool),
     /// A deputy is acquiring or testing a record lock.
     Record {
@@ -259,9 +259,8 @@ fn begin_record_lock(
     session.send_message(deputy, id, &message, is_new.then_some(descriptor))
 }
 
-/// Records which deputy or thread executes the file lock request `id`. The argument `waiting` replaces the
-/// request's initial state, `Beginning`. If the request was cancelled meanwhile, removes the request instead
-/// and returns `true`.
+/// Records which deputy or thread now executes the file lock request `id`. `waiting` is the request's new
+/// state. If the node has meanwhile cancelled the request, removes it instead and returns `true`.
 fn replace_beginning(session: &Session, id: u64, waiting: PendingLock) -> Result<bool, SessionError> {
     let mut waiting = Outstanding::File(waiting);
     // Replace the entry in place, so that a concurrent cancellation always finds it.

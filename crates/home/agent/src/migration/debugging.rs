@@ -12,7 +12,7 @@ use afield_home_sys::{proc, process};
 use afield_image::sys::ptrace;
 use afield_image::{Call, Caller, Injector};
 
-/// Maximum time to wait for the tracee to stop.
+/// Maximum time to wait for a debugger's child to stop after afield detaches from it.
 const STOP_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Makes the thread `tracer` attach to `traced`, a single-threaded process blocked in `PTRACE_TRACEME`. Both

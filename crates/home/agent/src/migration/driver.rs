@@ -47,8 +47,11 @@ pub(super) trait Source {
     /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
     /// and how long the process was paused to start the tracking.
     fn track(&mut self, pid: u32) -> Result<(Snapshot, Duration), Refusal>;
-    /// Starts another pre-copy round if the amount of dirty memory is within `dirty_bytes`. The next `read`
-    /// supplies the dirty pages. Returns how long the process was paused, or `None` if no round was started.
+    /// Starts another pre-copy pass over a migrating process's dirty pages. The next `read` supplies those
+    /// pages. Returns how long the process was paused to start the pass.
+    ///
+    /// Returns `None` if no pass was started, as when the amount of dirty memory is outside the range
+    /// `dirty_bytes`.
     fn next_round(
         &mut self,
         _pid: u32,
@@ -56,8 +59,8 @@ pub(super) trait Source {
     ) -> Result<Option<Duration>, String> {
         Ok(None)
     }
-    /// Stops process `pid` for migration. Returns `true` if the caller must repeat `sharers`, because the
-    /// process may have begun to share memory since the last search.
+    /// Stops process `pid` for migration. Returns `true` if the process may have started sharing memory since
+    /// the last call to `sharers`. In that case, the caller must call `sharers` again.
     fn stop(&mut self, pid: u32) -> Result<bool, Failure>;
     /// Captures a process's state once all processes that migrate with it are stopped. `order` lists their
     /// pids in the order in which the target creates them.
@@ -67,8 +70,8 @@ pub(super) trait Source {
     /// Passes the pages of a process that have not been copied yet to `sink`. The process must be stopped or
     /// under dirty-page tracking.
     fn read(&mut self, pid: u32, sink: &mut Sink<'_>) -> Result<(), String>;
-    /// Relinquishes a stopped process to the target machine. After an error it can still be resumed at the
-    /// source.
+    /// Commits the migration of the stopped process `pid` on the source machine. If this fails, the process
+    /// can still resume on the source machine.
     fn release(&mut self, pid: u32) -> Result<(), String>;
     /// Resumes the stopped processes on the source machine, and ends dirty-page tracking. Skips processes
     /// that `release` has already handed to the target machine.
@@ -92,7 +95,8 @@ pub(super) trait Target {
         pid: u32,
         read: impl FnOnce(&mut Sink<'_>) -> Result<(), String>,
     ) -> Result<(), String>;
-    /// Performs the remaining restore steps that can fail, once the process's memory has been copied.
+    /// Finishes preparing the migrating process `pid` on the target machine. Called after the process's
+    /// memory has been copied, while a failure can still be rolled back.
     fn complete(&mut self, pid: u32) -> Result<(), Refusal>;
     /// Makes the target machine's final check before a migration becomes irreversible. After an error, all
     /// processes stay on the source machine.

@@ -35,9 +35,10 @@ impl ActiveMigrations {
         Ok(self.mark(&mut pids, pid))
     }
 
-    /// Marks `pid` as migrating, because it shares memory with a migrating process. Fails if another
-    /// migration has already marked `pid`. With `waits`, first waits for the other migration to end. The wait
-    /// has a timeout, because the two migrations could deadlock.
+    /// Marks `pid` as migrating along with a process whose memory it shares.
+    ///
+    /// Fails if `pid` is already part of another migration. If `waits` is set, first waits for that migration
+    /// to end. The wait has a timeout, because the two migrations could deadlock.
     pub(super) fn begin_with(&self, pid: u32, waits: bool) -> Result<MigrationGuard<'_>, Refusal> {
         let time = if waits { YIELD_TIME_MAX } else { Duration::ZERO };
         let waited = self
@@ -60,7 +61,7 @@ impl ActiveMigrations {
         }
     }
 
-    /// Clears the "migrating" mark from all processes that thread `owner` has marked. Used when a node
+    /// Removes the entries of thread `owner` from the table of migrating processes. Called when a node
     /// failure has destroyed those processes and they are about to be recreated. The thread itself may still
     /// be waiting for the failed node.
     pub(super) fn revoke(&self, owner: ThreadId) {

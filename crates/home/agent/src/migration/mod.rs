@@ -73,11 +73,11 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// The guest's job spends most of its time on round trips to home.
+    /// The guest migrates home because its job mostly waits for network round trips.
     ///
-    /// The first field gives the number of round trips and the period measured. The second is a helper
-    /// process that will send the job's later CPU-bound programs back to the node. That field is `None` if
-    /// the job already has such a helper.
+    /// The first field holds the number of round trips and the period measured. The second identifies a
+    /// helper process that will send the job's future CPU-bound programs to the node. It is `None` if the job
+    /// already has such a helper.
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 

@@ -1,4 +1,4 @@
-//! A node as the target of a move.
+//! Recreates migrating processes on their destination node.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStringExt;

@@ -142,9 +142,11 @@ impl Aliases {
         }
     }
 
-    /// Returns the inode number that `file` must have on a migration's target node. Inode numbers are
-    /// remapped for any file system that the node does not mount separately. A directory is still expected to
-    /// keep its number, because programs that walk trees compare inode numbers.
+    /// Returns the inode number that a migration's target node should find when it reopens `file`.
+    ///
+    /// Home remaps the inode numbers of file systems that the node does not mount separately. For a
+    /// directory, this function skips the remapping: programs that walk trees need the number to stay the
+    /// same.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         if let Some(shown) = self.target.files.shown_as(file) {
             return Ok(shown.inode);

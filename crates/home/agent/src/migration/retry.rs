@@ -14,7 +14,8 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// Per-process retry time limit when migrating several processes.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
-/// Time limit for retrying a migration whose obstacle may be permanent.
+/// Time limit for retrying a migration after an error that might be temporary. For example, a guest cannot
+/// migrate home while it walks a directory tree.
 const TIME_BRIEF: Duration = Duration::from_secs(3);
 const BRIEF_RETRIES_MAX: u32 = 7;
 
@@ -30,7 +31,8 @@ pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,
     pause: Duration,
-    /// The time of the first refusal that may be permanent, and the number of such refusals.
+    /// Tracks migration errors that may or may not be temporary, which are retried only briefly. Holds the
+    /// time of the first such error, and their count.
     brief_retries: Option<(Instant, u32)>,
     /// Whether the migration may pre-copy the process's memory while the process still runs.
     pub(super) may_precopy: bool,
@@ -78,7 +80,8 @@ impl RetryPolicy {
         self.time.is_zero() || Instant::now() >= self.until
     }
 
-    /// Records an obstacle that may be permanent, and returns whether to retry the migration nonetheless.
+    /// Returns whether to retry a migration after an error that might be temporary. Each call counts one such
+    /// error; the retries are limited in number and time.
     pub(super) fn allows_brief_retry(&mut self) -> bool {
         let (first, count) = self.brief_retries.get_or_insert((Instant::now(), 0));
         *count += 1;

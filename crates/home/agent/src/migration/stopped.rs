@@ -26,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// control, afield temporarily runs its deputy under ptrace.
 const WAIT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// The thread that uses ptrace to run a deputy despite a job-control stop. It detaches when the channel's
-/// sender is dropped.
+/// A handle to the thread that runs a deputy under ptrace despite a job-control stop. The deputy must run for
+/// its guest to migrate. Dropping the `Sender` makes the thread detach from the deputy.
 #[derive(Debug)]
 pub struct Runner(Sender<()>, JoinHandle<()>);
 

@@ -35,7 +35,8 @@ pub struct SwapState {
     pub is_interrupted: bool,
 }
 
-/// Returns the file with a guest's memory, if the guest is frozen to disk.
+/// Returns the file at home that holds a swapped-out guest's memory. Returns `None` if the guest is not
+/// swapped out.
 pub(crate) fn file_of(deputy: &DeputyEntry) -> Option<Arc<SwapFile>> {
     lock(&deputy.status).swap.file.clone()
 }

@@ -1,4 +1,5 @@
-//! Asks nodes for their devices, and keeps jobs with devices on their nodes.
+//! Queries nodes for their devices, such as GPUs. Also prevents the migration of guests that have access to
+//! such devices.
 
 use std::sync::Arc;
 

@@ -16,8 +16,8 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// Minimum duration of a failed load query for home to retry it. Such a slow failure is probably a timeout,
-/// for example while connecting to the node. Retries end at the client's deadline.
+/// Duration after which a failed query of a node's load counts as a timeout. Connecting to the node may have
+/// timed out, for example. Home retries only such slow failures, until the client's deadline.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {

@@ -50,8 +50,9 @@ const RATE_MIN: f64 = 12.5e6;
 /// Fraction of a CPU above which a guest counts as CPU-bound.
 const COMPUTING_PART: f64 = 0.5;
 
-/// Delay between migrating one of a job's guests home and migrating all the rest. The unit is the round-trip
-/// time to the node. Short-lived children usually exit during the delay, and then need no migration.
+/// Length of a pause while a job migrates home, in round-trip times to its node. Home migrates one guest,
+/// pauses, and then migrates the others. Short-lived children usually exit during the pause and so need no
+/// migration.
 const SHORT_TRIPS: u32 = 16;
 
 /// How long home monitors a job before trusting the measured latency to its node. The latency estimate is the
@@ -69,8 +70,8 @@ pub(crate) struct MonitoredJob {
     pub(crate) job: Arc<Job>,
     pub(crate) place: Place,
     pub(crate) name: String,
-    /// The key under which home remembers that this command was slow on the node. Later runs with the same
-    /// key then start at home. With `None`, nothing is remembered.
+    /// A key that identifies the job's command across runs. If round trips slow the job down, home saves the
+    /// key, and later runs with that key start at home. With `None`, nothing is saved.
     pub(crate) program: Option<Program>,
     pub(crate) environment: Vec<Vec<u8>>,
     /// Number of times the job has already migrated home.
@@ -123,10 +124,11 @@ struct Trips {
 }
 
 impl Trips {
-    /// Updates the job's round-trip totals from the new reading `counted`, and returns them.
+    /// Updates and returns the job's total numbers of round trips to home. `counted` is a new sample of the
+    /// guests' counters.
     ///
-    /// Only increases since the previous reading are added. A reading can drop when a guest migrates away and
-    /// takes its counts along, or after an exiting guest was counted twice.
+    /// Only increases since the previous sample are added. The counters can drop when a guest migrates away,
+    /// or after an exiting guest was counted twice.
     fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);

@@ -42,8 +42,8 @@ const PENDING_MAX: usize = 256 << 10;
 pub struct Supervisor {
     socket: UnixStream,
     outgoing: Mutex<Outgoing>,
-    /// The isolation settings of the job's programs on each node, including that node's configured access
-    /// limits.
+    /// The isolation settings, such as `--hide`, of this `--spread` job's guests, by node. Each entry
+    /// includes the access limits configured for its node.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
     /// The sandbox settings for the job's processes at home, or `None` if those processes are not sandboxed.
@@ -114,8 +114,10 @@ impl Supervisor {
     }
 
     /// Reports a guest's resource usage to the process that schedules its `--spread` job. Called when the
-    /// guest exits or migrates home. The usage includes that of the guest's children, and is added to the
-    /// child totals that the guest's ancestors see.
+    /// guest exits or migrates home. The report includes `children`, the usage of the guest's children.
+    ///
+    /// Home's kernel does not see usage on a node, so the scheduler adds it to the ancestors'
+    /// `RUSAGE_CHILDREN` totals.
     pub fn charge(&self, pid: u32, mut usage: Usage, children: &Usage) {
         usage.add(children);
         // Processes above the supervisor are outside the job, and their usage is not corrected.

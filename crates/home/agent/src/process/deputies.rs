@@ -53,8 +53,8 @@ pub struct DeputyEntry {
     /// `commands_confirmed` counts those that the deputy is known to have executed.
     commands_sent: AtomicU64,
     commands_confirmed: AtomicU64,
-    /// Sequence numbers of the commands that await the deputy's acknowledgement, oldest first. These commands
-    /// have no reply, so home's daemon asks separately whether they have been executed.
+    /// Sequence numbers of the one-way messages that await the deputy's confirmation, oldest first. These
+    /// messages have no reply, so home's daemon asks separately whether the deputy has handled them.
     pending_confirmations: Mutex<VecDeque<u64>>,
     /// Buffer for messages received from the deputy. It is normally read by the event loop that serves the
     /// guest's node.
@@ -94,7 +94,8 @@ pub struct EntryStatus {
     /// Whether the guest has dumped core. The deputy then dumps core too, so that the parent sees the correct
     /// wait status. Home's daemon deletes the deputy's dump afterwards.
     pub dumps: bool,
-    /// The deputy's exit is expected, so the node need not be asked to kill the guest.
+    /// Whether home's daemon expects the deputy to exit. Only an unexpected exit makes home ask the node to
+    /// kill the guest.
     pub ending: bool,
     /// Whether the node has yet to report the `execve` that starts the job. The event log omits that
     /// `execve`, since it already has a start event for the job.
@@ -121,12 +122,13 @@ pub struct EntryStatus {
     pub nice: i8,
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// The files that the deputy had open for record locks before the current migration. Each entry holds the
-    /// FUSE inode number on the source node and the access mode. The entries are moved out of `lock_files` so
-    /// that a `close` on the target node cannot release the locks before the migration commits.
+    /// The contents of `lock_files`, set aside while the guest migrates between nodes. This keeps a `close`
+    /// on the target node from releasing the guest's record locks before the migration commits. Each entry
+    /// holds a file's FUSE inode number on the source node, and its access mode.
     pub source_lock_files: HashSet<(u64, u32)>,
-    /// References that pin the guest's working directory in home's file server, keeping it reachable. When
-    /// the guest starts, the directory's ancestors are pinned too.
+    /// Guards that keep the guest's working directory open in home's file server. The directory thus stays
+    /// accessible after a rename or removal. For a newly started guest, the directory's ancestors are kept
+    /// open too.
     pub directory: Vec<WorkingDirectoryPin>,
     /// The target of the guest's latest `chdir`, which the deputy may not have executed yet. Home's daemon
     /// resolves relative paths against this directory. Set only for guests with isolation settings such as
@@ -142,8 +144,8 @@ pub struct EntryStatus {
     /// Whether the deputy has received the memory region shared with its guest's node. Only a node that runs
     /// on the home machine has such a region.
     pub has_area: bool,
-    /// The ids of this deputy's copies of descriptors passed between guests. When the guest uses a received
-    /// descriptor that is not listed here, home's daemon sends the deputy a duplicate.
+    /// The ids of this deputy's open files that were passed between guests. If the guest uses a passed file
+    /// that is not listed, home's daemon first sends the deputy a descriptor for it.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -252,7 +254,7 @@ impl DeputyEntry {
         self.listener.store(session, Ordering::Release);
     }
 
-    /// Returns the deputy's channel, for polling.
+    /// Returns the socket that connects home's daemon to the deputy, for polling.
     pub fn channel(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
@@ -290,16 +292,16 @@ impl DeputyEntry {
         }
     }
 
-    /// Returns the sequence number of the last one-way command sent to the deputy. Returns `None` if the
-    /// deputy has already acknowledged that command.
+    /// Returns the sequence number of the last one-way message sent to the deputy. Returns `None` if the
+    /// deputy has already confirmed that it has handled that message.
     pub fn last_unconfirmed(&self) -> Option<u64> {
         let last = self.commands_sent.load(Ordering::Acquire);
         (last > self.commands_confirmed.load(Ordering::Acquire)).then_some(last)
     }
 
-    /// Records that home's daemon needs the deputy to acknowledge command number `order`. Commands have no
-    /// reply, so the daemon must ask for an acknowledgement separately. Returns `true` if the caller must ask
-    /// now, and `false` if the deputy has already been asked.
+    /// Records that the deputy must confirm handling the one-way message with sequence number `order`. Such
+    /// messages have no reply, so home's daemon requests a confirmation separately. Returns `true` if the
+    /// caller must send that request, and `false` if it was already sent.
     pub fn request_confirmation(&self, order: u64) -> bool {
         let mut asked = lock(&self.pending_confirmations);
         let is_new = asked.back() != Some(&order);
@@ -309,9 +311,9 @@ impl DeputyEntry {
         is_new
     }
 
-    /// Records the deputy's acknowledgement of a command, and returns the command's sequence number. The
-    /// deputy has now executed that command and all earlier ones. Acknowledgements arrive in the order in
-    /// which home's daemon requested them.
+    /// Records the deputy's confirmation that it has handled a one-way message and all earlier ones. Returns
+    /// that message's sequence number. Confirmations arrive in the order in which home's daemon requested
+    /// them.
     pub fn confirm(&self) -> Option<u64> {
         let order = lock(&self.pending_confirmations).pop_front()?;
         self.commands_confirmed.fetch_max(order, Ordering::AcqRel);

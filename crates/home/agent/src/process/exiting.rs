@@ -15,7 +15,8 @@ use afield_home_sys::{proc, process};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tracing::warn;
 
-/// Maximum total time to wait for deputies to exit or start, however busy the machine is.
+/// Maximum time that a node's request waits for deputies to exit or start. A deputy does so slightly later
+/// than its guest. The limit applies however busy the machine is.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Part of the warning that is logged when a deputy takes too long to exit or start. Tests search the log for
@@ -30,8 +31,8 @@ const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// so at home. Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Whether any deputy may be lagging behind a guest that has started or exited. While this is `false`,
-    /// home serves the node's requests without locking `pending`.
+    /// Whether a deputy may lag behind its guest in starting, exiting or being reaped. If so, the node's
+    /// requests must wait. While this is `false`, home serves them without locking `pending`.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -98,8 +99,8 @@ impl Exiting {
         }
     }
 
-    /// Stops waiting for the exited deputy `pid` to reap or set up its children. Home delays the node's
-    /// requests while such work is pending.
+    /// Cancels the waits that depend on deputy `pid`, because it has exited. Home delays a node's requests
+    /// while a deputy has yet to reap a child or set up a new one.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);

@@ -38,9 +38,9 @@ pub struct Facts {
 
 #[derive(Debug, Default)]
 struct Watched {
-    /// Whether home has failed to watch a value that the node would cache. Such values are parent pids,
-    /// resource limits and the host name. Home could miss a change, so it invalidates the node's cache with
-    /// the next frame.
+    /// Whether home has failed to start watching a value that the node caches. The node caches parent pids,
+    /// resource limits and the host name. If this is set, home's next frame invalidates that cache, since a
+    /// change could go unnoticed.
     unwatchable: bool,
     /// The open `/proc` files for the host name and domain name. Each is paired with its last contents, to
     /// detect changes. Used only for guests in the same UTS namespace as home's daemon.

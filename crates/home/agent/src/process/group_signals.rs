@@ -72,7 +72,7 @@ fn group_of(pid: u32) -> Option<Pid> {
     rustix::process::getpgid(Some(pid)).ok()
 }
 
-/// Returns whether `signal` is pending for a process that is not stopped.
+/// Returns whether `signal` is pending for process `pid`. Always `false` if the process is stopped or gone.
 fn is_pending(pid: u32, signal: i32) -> bool {
     pending(pid).is_some_and(|signals| signals >> (signal - 1) & 1 != 0)
 }

@@ -36,7 +36,7 @@ const ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// Several are needed because the first measurements are inflated on a busy machine.
 const ROUND_TRIPS_MIN: u64 = 10;
 
-/// Initial number of pre-forked deputies per guest.
+/// Initial number of deputies that are forked in advance for one guest's future children.
 const WINDOW: u32 = 2;
 
 /// Maximum number of pre-forked deputies per guest.
@@ -66,16 +66,17 @@ struct Spare {
     /// The sequence number of this deputy among those forked in advance. The node assigns such deputies to a
     /// guest's new children in this order.
     number: u64,
-    /// The start of this pre-forked deputy's idle period. It is set at the fork, and reset whenever home asks
-    /// the node to return the deputy.
+    /// The time from which this pre-forked deputy counts as idle. Initially this is the time of its fork. It
+    /// is reset whenever home asks the node to give up the unused deputy.
     since: Instant,
 }
 
 /// Tracks whether, and how many, deputies to pre-fork for one process's future children.
 #[derive(Debug, Default)]
 pub struct Owner {
-    /// A generation counter, incremented whenever this process's pre-forked deputies are terminated. A deputy
-    /// that was requested in an earlier generation is not used.
+    /// A generation counter for the deputies forked in advance for this process's future children. It is
+    /// incremented whenever home terminates those deputies. A deputy requested before the increment is stale,
+    /// and is not used.
     round: u64,
     /// Number of outstanding requests to pre-fork a deputy for this process's future children.
     asked: u32,
@@ -85,24 +86,26 @@ pub struct Owner {
     /// The time of the guest's last `fork` for which no pre-forked deputy was available. Such a fork costs a
     /// round trip to home.
     asked_last: Option<Instant>,
-    /// Whether to fork deputies in advance for grandchildren under every future child. If `false`, this is
-    /// done only under the process's next child. Set when a child of this process forks with no deputy ready.
-    /// Later children inherit the flag.
+    /// Whether every deputy pre-forked for this process's children also pre-forks one for a grandchild. If
+    /// `false`, only the deputy for the next child does so.
+    ///
+    /// Set when a child of this process forks and finds no deputy ready. Later children inherit the flag.
     deep: bool,
     /// Whether home must not fork deputies in advance for this process's future children.
     never: bool,
 }
 
 impl Owner {
-    /// Copies the parent process's policy for forking deputies in advance. The `never` and `deep` flags are
-    /// set here if the parent has them set.
+    /// Makes a new process inherit its parent's policy for forking deputies in advance. The policy consists
+    /// of `never` (fork none in advance) and `deep` (fork more for grandchildren). Flags that are already set
+    /// stay set.
     pub fn inherit(&mut self, parents: &Self) {
         self.never |= parents.never;
         self.deep |= parents.deep;
     }
 }
 
-/// Removes and returns a process's pre-forked deputies, recursively.
+/// Removes and returns the deputies forked in advance for the future descendants of process `owner`.
 fn take_all_of(spares: &mut HashMap<u32, Spare>, owner: u32) -> Vec<Spare> {
     let mut taken: Vec<Spare> = Vec::new();
     let mut owners = vec![owner];
@@ -239,8 +242,8 @@ pub(crate) fn created(
     order_forks(session, &spares, owner)
 }
 
-/// Puts deputy `pid`, which was forked in advance, into service. Called after the node has given that pid to
-/// a new child of guest `parent`.
+/// Assigns the pre-forked deputy `pid` to a new child of guest `parent`. The node has already created the
+/// child with that pid.
 pub(crate) fn activate(session: &Session, parent: u32, pid: u32) -> Result<(), SessionError> {
     let spare = {
         let mut spares = lock(&session.guests.spares.by_pid);

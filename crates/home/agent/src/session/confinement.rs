@@ -26,8 +26,8 @@ const OPTIONAL: [&str; 5] = [
 ];
 
 thread_local! {
-    /// The first access denied during this thread's current request. The string names the node whose
-    /// restrictions caused the denial.
+    /// The first access denied while this thread serves its current request from a node. It is saved for
+    /// reporting to the user. The string names the node whose restrictions caused the denial.
     static DENIED: std::cell::RefCell<Option<(String, Denial)>> = const { std::cell::RefCell::new(None) };
 }
 
@@ -63,9 +63,10 @@ impl Confinement {
         }
     }
 
-    /// Binds these access rules to the node connection `session`. Also records the `Arc` strong count of
-    /// `session` as a baseline; a higher count later means that the connection is in use. Call this after the
-    /// connection's own threads have started, so that the baseline includes them.
+    /// Associates these access rules with the node connection `session`.
+    ///
+    /// Also saves the current `Arc` strong count of `session`; a higher count later means that the connection
+    /// is in use. Call after the connection's own threads have started, so that their references are counted.
     pub(crate) fn attach(&self, session: &Arc<Session>) {
         session.files.set_owner(Arc::<Session>::downgrade(session));
         let _ = self

@@ -41,7 +41,7 @@ impl DeputyTable {
         self.lock().iter().cloned().collect()
     }
 
-    /// The number of registered deputies.
+    /// Returns the number of deputies whose guests run on this node.
     pub fn count(&self) -> usize {
         lock(&self.registered).len()
     }
@@ -58,14 +58,14 @@ impl DeputyTable {
         lock(&self.arriving).remove(&pid).is_some()
     }
 
-    /// Unregisters each arriving guest's deputy unless `keep` returns `true` for its pid. A guest is arriving
-    /// while it migrates to this node. The whole update is atomic.
+    /// Filters the set of deputies whose guests are still migrating to this node. A deputy stays in the set
+    /// only if `keep` returns `true` for its pid. The whole update is atomic.
     pub fn retain_arriving(&self, keep: impl Fn(u32) -> bool) {
         lock(&self.arriving).retain(|&pid, _| keep(pid));
     }
 }
 
-/// Exclusive access to the registered deputies.
+/// A lock guard for the table of deputies whose guests run on one node.
 pub struct LockedDeputies<'a>(MutexGuard<'a, ByPid>);
 
 impl LockedDeputies<'_> {

@@ -11,7 +11,8 @@ use super::deputy_table::LockedDeputies;
 pub struct EndReason {
     /// The reason why the connection to the node ended, worded for the user.
     pub why: String,
-    /// Whether home's daemon is shutting down. If so, jobs must not try to start again.
+    /// Whether the node connection ended because home's daemon is shutting down. If so, the node's jobs must
+    /// not be restarted.
     pub stopped: bool,
 }
 
@@ -23,8 +24,8 @@ pub struct EndState(Mutex<Option<EndReason>>);
 impl EndState {
     /// Marks the connection to a node as ended. Returns `false` if it had already ended.
     ///
-    /// The deputy table must be locked, so that no deputy misses the end: the event loop notifies those
-    /// already registered, and later ones are refused.
+    /// The caller must hold the lock on the table of deputies. Every deputy thus learns of the disconnection:
+    /// it is either already registered and gets notified, or fails to register.
     pub fn set(&self, _deputies: &LockedDeputies<'_>, reason: EndReason) -> bool {
         let mut state = lock(&self.0);
         let is_first = state.is_none();

@@ -32,7 +32,8 @@ const WATCH_PERIOD: Duration = Duration::from_millis(100);
 /// readiness and write credit for descriptors held at home.
 const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 
-/// Interval at which the file service closes unused descriptors.
+/// Interval at which home's file server closes its unused cached descriptors. Otherwise an idle node would
+/// keep home's mounts busy.
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 
 /// Maximum time to wait during cleanup after a node's guests are lost. It covers finishing their file
@@ -327,7 +328,8 @@ impl Session {
         Ok(answer.send(&result)?)
     }
 
-    /// Registers the deputy of a guest's new child, which inherits its parent's state.
+    /// Registers `child`, the deputy of a newly forked guest. Copies the command line, working directory and
+    /// other inherited state from the record of `parent`.
     pub(crate) fn enter_child(
         &self,
         parent: &DeputyEntry,

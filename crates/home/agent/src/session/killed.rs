@@ -1,4 +1,4 @@
-//! Deputies that were killed while their guests were still running.
+//! Remembers killed deputies until the node reports their guests' final resource usage.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -11,8 +11,9 @@ use crate::process::deputies::DeputyEntry;
 /// Maximum number of killed deputies remembered until the node reports their guests' resource usage.
 const KILLED_MAX: usize = 1024;
 
-/// Keeps what is needed to report a killed process's resource usage to its parent. The node sends that usage
-/// only after the deputy is gone.
+/// Maps each killed deputy's pid to its parent's pid and its children's resource usage. The node reports the
+/// guest's own usage only after the deputy is gone. Home needs this record to pass the total on to the
+/// parent.
 #[derive(Debug, Default)]
 pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
 

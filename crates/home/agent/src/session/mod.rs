@@ -540,7 +540,7 @@ impl Session {
         self.deputies.get(pid)
     }
 
-    /// Returns all registered deputies.
+    /// Returns the deputies of all guests that run on this node.
     pub fn all_deputies(&self) -> Vec<Arc<DeputyEntry>> {
         self.deputies.all()
     }
@@ -567,7 +567,7 @@ impl Session {
             .collect()
     }
 
-    /// Returns the link's status for `afield ps --links`.
+    /// Returns the state and traffic statistics of this node connection, for `afield ps --links`.
     pub fn link(&self) -> Link {
         Link {
             node: self.name.clone(),

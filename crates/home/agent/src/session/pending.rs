@@ -28,15 +28,17 @@ pub enum Outstanding {
     Call(Arc<DeputyEntry>, Operation),
     /// An operation on a descriptor that a deputy holds, and its category in the round-trip statistics.
     Handle(Arc<DeputyEntry>, Operation),
-    /// A fork that a deputy executes.
+    /// A node's request to fork a deputy. The deputy's guest is forking, and the new child needs its own
+    /// deputy.
     Fork {
         /// The deputy of the forking process.
         deputy: Arc<DeputyEntry>,
         /// The new process becomes a sibling of the caller (`CLONE_PARENT`).
         sibling: bool,
-        /// The node asks for pre-forked deputies, so that later forks need no round trip.
+        /// Whether the node also wants deputies forked in advance for this guest's future children. With such
+        /// deputies, later forks need no round trip to home.
         wants_spares: bool,
-        /// Receives the child's pid or an errno.
+        /// Sends the node the result of its fork request: the child's pid or an errno.
         answer: Answer<Result<u32, i32>>,
     },
     /// A FUSE request that waits for a file lock, or for a deputy to finish a lock operation.
@@ -77,8 +79,8 @@ impl PendingRequests {
         Ok(())
     }
 
-    /// Records a request as unanswered, under a new id, and returns that id. Used when the node supplies no
-    /// id, as when home asks a deputy to fork.
+    /// Adds a request to the table of unanswered requests, and returns a newly assigned id. Used when the
+    /// node supplies no id, as when home asks a deputy to fork.
     pub fn insert_unnumbered(&self, what: Outstanding) -> Result<u64, SessionError> {
         let id = OWN_ID | self.own_next.fetch_add(1, Ordering::Relaxed);
         self.insert(id, what)?;
@@ -91,8 +93,8 @@ impl PendingRequests {
         lock(&self.outstanding).remove(&id)
     }
 
-    /// Calls `inspect` with the node's unanswered request `id`, if any, while holding the lock on all
-    /// unanswered requests.
+    /// Calls `inspect` on the node's unanswered request `id`, or on `None` if there is none. The table of
+    /// unanswered requests stays locked during the call.
     pub fn with<T>(&self, id: u64, inspect: impl FnOnce(Option<&mut Outstanding>) -> T) -> T {
         inspect(lock(&self.outstanding).get_mut(&id))
     }

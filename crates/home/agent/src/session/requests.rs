@@ -500,7 +500,8 @@ impl Session {
         self.notice_once(pid, text)
     }
 
-    /// Shows a notice from the node to the user of a guest's job, suppressing duplicates.
+    /// Shows a node's diagnostic message `text` to the user who runs guest `pid`. Repeated messages are
+    /// suppressed.
     pub(crate) fn notice(&self, pid: u32, text: &str) -> Result<(), SessionError> {
         self.notice_once(pid, format!("node {}: {}", self.name, wire::presentable(text)))
     }
@@ -518,8 +519,8 @@ impl Session {
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// Sends a deputy the memory shared with a node that runs on the home machine, unless the deputy already
-    /// has it.
+    /// Sends `deputy` a descriptor of the node's shared memory region, unless it was already sent. Only a
+    /// node on the home machine has such a region; for other nodes, this fails.
     fn give_area(&self, deputy: &DeputyEntry) -> Result<(), SessionError> {
         let Some(area) = &self.area else {
             return Err(SessionError::Violation(
@@ -702,8 +703,8 @@ fn flooded() -> SessionError {
     SessionError::Violation("too many requests about a connection".to_owned())
 }
 
-/// Returns whether a system call can make a guest's file permissions differ from other guests'. This includes
-/// `prctl`, whose capability options are forwarded to home.
+/// Returns whether system call `number` can change a guest's credentials, and thus its file access. `prctl`
+/// counts because its capability options are forwarded to home.
 pub(crate) fn changes_rights(number: u32) -> bool {
     matches!(
         number,

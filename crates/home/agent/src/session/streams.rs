@@ -98,9 +98,9 @@ impl Session {
         self.send_stream_updates()
     }
 
-    /// Starts a thread that looks for other readers of a guest's pipe. Reading ahead would take data away
-    /// from any reader besides this node's guests. afield's helper processes are ignored, since they never
-    /// read the pipe.
+    /// Starts a thread that checks whether home may read ahead on a guest's pipe. Read-ahead would steal data
+    /// from other readers, so the thread looks for readers besides this node's guests. It ignores afield's
+    /// helper processes, which never read the pipe.
     fn look_for_readers(&self, handle: u64, pipe: OwnedFd) -> std::io::Result<()> {
         let streams = Arc::clone(&self.streams);
         let agent = self.agent.get().and_then(Weak::upgrade);

@@ -150,7 +150,8 @@ impl EndedJobs {
         }
     }
 
-    /// The ended job whose first process was `pid`, and its end time.
+    /// Looks up a finished job by the pid of its first process. Returns the job and the time at which it
+    /// ended.
     fn find(&self, pid: u32) -> Option<(Arc<Job>, u64)> {
         let jobs = lock(&self.0);
         let ended = jobs.iter().find(|ended| ended.job.pid == pid)?;

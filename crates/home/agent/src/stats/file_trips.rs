@@ -1,4 +1,4 @@
-//! Determines why a file request needed a round trip to home.
+//! Classifies a node's FUSE requests by why they needed a round trip to home.
 
 use afield_abi::fuse::{
     ACCESS_CHDIR, ACCESS_JOB_START, AccessRequest, EntryReply, FLUSH_ASYNC, FlushRequest, LOCK_ASYNC,

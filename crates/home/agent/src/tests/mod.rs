@@ -51,7 +51,8 @@ enum RecordedCall {
     Start(Box<Spawn>, Answer<Result<(), SpawnError>>),
     Signal(u32, Vec<u8>),
     Kill(u32),
-    /// Any other call, recorded as text.
+    /// An RPC from home to the mock node that has no variant of its own. The string holds the method name and
+    /// arguments.
     Other(String),
 }
 

@@ -194,7 +194,8 @@ impl OpenFile {
         })
     }
 
-    /// Names the file for a message.
+    /// Describes this open file for a message to the user. The text gives a connected socket's peer address,
+    /// or else the file's link target in `/proc/PID/fd`.
     fn name(&self) -> String {
         match net::getpeername(&self.file).ok().flatten().and_then(Address::new) {
             Some(peer) => format!("a connection to {peer}"),

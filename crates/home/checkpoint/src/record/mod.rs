@@ -28,7 +28,8 @@ use crate::{Writer, tree};
 pub struct Recorder {
     state: State,
     files: Files,
-    /// The open file behind each entry of `State::descriptions`, in the same order.
+    /// Duplicates of the checkpointed processes' descriptors, one per open file description. The order
+    /// matches `State::descriptions`.
     open: Vec<OpenFile>,
     /// Detects whether the job reads from its standard input pipe after the checkpoint. A job that resumes
     /// from the checkpoint cannot read such input again.

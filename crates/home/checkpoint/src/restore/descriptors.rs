@@ -19,7 +19,8 @@ use crate::error::{Context, Error, item};
 use crate::sockets::reset_connection;
 use crate::state::{Description, Kind, Process, State, Target, TerminalModes, reads, shown};
 
-/// Open files for one process, each with the descriptor number that it shall have.
+/// The reopened files of one process being restored from a checkpoint. Each is paired with its descriptor
+/// number in the restored process.
 pub(super) type Table = Vec<(u32, OwnedFd)>;
 
 /// Returns the first descriptor number to use for a process's mapped files during a restore. It is above all
@@ -145,8 +146,9 @@ struct Opener<'a> {
     /// The descriptors of the pipes, socket pairs and similar objects recreated so far, by their index in the
     /// checkpoint.
     objects: HashMap<usize, [Option<OwnedFd>; 2]>,
-    /// True if a deputy is restoring its job after a node failure, false in `afield restore`. A deputy's
-    /// descriptors 0 and 1 are not the job's standard input and output.
+    /// Whether a deputy is performing this restore, after a node failure. `false` means that the user ran
+    /// `afield restore`. The difference matters because a deputy's descriptors 0 and 1 are not the job's
+    /// standard input and output.
     is_resumed: bool,
 }
 

@@ -20,8 +20,8 @@ pub(super) struct ThreadIds {
     /// True if each thread stores its id at its `clear_child_tid` address, as with glibc. A restore can then
     /// give the threads new ids and write them to those addresses.
     are_patchable: bool,
-    /// Memory words that may name a mutex's owner. Maps each address to the thread id stored there. Every
-    /// word that equals one of the process's thread ids is included.
+    /// The memory words of a checkpointed process that may hold a mutex owner's thread id. Maps each word's
+    /// address to its value. Every word that equals one of the process's thread ids is included.
     pub lock_owners: BTreeMap<u64, u32>,
 }
 

@@ -1,4 +1,4 @@
-//! Prepares a deputy that has lost its node for restoring its job from the last checkpoint.
+//! Prepares a deputy to restore its job's last checkpoint after a node failure.
 
 use std::os::fd::{OwnedFd, RawFd};
 use std::path::Path;
@@ -11,7 +11,8 @@ use crate::error::{Context, Error};
 use crate::state::{Kind, State};
 use crate::{Effects, tree};
 
-/// Maximum time to wait until the pids of the lost job's other processes are free.
+/// Maximum wait for a job's old processes to be reaped after a node failure. Their pids must be free before
+/// the job's checkpoint is restored.
 const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// The state needed to restore a job's checkpoint after a node failure. The deputy of the job's first process

@@ -30,11 +30,12 @@ use crate::reading::mapping_flags;
 use crate::state::{Process, State, Target, as_path, shown};
 use crate::sys;
 
-/// The result that a newly forked process reports after setting itself up for a restore. On success, holds
-/// the process's pid and the descriptors to keep if it becomes a deputy.
+/// The message by which a forked process reports its readiness for a checkpoint restore. On success, it holds
+/// the pid and a list of descriptors. The process keeps those descriptors if it becomes a deputy.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
-/// The open files and settings that restored processes inherit from the restoring command.
+/// The inputs for forking the processes into which a checkpoint is restored. Each new process inherits its
+/// reopened files and its settings from this value.
 pub(super) struct Skeletons<'a> {
     state: &'a State,
     files: &'a Files<'a>,
@@ -103,8 +104,8 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
-    /// Makes the calling process the one into which the checkpointed process `pid` is restored. First forks a
-    /// process for each checkpointed child of `pid`.
+    /// Prepares the calling process to be restored as the checkpointed process `pid`. Forks the saved
+    /// children, sets up the descriptors, and waits for the message to call `execve`.
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {

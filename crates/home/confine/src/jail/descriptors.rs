@@ -14,7 +14,8 @@ use rustix::io::{Errno, Result};
 use super::Jail;
 use crate::files::stored_path;
 
-/// Returns an `O_PATH` descriptor for an absolute path in the jail whose root directory is `root`.
+/// Opens the absolute `path` inside a job's sandbox with `O_PATH`, following no symbolic links. `root` is the
+/// sandbox's root directory.
 fn find(root: &OwnedFd, path: &Path) -> Result<OwnedFd> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     fs::openat2(

@@ -91,7 +91,8 @@ fn not(test: Test) -> Test {
     }
 }
 
-/// Returns the filter's instructions. `has_network` allows IP sockets.
+/// Builds the seccomp BPF program for a job's sandbox at home. The program allows IP sockets only if
+/// `has_network` is set.
 pub(super) fn program(has_network: bool) -> Vec<sock_filter> {
     let mut program = Vec::new();
     // Fails a call with `errno` if all tests hold.

@@ -25,7 +25,7 @@ enum Content {
     /// A read-only tmpfs directory that stands in for one of home's directories. It contains only the entries
     /// needed to reach the job's permitted files.
     Skeleton,
-    /// An empty, writable tmpfs in place of a shared temporary directory.
+    /// An empty, writable tmpfs that replaces a directory such as `/tmp` inside the sandbox.
     Temporary,
     /// Home's real file or directory, bind-mounted with the given access.
     Bound(Access),
@@ -36,9 +36,9 @@ struct Builder<'a> {
     guard: Guard,
     /// The directory that `pivot_root` will make the sandbox's root.
     root: PathBuf,
-    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. A
-    /// read-only path is normally protected by its own mount, but a missing path cannot be mounted. Its
-    /// nearest existing ancestor is listed here instead, so that the job cannot create the path.
+    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. Each is
+    /// the nearest existing ancestor of a read-only path that does not exist yet. A missing path cannot have
+    /// its own mount, so this keeps the job from creating the path.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }

@@ -1,4 +1,5 @@
-//! System calls for entering a jail that have no safe interface in our dependencies.
+//! Wraps the system calls that set up a job's sandbox at home. Only calls without a safe interface in our
+//! dependencies are wrapped here.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -58,7 +58,7 @@ pub(crate) struct Outcome {
 }
 
 impl Outcome {
-    /// Creates an outcome without data.
+    /// Creates the result of a guest's file operation that returns only a number or an errno.
     pub(crate) fn plain(result: Result<i64, i32>) -> Self {
         Self {
             result,

@@ -152,9 +152,11 @@ pub(crate) fn after(operation: &Operation, outcome: &Outcome) {
 }
 
 impl Deputy {
-    /// Answers a restarted program's read or write with the `outcome` from its earlier run. Home's daemon
-    /// must not read ahead on a pipe while recorded input remains. Once that input is used up, this
-    /// re-enables read-ahead, unless child processes may share the pipe.
+    /// Answers a restarted program's read or write with the `outcome` recorded in its earlier run.
+    ///
+    /// Home's daemon must not read ahead from a pipe while recorded input remains to be replayed. After the
+    /// last recorded input, this function lets the daemon read ahead again, unless child processes may share
+    /// the pipe.
     pub(crate) fn answer_replayed(&self, id: u64, operation: &Operation, outcome: &Outcome) {
         if operation.op == HandleOp::Read
             && self.root.is_some()

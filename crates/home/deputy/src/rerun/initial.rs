@@ -31,9 +31,9 @@ pub(crate) struct InitialState {
 
 /// Inherited files that the deputy keeps open after the guest has closed them.
 ///
-/// A guest's files also close when it exits or dies with its node, and a restart of the program would need
-/// them. The deputy therefore waits for the node to confirm that the guest still runs. It then closes the
-/// files, since another process may be waiting for end of file.
+/// The close may only mean that the guest has exited or died with its node, and restarting the program would
+/// need the files. Once the node confirms that the guest still runs, the deputy closes them, since another
+/// process may be waiting for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
     /// The range of ids reserved for the open files that the program inherited. Empty except in the deputy of

@@ -76,7 +76,7 @@ impl Inventory {
         Ok(self)
     }
 
-    /// Returns the listed descriptors.
+    /// Returns the descriptors that the guest will inherit.
     pub fn descriptors(&self) -> &[Descriptor] {
         &self.descriptors
     }

@@ -48,7 +48,8 @@ pub struct Job {
     pub is_named: bool,
     /// The node's name as given by the user, for messages and `afield ps`.
     pub place_name: String,
-    /// The pid of the `--spread` scheduler that sent this program to a node, if any.
+    /// The pid of the afield process that assigned this program to a node. Set only with `--spread`, which
+    /// distributes a job's programs over machines.
     pub supervisor: Option<u32>,
     /// Number of interchangeable nodes that the login command in `place` can start. The job runs on the least
     /// loaded one.
@@ -62,8 +63,9 @@ pub struct Job {
     pub stay: bool,
     /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
-    /// Allows `run` to return `AlternativeStart::Supervised`, which asks for an afield parent process. The
-    /// job needs one to migrate home on systems where only an ancestor may `ptrace` a process.
+    /// Whether the caller can restart the job as the child of an afield process. If so, `run` may ask for
+    /// that by returning `AlternativeStart::Supervised`. Migrating home requires `ptrace`, which some systems
+    /// allow only to an ancestor.
     pub may_have_parent: bool,
     /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
     /// migrating home requires.
@@ -190,7 +192,8 @@ pub enum Stopped {
     Lost(String),
 }
 
-/// Like [`run`], but returns instead of exiting if the program was not executed.
+/// Runs the job like [`run`], but returns to the caller if the program cannot be started. Also returns if the
+/// program should be restarted because its node or home's daemon has failed.
 pub fn attempt(job: &Job) -> Stopped {
     process::tune_allocator();
     match start_job(job) {

@@ -162,12 +162,12 @@ impl FakeAgent {
         id
     }
 
-    /// Sends a handle operation and returns its request id.
+    /// Asks the deputy to perform `op` on its open file `handle`. Returns the request's ID.
     fn operate(&mut self, op: HandleOp, handle: u64, what: (i64, u64, u32), flags: i32, data: &[u8]) -> u64 {
         self.operate_shared(op, handle, what, flags, data, (0, 0))
     }
 
-    /// Sends a handle operation whose data is in shared memory, and returns its request id.
+    /// Asks the deputy to operate on an open file, with the data in shared memory. Returns the request's ID.
     fn operate_shared(
         &mut self,
         op: HandleOp,

@@ -1,4 +1,4 @@
-//! Tests of operations on handles.
+//! Tests of reads, writes and other operations on the files that a deputy holds open.
 
 use std::io::{Read, Seek, SeekFrom, Write};
 

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use afield_home_sys::thread::{lock, spawn};
 use afield_link::wire::presentable;
 
-/// Maximum number of output lines retained.
+/// Maximum number of output lines kept from the command, such as ssh, that logs in to a node.
 const LINES_MAX: usize = 64;
 
 /// Maximum length of an output line. Longer lines are split.
@@ -26,12 +26,13 @@ pub struct Messages(Arc<Mutex<Log>>);
 #[derive(Default)]
 struct Log {
     lines: VecDeque<String>,
-    /// Number of lines ever added.
+    /// Total number of output lines recorded from a login command such as ssh, including discarded lines.
     count: u64,
 }
 
 impl Messages {
-    /// Collects the standard error of `command` in the background.
+    /// Starts a thread that records the standard error of a login command such as ssh. Each line is also
+    /// logged, prefixed with the name `command`.
     pub fn collect(&self, stderr: ChildStderr, command: &str) -> io::Result<()> {
         let (messages, command) = (self.clone(), command.to_owned());
         spawn("login", move || {

@@ -54,7 +54,8 @@ const POLL_PERIOD: Duration = Duration::from_millis(200);
 /// killed.
 pub const TERMINATE_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Timeout for writing each chunk of the executable, and for the confirmation of the upload.
+/// Timeout for each step in uploading the afield executable to a node. It applies to writing each chunk, and
+/// to waiting for the node to confirm the upload.
 const COPY_TIME_MAX: Duration = Duration::from_secs(60);
 
 /// Minimum upload rate for the executable. A slower upload times out.
@@ -64,7 +65,7 @@ const SLOWEST_BYTES_PER_SECOND: u64 = 16 << 10;
 /// script that starts the node.
 const OUTPUT_BYTES_MAX: usize = 64 << 10;
 
-/// Number of bytes uploaded between progress reports.
+/// Number of bytes of the afield executable to upload to a node between progress reports.
 const PIECE_BYTES: usize = 64 << 10;
 
 /// The shell script that starts afield on a node. It will be enclosed in single quotes, so it contains none.
@@ -90,7 +91,8 @@ fi;
 "$f" version > /dev/null 2>&1 || { rm -f "$f"; say execute "$d"; exit 0; };
 exec "$f" node --bridge @KEY@ @APART@"#;
 
-/// Converts an error line of the bootstrap script into a message for the user.
+/// Explains to the user why afield could not be started on a node. `line` is the error line that afield's
+/// startup script printed there.
 fn explained(line: &str) -> String {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     match word {
@@ -119,9 +121,9 @@ fn explained(line: &str) -> String {
 /// The reason why starting a node through ssh or another login command failed.
 #[derive(Debug)]
 pub struct Refusal {
-    /// Description of the failure and a suggested remedy.
+    /// A message that says why logging in to the node failed, and may suggest a remedy.
     pub why: String,
-    /// The login needs interactive input from the user.
+    /// True if logging in to the node failed because ssh must prompt the user.
     pub needs_prompt: bool,
 }
 
@@ -141,7 +143,8 @@ pub type Progress<'a> = &'a dyn Fn(u64, u64);
 /// cancels the login.
 type Poll<'a> = &'a dyn Fn(&Messages) -> Result<(), String>;
 
-/// Builds the error for a failed login from the command's final output.
+/// A callback that explains why logging in to a node failed. Its argument is the last output of ssh or
+/// whichever command was used.
 type Failed = Box<dyn Fn(&str) -> Refusal + Send>;
 
 /// A command, such as ssh, that is ready to log in to a node and then carry home's connection to it. The
@@ -183,7 +186,8 @@ fn user_command(program: &str, environment: &[Vec<u8>]) -> Command {
 }
 
 impl Login {
-    /// Prepares a login through a configured command that provides a shell.
+    /// Prepares to start a node through a user-configured command, such as `srun`. The command must connect
+    /// its standard streams to a shell on the node.
     pub fn by_shell(shell: &Shell, environment: &[Vec<u8>], home: Fingerprint) -> io::Result<Self> {
         let program = Program::own()?;
         // Two commands may reach different machines that have the same files and host name.
@@ -224,7 +228,8 @@ impl Login {
         })
     }
 
-    /// Spawns the login command and sends it the bootstrap script.
+    /// Spawns the command, such as ssh, that logs in to the node. The script that starts afield there is
+    /// written to the command's standard input, unless it was passed as an argument.
     pub fn start(mut self) -> io::Result<(Child, Bootstrap)> {
         let name = &self.name;
         let mut child = self.command.spawn().map_err(|error| match error.kind() {

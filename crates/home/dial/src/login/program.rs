@@ -51,7 +51,8 @@ impl Program {
         Ok(Self { bytes, hash })
     }
 
-    /// Returns the executable's contents, in gzip format if `compressed` is set.
+    /// Reads the running afield executable, for uploading to a node. The result is in gzip format if
+    /// `compressed` is set.
     pub fn read(&self, compressed: bool) -> io::Result<Vec<u8>> {
         let bytes = std::fs::read("/proc/self/exe")?;
         if !compressed {

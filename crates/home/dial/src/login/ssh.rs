@@ -38,12 +38,12 @@ const PLAIN: [&str; 19] = [
 /// Selects the ssh connection that a login uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Connection<'a> {
-    /// A new, dedicated ssh connection.
+    /// Open a new ssh connection to the node, without connection sharing.
     Own,
     /// An ssh master connection that afield has opened, with its control socket at this path. afield keeps
     /// one if ssh had to prompt the user, so that later logins need no prompt.
     Persistent(&'a Path),
-    /// A shared connection from the user's configuration (`ControlPath`), if there is one.
+    /// Reuse the master connection that the user's ssh configuration names in `ControlPath`, if there is one.
     Shared,
 }
 

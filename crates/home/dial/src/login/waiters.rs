@@ -164,14 +164,14 @@ impl Logins {
 /// The clients that wait for the login to one node to complete.
 pub struct Waiters {
     state: Mutex<State>,
-    /// Signalled when a thread finishes its login attempt.
+    /// Signalled when a thread finishes trying to log in to the node, so that another thread may try.
     released: Condvar,
     stopping: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
 struct State {
-    /// A thread is currently logging in.
+    /// True while a thread is logging in to this node. Other threads must wait their turn.
     is_taken: bool,
     /// Whether the login command, such as `srun`, is still waiting for a remote shell.
     is_pending: bool,
@@ -182,13 +182,14 @@ struct State {
 struct Waiter {
     requester: Option<Arc<dyn Requester>>,
     since: Instant,
-    /// Number of the login command's output lines that this client has seen; `None` until it has been shown
-    /// anything.
+    /// Number of output lines from ssh or another login command that this client has been sent. `None` until
+    /// the client gets its first progress message.
     seen: Option<u64>,
 }
 
 impl State {
-    /// Returns an error if this client's wait for the login was interrupted or has timed out.
+    /// Fails if `waiter` should stop waiting for home to log in to the node. Either the waiter's client has
+    /// disconnected, or the waiter has no client and the remote shell has taken too long to start.
     fn check(&self, waiter: &Waiter) -> Result<(), String> {
         match &waiter.requester {
             Some(requester) if !requester.is_waiting() => Err("the wait was interrupted".to_owned()),
@@ -205,8 +206,9 @@ impl State {
 }
 
 impl Waiters {
-    /// Waits for the exclusive right to log in to this node. Registers `requester` as a waiting client first,
-    /// and returns the id assigned to that client.
+    /// Blocks until no other thread is logging in to this node, and takes the login lock. `requester` is the
+    /// client that needs the node, such as `afield run`. The client is first registered as a waiter, and its
+    /// waiter ID is returned.
     fn enter(&self, requester: Option<Arc<dyn Requester>>) -> Result<u64, String> {
         let mut state = lock(&self.state);
         state.last_id += 1;
@@ -265,7 +267,8 @@ impl Waiters {
         }
     }
 
-    /// Reports the executable's upload progress to all waiters.
+    /// Reports how much of the afield executable has been uploaded to the node. The report goes to every
+    /// client, such as `afield run`, that is waiting for the node.
     pub fn show_copy(&self, sent: u64, total: u64) {
         let state = lock(&self.state);
         let requesters = state.waiters.values().flat_map(|waiter| &waiter.requester);
@@ -285,8 +288,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Fails if the client that started this login to a node has stopped waiting. The login may still have
-    /// continued, because other clients can wait for the same node.
+    /// Fails if the client for which this thread logs in to a node has stopped waiting. Logging in can
+    /// outlast that client, because other clients may be waiting for the same node.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

@@ -17,7 +17,7 @@ use super::{Attribute, Entry, File, Handle, Intent, Layer, Listed, NameMap, NewF
 use crate::files::inodes::{Identity, open_path, stat_descriptor, stat_name};
 use crate::files::{proc_path, sys};
 
-/// Flags added to every open.
+/// The flags that home always adds when it opens or creates a file for a guest.
 const OPEN_ALWAYS: OFlags = OFlags::CLOEXEC.union(OFlags::NOCTTY);
 
 /// The suffix that the kernel appends to the path of an unlinked file.

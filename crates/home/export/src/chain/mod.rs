@@ -32,8 +32,8 @@ pub use objects::{
 /// The result of a file operation. An error is returned to the guest.
 pub type Result<T> = std::result::Result<T, Errno>;
 
-/// A bit in `stx_mnt_id` that makes home treat a hard link as a separate inode. A file-system layer sets the
-/// bit, so that the link appears to be on a bind mount.
+/// A bit in `stx_mnt_id` that makes home treat a hard link as a separate inode. The link then appears to be
+/// on a bind mount. This lets one name of a file be read-only for guests while another is writable.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
 /// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
@@ -43,15 +43,15 @@ pub enum Level {
     /// File-system layers that record file operations as guests make them, such as the audit log. Such a
     /// layer disables prefetching, so that the first use of each file reaches home.
     Observe,
-    /// Layers that decide which files guests can see.
+    /// File-system layers that decide which of home's files guests can see.
     Visibility,
     /// File-system layers that decide which of home's files guests may change.
     Permission,
-    /// Layers that substitute one directory for another, such as a private `/tmp`.
+    /// File-system layers that show guests one directory in place of another, such as a private `/tmp`.
     Redirect,
-    /// Layers that transform file names and contents, such as encryption.
+    /// File-system layers that transform file names and contents, such as encryption.
     Translate,
-    /// Layers that decide where changes are stored, such as the copy-on-write layer.
+    /// File-system layers that decide where guests' changes to files are stored, such as copy-on-write.
     Store,
     /// File-system layers that record file operations just before they reach home's file system, such as the
     /// log used to undo a job's changes.
@@ -154,7 +154,7 @@ pub struct Next<'a> {
 }
 
 impl Next<'_> {
-    /// Home's file system without any layers.
+    /// Accesses home's file system directly, bypassing layers such as access rules and encryption.
     pub const HOST: Next<'static> = Next {
         layers: &[],
         pid: 0,

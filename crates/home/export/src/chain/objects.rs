@@ -92,12 +92,12 @@ pub trait Contents {
 pub struct Entry<'a> {
     /// The directory that contains the entry.
     pub directory: Cow<'a, File>,
-    /// The last component of the path.
+    /// The file's name within `directory`.
     pub name: Cow<'a, CStr>,
 }
 
 impl<'a> Entry<'a> {
-    /// Creates an entry that borrows its directory and name.
+    /// Pairs `directory` with the file name `name`, without copying either or performing a lookup.
     pub fn new(directory: &'a File, name: &'a CStr) -> Self {
         Self {
             directory: Cow::Borrowed(directory),
@@ -136,13 +136,13 @@ pub enum Intent {
 /// it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryIntent {
-    /// Look the entry up.
+    /// The guest's operation only looks up the directory entry.
     Find,
-    /// Create the entry, or fail if it exists.
+    /// The guest's operation creates the directory entry, and fails if the entry exists.
     Add,
-    /// Unlink the entry, or rename it.
+    /// The guest's operation removes the directory entry, by unlinking or renaming it.
     Remove,
-    /// Rename another entry over this one.
+    /// The guest's operation renames another file over this directory entry.
     Replace,
 }
 
@@ -161,12 +161,12 @@ pub enum NewFile<'a> {
 /// A change to a file's metadata.
 #[derive(Debug, Clone, Copy)]
 pub enum Attribute<'a> {
-    /// `truncate` by path. `ftruncate` acts on the [`Handle`] instead.
+    /// Sets the file's size, like `truncate`. An `ftruncate` acts on the open file's [`Handle`] instead.
     Size(u64),
     /// `chown`; `None` leaves an ID unchanged.
     Owner(Option<Uid>, Option<Gid>),
-    /// `chmod`.
+    /// Sets the file's permission bits, like `chmod`.
     Mode(Mode),
-    /// `utimensat`.
+    /// Sets the file's access and modification times, like `utimensat`.
     Times(&'a Timestamps),
 }

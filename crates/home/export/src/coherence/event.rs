@@ -19,14 +19,14 @@ pub struct Key {
     pub file_system: [u8; 8],
     /// File handle type.
     pub kind: i32,
-    /// File handle bytes.
+    /// The opaque file handle that identifies the inode within its file system (`f_handle`).
     pub handle: Box<[u8]>,
 }
 
 /// A parsed fanotify event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// `FAN_*` bits.
+    /// What happened to the file, as `FAN_*` event bits.
     pub mask: u64,
     /// Pid of the process that caused the event; 0 if the kernel does not disclose it.
     pub pid: i32,

@@ -21,15 +21,16 @@ use rustix::fs::{CWD, Mode, OFlags};
 use super::Writers;
 use crate::files::proc_path;
 
-/// Minimum time for which another user's file must be unmodified before it is assumed to have no mmap
-/// writers, regardless of the kernel's writeback settings.
+/// Minimum mtime age at which home assumes that another user's file has no `mmap` writers. The actual
+/// threshold is derived from the kernel's writeback settings, but is never lower than this.
 const AGE_MIN: Duration = Duration::from_secs(60);
 
 /// The mtime age at which home assumes that another user's file has no `mmap` writers. This value applies on
 /// tmpfs, and where periodic writeback is disabled or its settings are unknown.
 const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 
-/// Magic numbers of file systems without backing store, where only the first mmap store updates the mtime.
+/// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs. These file systems never write pages back, so
+/// only the first write through a mapping updates the mtime.
 const MEMORY_FILE_SYSTEMS: [u64; 3] = [0x0102_1994, 0x8584_58f6, 0x9584_58f6];
 
 /// The mtime age at which home assumes that another user's file has no `mmap` writers. A process that kept

@@ -52,9 +52,10 @@ impl Entry {
 /// [`NextSequence`], requires the lock in `Coherence`.
 #[derive(Debug, Default)]
 pub struct Log {
-    /// The most recent changes. The first has sequence number `end - entries.len()`.
+    /// The most recent changes to files that the node caches, oldest first. The first has sequence number
+    /// `end - entries.len()`, where `end` is the next unused number.
     entries: VecDeque<Entry>,
-    /// Number of changes already sent to the node.
+    /// Number of logged file changes for which the node has already been sent cache invalidations.
     sent: u64,
 }
 
@@ -71,7 +72,8 @@ impl NextSequence {
 }
 
 impl Log {
-    /// Appends a change to the log.
+    /// Logs a change to one of home's files, so that the node's cache will be invalidated. Drops the oldest
+    /// entry if the log is full.
     pub fn push(&mut self, end: &NextSequence, change: Change<'_>) {
         let entry = Entry::of(change);
         let number = end.get();
@@ -82,7 +84,7 @@ impl Log {
         end.0.store(number + 1, Ordering::SeqCst);
     }
 
-    /// Returns true if the log has unsent changes.
+    /// Returns true if the node has yet to be notified of any logged file change.
     pub fn has_pending(&self, end: &NextSequence) -> bool {
         self.sent < end.get()
     }

@@ -111,9 +111,9 @@ const READS_MAX: usize = 1000;
 /// removes all of them and starts over.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a node may cache a volatile file's data while it reads other files. A file is volatile if other
-/// processes may be writing to it. Home normally invalidates such data with its next message to the node.
-/// Without this delay, a program that needs pages of several volatile files would livelock.
+/// Grace period for a node's cached data of a file that may have other writers. Home normally invalidates
+/// such data with its next message to the node. During this period, messages that carry other files' data do
+/// not trigger the invalidation. Otherwise, a program that needs pages of several such files would livelock.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum pause between rounds of sending file cache invalidations in the background. The pause lets a busy
@@ -212,13 +212,13 @@ struct Listener {
     /// fanotify event, so home soon invalidates the node's copy. Maps each inode ID to the time at which home
     /// sent the data.
     hot: HashMap<u64, Instant>,
-    /// The position in `log` at which resending invalidations must stop. Home resends recent invalidations
-    /// after each FUSE reply, in case the reply is stale. The entries from here on invalidate the files in
-    /// `hot`, which can change without a fanotify event. Those entries are only a precaution and are not
-    /// resent.
+    /// The position in `log` from which cache invalidations are not sent a second time. Home repeats recent
+    /// invalidations after each FUSE reply, in case the reply is stale. The entries from this position on
+    /// need no repeat, since they report no known change. They are a precaution for the files in `hot`, which
+    /// can change without a fanotify event.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
-    /// Callback that sends pending invalidations.
+    /// A callback that sends the pending file cache invalidations to this node.
     notifier: Option<Notifier>,
 }
 
@@ -605,9 +605,9 @@ fn is_agent(pid: i32) -> bool {
     pid != 0 && std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"afield-agent\n")
 }
 
-/// Returns which nodes may have caused the pending fanotify events, by connection id. A node is included if
-/// home is modifying or has modified files for it. With `forget`, later calls ignore the modifications
-/// completed so far.
+/// Returns the connection IDs of the nodes that may have caused the pending fanotify events. These are the
+/// nodes for which home is modifying or has modified files. If `forget` is set, later calls ignore the
+/// modifications completed so far.
 fn authors(state: &State, forget: bool) -> HashSet<u32> {
     let may_have = |listener: &Listener| {
         // `ChangeGuard` sets `done` before it decrements `active`. Read them in the opposite order, so that
@@ -660,9 +660,9 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Searches home's per-node inode tables for an open descriptor of the inode `key`. Calls `ask` once for each
-/// entry of that inode, passing the table and the FUSE inode ID. Stops and returns true when `ask` returns
-/// true.
+/// Searches for a descriptor that home already has open for the inode `key`. Home keeps one inode table per
+/// node. For each table entry of that inode, this calls `ask` with the table and the FUSE inode ID. Stops and
+/// returns true as soon as `ask` returns true.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

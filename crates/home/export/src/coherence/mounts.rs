@@ -1,4 +1,5 @@
-//! Reports which mounts cannot be watched, for `afield doctor`.
+//! Lists the mounts on which fanotify cannot report all changes, for `afield doctor`. Nodes cannot cache the
+//! files on those mounts.
 
 use std::io;
 

@@ -147,7 +147,7 @@ impl Difference {
     }
 }
 
-/// Returns the mounts in `of` that are not in `than`.
+/// Returns the mounts that are in the mount table `of`, but not in the table `than`.
 fn others<'a>(of: &HashMap<u32, Mount<'a>>, than: &HashMap<u32, Mount<'_>>) -> Vec<Mount<'a>> {
     let is_other = |mount: &&Mount<'_>| than.get(&mount.id).is_none_or(|known| !known.is_same(mount));
     of.values().filter(is_other).cloned().collect()

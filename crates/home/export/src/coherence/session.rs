@@ -145,9 +145,9 @@ impl Session {
         self.coherence.resets.load(Ordering::SeqCst)
     }
 
-    /// Returns the current logical time, which advances with each new fanotify mark. Call before reading an
-    /// inode. Passing the result to [`is_active_since`](Mark::is_active_since) later shows whether the inode
-    /// was already watched during the read.
+    /// Returns the current value of a counter that advances with each new fanotify mark. Call before reading
+    /// an inode. Later, pass the value to [`is_active_since`](Mark::is_active_since) to check that fanotify
+    /// already watched the inode during the read.
     pub fn stamp(&self) -> u64 {
         self.coherence.stamp.load(Ordering::SeqCst)
     }
@@ -262,9 +262,9 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether a watched file may have writers other than this node's guests. `file` is the descriptor
-    /// through which home writes for those guests. The test rules out other writers only if the file is open
-    /// nowhere else.
+    /// Tests whether any process other than this node's guests may be writing to a watched file. `file` is
+    /// the descriptor through which home writes for those guests. Any other open of the file, even a
+    /// read-only one, prevents the test from ruling out writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -406,8 +406,9 @@ impl Piggyback for InvalidationSource {
     }
 }
 
-/// Appends the current attributes of the files invalidated in `payload[start..]`. Stops if the payload gets
-/// too large; the node then fetches the remaining attributes itself.
+/// Appends files' current attributes to the cache invalidations that home is about to send. Covers the files
+/// invalidated in `payload[start..]`. Stops if the payload gets too large, leaving the node to fetch the
+/// remaining attributes itself.
 fn append_current_attributes(ways: &Weak<dyn InodeAccess>, payload: &mut Vec<u8>, start: usize) {
     let (Some(ways), Ok(news)) = (ways.upgrade(), invalidation::decode(&payload[start..])) else {
         return;

@@ -1,4 +1,5 @@
-//! Tests of the coherence registry against real files that other processes modify.
+//! Tests that changes to home's files invalidate the nodes' caches. The tests use real files, which other
+//! processes modify.
 
 use std::ffi::CString;
 use std::fs;
@@ -47,7 +48,7 @@ struct Home {
     directory: PathBuf,
 }
 
-/// An owned version of `Change`.
+/// A file cache invalidation that a test has received. Unlike `Change`, this type owns its file name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum OwnedChange {
     Everything,
@@ -546,7 +547,8 @@ fn background_thread_notifies_idle_session() {
     assert!(list(&payload).contains(&OwnedChange::Contents(2)));
 }
 
-/// An inode has the same file system ID and file handle through every mount.
+/// A change made through a bind mount also invalidates the node's cache. This works because fanotify reports
+/// the same file system ID and file handle through every mount.
 #[test]
 fn changes_through_another_mount_are_reported() {
     let home = Home::new();

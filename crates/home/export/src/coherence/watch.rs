@@ -1,4 +1,4 @@
-//! State of a watched file or directory.
+//! The state that home keeps for each file or directory that it watches with fanotify.
 
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -123,9 +123,9 @@ impl Mark {
         }
     }
 
-    /// Returns the generation number of the file's cached `Writers` value. Each invalidation increments it.
-    /// Read it before testing whether other processes may write to the file, and discard the result if the
-    /// number has changed meanwhile.
+    /// Returns a counter for detecting races while testing whether this file has writers. Home caches the
+    /// result of that test, and each invalidation of the result increments the counter. Read the counter
+    /// before testing, and discard the new result if the counter has changed meanwhile.
     pub fn writers_generation(&self) -> u64 {
         self.writers_generation.load(Ordering::SeqCst)
     }

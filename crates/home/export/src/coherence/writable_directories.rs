@@ -37,7 +37,8 @@ impl WritableDirectories {
         self.0.iter().any(|(known, _)| *known == node)
     }
 
-    /// Stops polling a directory for the immutable flag.
+    /// Stops polling the immutable flag of the directory with inode ID `node`. Home polls that flag only
+    /// while a node caches write permission for the directory.
     pub fn forget(&mut self, node: u64) {
         self.0.retain(|(known, _)| *known != node);
     }

@@ -60,7 +60,7 @@ impl Credentials {
         })
     }
 
-    /// The service's own user and group.
+    /// Returns the user and group IDs of home's file server itself.
     pub fn own(&self) -> (u32, u32) {
         (self.uid, self.gid)
     }

@@ -88,7 +88,7 @@ impl<'a> Request<'a> {
 /// An unfinished FUSE reply, built at the end of an output buffer for sending to a node.
 #[derive(Debug)]
 pub struct Reply<'a> {
-    /// The output buffer; its existing contents are preserved.
+    /// The buffer to which the FUSE reply is appended. Its earlier contents are preserved.
     buffer: &'a mut Vec<u8>,
     /// The offset in `buffer` at which this FUSE reply's header starts.
     start: usize,

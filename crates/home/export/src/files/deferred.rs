@@ -85,9 +85,9 @@ impl FileService {
         }
     }
 
-    /// Gives a newly created file the FUSE file handle that the node chose. The node chooses the handle when
-    /// it reports a `CREATE` as successful without waiting for home; other requests are left alone. Updates
-    /// both `reply` and home's table of open files.
+    /// Gives a newly created file the FUSE file handle that the node chose. A node may report a `CREATE` as
+    /// successful without waiting for home, and must pick the handle itself to do so. This updates `reply`
+    /// and home's table of open files, and does nothing for other requests.
     pub(super) fn assign_handle(&self, header: &RequestHeader, reply: &mut [u8]) {
         if header.padding == DEFERRED
             && header.opcode == Opcode::Create as u32

@@ -34,8 +34,8 @@ struct Device {
 pub struct Devices {
     /// Device number of the root file system.
     root_device: u64,
-    /// The device numbers of the file systems that guests see as separate ones. Guests see their inode
-    /// numbers unchanged, as on the root file system.
+    /// The device numbers of home's file systems that keep a device of their own on the node. Guests see the
+    /// inode numbers on these file systems unchanged, as on the root file system.
     separate: RwLock<Vec<u64>>,
     table: RwLock<HashMap<u64, Device>>,
 }

@@ -50,7 +50,8 @@ pub struct OpenDirectory {
 }
 
 impl OpenDirectory {
-    /// Takes ownership of a directory descriptor positioned at the start.
+    /// Wraps a directory that home has opened for a node. `descriptor` must be positioned at the first entry.
+    /// `cached` says whether the node may cache the listing.
     pub fn new(descriptor: OwnedFd, node: Pin, cached: bool) -> Self {
         Self {
             descriptor,
@@ -85,8 +86,8 @@ struct Listing {
     start: usize,
     /// Whether the kernel has reported the end of the directory.
     ended: bool,
-    /// The position of home's file change log when `records` was read from the directory. A change logged
-    /// after that position may have made `records` stale.
+    /// When `records` was read from the directory, as a position in home's log of file changes. Any change
+    /// logged later may have made `records` stale.
     filled: Option<LogPosition>,
 }
 
@@ -98,7 +99,7 @@ struct Record<'a> {
     next: u64,
     kind: u8,
     name: &'a CStr,
-    /// Record length, including padding.
+    /// The length of this `linux_dirent64` in bytes, including padding (`d_reclen`).
     bytes: usize,
 }
 

@@ -43,7 +43,7 @@ const STATX_WANTED: StatxFlags = StatxFlags::BASIC_STATS
 /// between mounts of one file system. The birth time distinguishes inodes that reuse a number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// Mount ID.
+    /// The ID of the mount through which home reached the inode (`stx_mnt_id`).
     pub mount: u64,
     /// The file system's device number, with the major number in the upper 32 bits.
     pub device: u64,
@@ -74,12 +74,12 @@ pub fn device_of(stat: &Statx) -> u64 {
     u64::from(stat.stx_dev_major) << 32 | u64::from(stat.stx_dev_minor)
 }
 
-/// `statx` of a descriptor.
+/// Calls `statx` on the descriptor `file`, requesting the fields that identify its inode.
 pub fn stat_descriptor(file: impl AsFd) -> Result<Statx> {
     rustix::fs::statx(file, c"", AtFlags::EMPTY_PATH, STATX_WANTED)
 }
 
-/// `statx` of a name, without following a link or mounting anything.
+/// Calls `statx` on the entry `name` of `directory`, without following a symlink or triggering an automount.
 pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     rustix::fs::statx(directory, name, flags, STATX_WANTED)
@@ -268,7 +268,7 @@ impl Inode {
         self.lookups.load(Ordering::Relaxed)
     }
 
-    /// Prevents eviction of the descriptor until the guard is dropped.
+    /// Keeps this inode's cached `O_PATH` descriptor open until the returned guard is dropped.
     pub fn pin(self: &Arc<Self>) -> Pin {
         self.pins.fetch_add(1, Ordering::Relaxed);
         Pin(Arc::clone(self))
@@ -322,12 +322,13 @@ pub struct InodeTable {
     pub owner: OnceLock<Weak<dyn Occupancy>>,
     by_id: [RwLock<HashMap<u64, Arc<Inode>, Mixing>>; SHARDS],
     by_identity: [Mutex<HashMap<Identity, Arc<Inode>, Mixing>>; SHARDS],
-    /// Inode IDs by last known parent directory. Locked after an inode's `location`.
+    /// Maps each directory to the inode IDs of the files last seen in it. A thread that also needs an inode's
+    /// `location` lock must take that lock first.
     by_directory: [Mutex<Directories>; SHARDS],
     next_id: AtomicU64,
     /// The number of open `O_PATH` descriptors, and the limit above which eviction starts.
     pub(super) budget: Arc<DescriptorBudget>,
-    /// The file systems that contain the inodes.
+    /// Home's file systems, used to translate inode numbers into those that guests see.
     devices: Arc<Devices>,
     /// Logical LRU clock, advanced by every descriptor opened and every [`trim`](Self::trim).
     clock: AtomicU64,

@@ -45,8 +45,8 @@ pub trait Occupancy: Send + Sync {
 }
 
 impl FileService {
-    /// Gives this file server access to information about the node's guests. `session` is home's connection
-    /// to that node.
+    /// Lets this file server query which guests run on the node that it serves. The queries go to `session`,
+    /// home's connection to that node.
     pub fn set_owner(&self, session: Weak<dyn Occupancy>) {
         let _ = self.inodes.owner.set(session);
     }
@@ -131,9 +131,9 @@ impl FileService {
             })
     }
 
-    /// Returns the guest-visible file whose data home stores in `backing`. `backing` may be a ciphertext or a
-    /// copy-on-write copy. Only files in use are searched, on all nodes that share this server's file-system
-    /// layers.
+    /// Finds the file that guests see in place of the on-disk file `backing`. The two differ if `backing`
+    /// holds ciphertext or is a copy-on-write copy. The search covers only files in use, but includes all
+    /// nodes that share this server's file-system layers.
     pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -186,8 +186,9 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Invalidates a changed file on the other nodes that share this server's file-system layers. With
-    /// `name`, the inode is a directory, and only that entry is invalidated.
+    /// Tells other nodes to drop a changed file from their caches. Only nodes that share this server's
+    /// file-system layers are notified. If `name` is given, the inode is a directory, and only that entry is
+    /// invalidated.
     ///
     /// With copy-on-write, fanotify can miss the change. The write goes to the copy, while home may still be
     /// watching the original for the other nodes.

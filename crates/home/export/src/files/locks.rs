@@ -18,7 +18,7 @@ use super::{FileService, Outcome, Result, sys};
 
 pub use afield_abi::fuse::LOCK_OFD;
 
-/// Size of a reply without a body.
+/// Size in bytes of a FUSE reply that consists only of its header.
 const EMPTY_REPLY_BYTES: u32 = size_of::<ReplyHeader>() as u32;
 
 /// A record lock operation for a deputy to perform.
@@ -30,7 +30,7 @@ pub enum LockKind {
     Set,
     /// Take a lock, waiting if necessary (`F_SETLKW`). Build the FUSE reply with [`status_reply`].
     SetWait,
-    /// An asynchronous unlock; there is no reply.
+    /// Release a record lock. The node does not wait for the result, so no FUSE reply is sent.
     Unlock,
 }
 
@@ -49,7 +49,7 @@ enum PendingLock {
 }
 
 impl LockWait {
-    /// Returns the ID of the blocked request.
+    /// Returns the ID of the FUSE request that is waiting for the file lock.
     pub fn unique(&self) -> u64 {
         self.unique
     }

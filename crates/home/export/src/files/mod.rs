@@ -129,7 +129,7 @@ pub enum Outcome {
     RecordLock {
         /// The ID of the node's FUSE lock request, which the reply must carry.
         unique: u64,
-        /// Home pid of the caller.
+        /// The pid, at home, of the guest that made the record lock request.
         pid: u32,
         /// Lock owner: the kernel's ID for the caller's descriptor table.
         owner: u64,
@@ -137,7 +137,7 @@ pub enum Outcome {
         node: u64,
         /// A descriptor of the open file on which the guest called `fcntl`.
         descriptor: OwnedFd,
-        /// The lock operation.
+        /// Whether the deputy must test, take or release the record lock.
         kind: LockKind,
         /// Range and type of the lock, with whence `SEEK_SET`.
         lock: libc::flock,
@@ -145,7 +145,7 @@ pub enum Outcome {
     /// The guest is closing a descriptor of inode `node`. Have its deputy release the POSIX record locks of
     /// `owner` on that inode, then send the FUSE reply.
     Flush {
-        /// Home pid of the caller.
+        /// The pid, at home, of the guest that is closing the descriptor.
         pid: u32,
         /// Lock owner: the kernel's ID for the caller's descriptor table.
         owner: u64,
@@ -155,15 +155,15 @@ pub enum Outcome {
     /// Guest `pid` is changing its working directory. Pass the new directory to its deputy, then send the
     /// FUSE reply.
     Directory {
-        /// Home pid of the caller.
+        /// The pid, at home, of the guest that is changing its working directory.
         pid: u32,
         /// An `O_PATH` descriptor of the new working directory.
         descriptor: OwnedFd,
         /// Keeps the new working directory reachable. Hold it as long as the process stays in that directory.
         occupied: WorkingDirectoryPin,
     },
-    /// A job is starting with `pid` as its first process. Record its initial working directory, and send no
-    /// FUSE reply.
+    /// A job's first process, `pid`, is entering its initial working directory. The caller must record that
+    /// directory, and must not send a FUSE reply.
     JobStart {
         /// Home pid of the job's first process.
         pid: u32,
@@ -213,8 +213,9 @@ pub struct FileService {
 }
 
 impl FileService {
-    /// Creates a service that exports the directory `root`. Raises the process's soft limits on open files
-    /// and file size to the hard limits. Without `coherence`, nodes may cache nothing.
+    /// Creates a file server that exports home's directory `root` to a node. Raises the process's soft limits
+    /// on open files and file size to the hard limits. `coherence` watches files for changes; without it, the
+    /// node may cache nothing.
     pub fn new(root: &Path, coherence: Option<&Arc<Coherence>>) -> io::Result<Self> {
         Self::layered(root, coherence, Chain::default())
     }
@@ -276,7 +277,8 @@ impl FileService {
         })
     }
 
-    /// Sets whether the node has a content cache, so that open replies carry hashes or contents.
+    /// Sets whether the node caches file data by content hash. If it does, home attaches a file's hashes or
+    /// contents to its FUSE `OPEN` replies.
     pub fn with_content_cache(self, tells_contents: bool) -> Self {
         Self {
             sends_contents: tells_contents,
@@ -310,7 +312,8 @@ impl FileService {
         }
     }
 
-    /// Updates the devices that guests see as separate file systems, and the names of home's mount points.
+    /// Updates the file server after home's mount table has changed. `separate` lists the file systems that
+    /// guests see as separate devices. `names` holds the last path component of each mount point.
     pub fn update_mounts(&self, separate: Vec<u64>, names: &MountNames) {
         self.devices.set_separate(separate);
         *self.mount_names.write().unwrap_or_else(PoisonError::into_inner) = names.clone();
@@ -430,7 +433,8 @@ impl FileService {
         Some(self.inodes.find(&Identity::of(&status))?.id)
     }
 
-    /// Returns true if the inode's lookup count exceeds one, meaning that the node's kernel already knew it.
+    /// Returns true if the node's kernel knew this inode before the latest lookup. That is the case if the
+    /// FUSE lookup count exceeds one.
     pub fn was_already_known(&self, node: u64) -> bool {
         self.inodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }

@@ -1,4 +1,5 @@
-//! The handle table, and the handlers that open and release files and directories.
+//! Handles the FUSE requests that open and release files and directories. Also keeps the table that maps FUSE
+//! file handles to open files.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -101,9 +102,9 @@ impl OpenFile {
 /// An open file or directory.
 #[derive(Debug, Clone)]
 pub enum Open {
-    /// A regular file.
+    /// A regular file that home has opened for a node.
     File(Arc<OpenFile>),
-    /// A directory.
+    /// A directory that home has opened for a node.
     Directory(Arc<OpenDirectory>),
 }
 
@@ -246,7 +247,8 @@ impl Handles {
     }
 }
 
-/// A suspended handle: an idle file that has been closed and is reopened on its next use.
+/// The state needed to reopen a file that home closed while its FUSE handle was idle. The handle's next use
+/// reopens the file.
 #[derive(Debug)]
 struct SuspendedHandle {
     flags: OFlags,
@@ -289,7 +291,7 @@ impl FileService {
         Ok(Open::File(file))
     }
 
-    /// The open regular file with this handle.
+    /// Returns the open regular file behind a FUSE file handle, or `EBADF` for a directory.
     pub(super) fn open_file(&self, handle: u64, node: u64) -> Result<Arc<OpenFile>> {
         match self.open_any(handle, node)? {
             Open::File(file) => Ok(file),
@@ -297,7 +299,7 @@ impl FileService {
         }
     }
 
-    /// The open directory with this handle.
+    /// Returns the open directory behind a FUSE file handle, or `EBADF` for a regular file.
     pub(super) fn open_listing(&self, handle: u64, node: u64) -> Result<Arc<OpenDirectory>> {
         match self.open_any(handle, node)? {
             Open::Directory(directory) => Ok(directory),
@@ -613,7 +615,8 @@ impl FileService {
         Ok(())
     }
 
-    /// Closes a handle that was never sent to the node.
+    /// Closes a file whose FUSE handle was never sent to the node. Prefetching opens files before the node
+    /// asks for them, and does not send every handle.
     pub(super) fn close_unsent(&self, handle: u64) {
         drop(self.handles.remove(handle));
     }

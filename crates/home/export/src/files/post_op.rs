@@ -173,7 +173,8 @@ impl FileService {
         Some(after)
     }
 
-    /// Returns the post-operation attributes of a directory in which an entry was created.
+    /// Returns a directory's new attributes after a guest has created an entry in it. Home sends the
+    /// attributes with its FUSE reply, for the node to cache.
     fn after_creation(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
         if self.has_ample_space(node) {

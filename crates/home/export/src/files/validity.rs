@@ -1,6 +1,7 @@
-//! Decides which replies a node may cache until invalidated: those for watched inodes ([`crate::coherence`]).
+//! Decides which FUSE replies a node may cache until home invalidates them. A reply qualifies only if home
+//! watches its inode for changes ([`crate::coherence`]).
 //!
-//! An inode is always watched before its state is read, so every later change is reported.
+//! Home always starts watching an inode before reading the inode's state, so every later change is reported.
 
 use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(super) fn cache_timeout(holds: bool) -> u64 {
 pub(super) struct Cacheability {
     /// Whether the node may cache the inode's attributes until home invalidates them.
     pub attributes: bool,
-    /// Whether the file data or directory listing is cacheable.
+    /// Whether the node may cache the file's data or the directory's listing.
     pub contents: bool,
 }
 

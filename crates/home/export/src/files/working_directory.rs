@@ -78,8 +78,8 @@ impl StartPaths {
         Some(Arc::clone(&step.node))
     }
 
-    /// Returns true if a lookup in `directory` may give a starting job a simulated result. When the path to a
-    /// job's working directory no longer resolves, home simulates that path for this job alone.
+    /// Returns true if a starting job may see entries in `directory` that other guests do not. When the path
+    /// to a job's working directory no longer resolves, home simulates that path for this job alone.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed)
@@ -125,8 +125,9 @@ impl FileService {
         Ok(())
     }
 
-    /// Discards the saved path that let job `pid` enter its initial working directory. Call once the job has
-    /// started or failed to start. Returns guards that keep the directories on that path open.
+    /// Discards the directory entries that home saved so that job `pid` could reach its working directory.
+    /// Call once the job has started or failed to start. Returns guards that keep the directories on that
+    /// path open.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

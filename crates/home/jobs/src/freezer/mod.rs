@@ -23,7 +23,8 @@ pub const THAWING_SIGNALS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTER
 /// Maximum number of commands queued for the thread of one frozen job.
 const COMMANDS_MAX: usize = 64;
 
-/// The origin of a request to freeze a job. The job continues once all such requests are withdrawn.
+/// Who has asked to freeze a job: the user or the job queue. The job stays frozen until every such request is
+/// withdrawn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Holder {
     /// The user has frozen the job with `afield freeze`.
@@ -41,7 +42,8 @@ enum Command {
         to_disk: bool,
         reply: Reply,
     },
-    /// Withdraw one party's request to keep the job frozen, or all requests if `None`.
+    /// Withdraw the user's or the job queue's request to keep the job frozen. `None` withdraws all such
+    /// requests.
     Thaw(Option<Holder>, Reply),
     /// Scan the job's processes again at once, because one has migrated and may be running.
     Refresh,

@@ -29,8 +29,9 @@ struct Assignment {
 }
 
 impl Assignments {
-    /// Starts each job in `waiting` whose requested devices are free on `node`, in queue order. Removes the
-    /// started jobs from `waiting`. Fails the jobs whose devices no node can lend any longer.
+    /// Starts the queued jobs whose requested devices, such as GPUs, are free on `node`. Jobs start in queue
+    /// order and are removed from `waiting`. A job fails if none of its candidate nodes can provide the
+    /// devices any longer.
     pub(super) fn fill(&mut self, queue: &JobQueue, waiting: &mut Vec<Arc<Job>>, node: &(Place, String)) {
         let place = &node.0;
         let waits_here = |job: &&Arc<Job>| job.nodes.iter().any(|(other, _)| other == place);
@@ -88,8 +89,9 @@ impl Assignments {
     }
 }
 
-/// Records why the node at `place` cannot lend the devices of `job`, and fails the job once all its nodes have
-/// refused. An unreachable node has not refused, since it may come back.
+/// Records why the node at `place` cannot provide the devices, such as GPUs, that `job` needs. The job fails
+/// once all of its candidate nodes have refused. An unreachable node does not count as refusing, since it may
+/// come back.
 fn record_refusal(queue: &JobQueue, job: &Arc<Job>, place: &Place, why: String) {
     let mut refusals = lock(&job.refusals);
     refusals.insert(place.clone(), why);

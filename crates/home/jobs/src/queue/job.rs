@@ -31,7 +31,8 @@ pub(super) struct Job {
     pub(super) ticket: AtomicU64,
     /// The node on which the job has started, or `None` for home. A preempted job continues there.
     pub(super) machine: OnceLock<Option<Place>>,
-    /// The nodes that could not lend the job's devices when they were last asked, with the reason.
+    /// The nodes that last reported being unable to provide the job's devices, such as GPUs. Each value is
+    /// the node's reason.
     pub(super) refusals: Mutex<HashMap<Place, String>>,
     /// The connection to the `afield run --queue` command that submitted the job. `None` once the job has
     /// started or was removed.

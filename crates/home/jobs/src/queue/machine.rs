@@ -92,7 +92,7 @@ impl Run {
 
 pub(super) struct Machine<'a> {
     queue: &'a JobQueue,
-    /// How to reach the node, and its name; `None` for home.
+    /// This machine's address and name if it is a node, or `None` if it is home.
     pub(super) node: Option<(Place, String)>,
     runs: Vec<Run>,
 }
@@ -196,8 +196,8 @@ impl<'a> Machine<'a> {
         free < CPU_PART_MIN
     }
 
-    /// Preempts running jobs, lowest priority first, in favour of waiting jobs. Only waiting jobs with a
-    /// sequence number below `ticket` are considered.
+    /// Preempts running jobs, lowest priority first, in favour of waiting jobs. Jobs are numbered as they
+    /// enter the queue, and only those numbered below `ticket` may preempt others.
     pub(super) fn preempt(&mut self, ticket: u64) {
         let queue = self.queue;
         let Some(lowest) = self.lowest_priority() else {
@@ -248,7 +248,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Lets all preempted jobs continue, regardless of free CPUs.
+    /// Resumes all of this machine's preempted jobs, even if no CPU is free.
     pub(super) fn thaw_all(&mut self) {
         for job in self
             .queue

@@ -39,11 +39,11 @@ const LISTED_BYTES_MAX: usize = 7 << 20;
 struct Dispatcher {
     /// An eventfd that wakes this scheduling thread of the job queue.
     event: OwnedFd,
-    /// The job sequence number that this scheduling thread has reached. The thread has tried to find a CPU
-    /// for every waiting job with a lower number.
+    /// How far this scheduling thread has got through the job queue, as a job sequence number. The thread has
+    /// tried to find a CPU for every waiting job with a lower number.
     ///
-    /// Home's scheduling thread takes only jobs that the nodes' thread has already tried. In turn, a job may
-    /// preempt another on a node only after home's thread has tried it.
+    /// One thread starts jobs on nodes, and another starts them at home. This value orders their attempts: a
+    /// job is offered to the nodes first, to home second, and only after that may it preempt a job on a node.
     passed: AtomicU64,
     /// True if a job started by this scheduling thread is still alive.
     has_jobs: AtomicBool,
@@ -143,8 +143,8 @@ impl JobQueue {
                 .any(|side| side.has_jobs.load(Ordering::SeqCst))
     }
 
-    /// Applies `change` to the job with this pid and returns the queue, home-only jobs first. Returns `None`
-    /// if the job to change is not waiting.
+    /// Applies `change` to the queued job `pid`, and lists all waiting jobs. Jobs that must run at home come
+    /// first. Returns `None` if the job to change is not waiting.
     pub fn change(&self, pid: u32, change: Change) -> Option<Vec<Queued>> {
         let is_it = |job: &Arc<Job>| job.pid == pid;
         match change {

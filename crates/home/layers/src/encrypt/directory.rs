@@ -14,7 +14,8 @@ use super::Inode;
 use super::handle::Ciphertext;
 use crate::tree::lock;
 
-/// Buffer size that holds an IV or an encrypted name.
+/// Buffer size for reading a gocryptfs metadata file. Such a file holds a directory's IV or a long encrypted
+/// name.
 const SMALL_FILE_BYTES: usize = 512;
 
 /// Maximum number of long file names remembered per encrypted directory. Such names are hashed on disk, so

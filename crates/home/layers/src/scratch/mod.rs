@@ -310,8 +310,8 @@ impl Layer for Scratch {
         next.set_attribute(&*self.lower(next, file, Intent::Change)?, attribute)
     }
 
-    /// Returns a descriptor to watch with inotify. A writable file or directory is first copied into the
-    /// store, because guests will change only the copy.
+    /// Returns a descriptor on which inotify will report guests' changes to `file`. Under copy-on-write,
+    /// guests change only a copy, so a writable file or directory is copied first.
     fn watchable(&self, next: Next<'_>, file: &File) -> Result<OwnedFd> {
         if let Some(inode) = covered(file)
             && matches!(inode.file_type, FileType::RegularFile | FileType::Directory)

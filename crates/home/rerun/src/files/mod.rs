@@ -38,7 +38,7 @@ struct Identity(u32, u32, u64, i64, u32);
 struct Status {
     identity: Identity,
     mode: u32,
-    /// User and group id.
+    /// The uid and gid that own the file.
     owner: (u32, u32),
     size: u64,
     modified: (i64, u32),
@@ -84,8 +84,8 @@ enum Change {
     /// The program set the mode or timestamps of the file at this path. The `Status` holds the previous
     /// values.
     Touched(OsString, Status),
-    /// The program may be changing this file, so a rollback treats it as the program's. Logged when the
-    /// program creates or links the file, opens it for writing, or sets its attributes.
+    /// Attributes a file's changes to the program, so that a rollback may undo them. Logged when the program
+    /// creates or links the file, opens it for writing, or sets its attributes.
     Owned(Identity),
     /// The program closed a file, which then had these attributes. Any later change was made by another
     /// process.

@@ -1,4 +1,5 @@
-//! The layer of the file service that writes programs' undo logs.
+//! Logs how to undo each change that a guest makes to home's files. If the guest's node is lost, the changes
+//! are undone before the program restarts.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::CStr;

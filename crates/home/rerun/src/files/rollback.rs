@@ -24,7 +24,8 @@ pub enum UndoError {
     File { path: PathBuf, source: io::Error },
 }
 
-/// Restores the files that a lost program has changed. Stops at a file that another process has changed since.
+/// Undoes a program's file changes after its node is lost, newest first. Stops with an error if another
+/// process has since changed one of the files.
 pub fn undo(journal: &Journal) -> Result<(), UndoError> {
     let changes = read(journal).map_err(UndoError::Log)?;
     let mut rollback = Rollback::default();
@@ -150,11 +151,11 @@ impl Rollback {
         }
     }
 
-    /// Undoes the creation of a file by removing it. Does nothing if the path now holds another process's
-    /// file.
+    /// Removes a file that the program created, as part of undoing its changes. Does nothing if `path` now
+    /// holds another process's file.
     ///
-    /// Set `is_last` if the creation is the undo log's last entry. That means that home's afield daemon died
-    /// before logging the new inode, so whichever file is at `path` is removed.
+    /// Set `is_last` if the creation is the undo log's last entry. In that case home's afield daemon died
+    /// before it could log the new inode, so any file at `path` is removed.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

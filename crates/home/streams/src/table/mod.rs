@@ -84,8 +84,8 @@ pub trait Deputy: Send + Sync {
     }
 }
 
-/// Number of reads or writes on a connection before read-ahead and write-behind start, since their setup has
-/// a cost.
+/// Number of reads or writes on a guest's socket before read-ahead and write-behind start. For fewer, the
+/// setup is not worth its cost.
 const TRANSFERS_MIN: u32 = 3;
 
 /// Maximum number of open files per node that get read-ahead or write-behind. Each needs a descriptor in
@@ -101,8 +101,9 @@ const DESCRIPTORS_PART: u64 = 4;
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// Maximum number of consecutive I/O updates that one thread sends to a node. The event loop sends the rest.
-/// An update carries read-ahead data, readiness and write credit.
+/// Maximum number of messages that one call to `send_updates` sends to a node. The messages carry the new
+/// state of guests' open files, such as read-ahead data and poll readiness. The event loop sends any that
+/// remain.
 const ROUNDS_MAX: usize = 16;
 
 const EVENTS: usize = 64;
@@ -116,7 +117,7 @@ pub enum Holder {
     /// A child that a guest is forking, which will inherit the open file. The value is the ID of the pending
     /// fork request.
     Fork(u64),
-    /// Home's daemon, which holds the file while a descriptor is in transit between guests.
+    /// Home's afield daemon keeps the file open while one guest passes its descriptor to another.
     Agent,
 }
 
@@ -171,12 +172,11 @@ struct StreamTable {
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Closed files for which the node still has write credit. Credit lets the node accept writes without
-    /// waiting for home. Home must revoke it, because a guest could later migrate to the node with the same
-    /// file open.
+    /// Closed files for which the node may still accept writes without waiting for home. Home must revoke
+    /// that permission, because a guest could later migrate to the node with the same file open. Until it is
+    /// revoked, these files count toward `flows`.
     ///
-    /// Each item holds a file's handle and the ID of the node's last request on that file. These files count
-    /// toward `flows` until the credit is revoked.
+    /// Each item holds a file's handle and the ID of the node's last request on that file.
     withdrawn: Vec<(u64, u64)>,
     /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
     /// was queued behind those writes can now proceed.
@@ -201,8 +201,9 @@ pub struct Streams {
     epoll: OwnedFd,
     wake: OwnedFd,
     unfinished: AtomicBool,
-    /// Number of threads currently in `send_updates`. While it is nonzero, the event loop need not be woken:
-    /// those threads will send the node any pending read-ahead data, readiness and write credit.
+    /// Number of threads currently in `send_updates`. These threads send the node any pending changes to
+    /// guests' open files, such as read-ahead data. While there is such a thread, the event loop need not be
+    /// woken.
     active_senders: AtomicUsize,
     budget: usize,
     most_flows: usize,
@@ -251,7 +252,8 @@ impl Streams {
         self.entries.load(Ordering::Acquire) == 0
     }
 
-    /// Returns true if read-ahead data, readiness or write credit may still have to be sent to the node.
+    /// Returns true if the node may still need an update about guests' open files. An update carries
+    /// read-ahead data, poll readiness, and how much guests may write without waiting for home.
     pub fn is_unfinished(&self) -> bool {
         self.unfinished.load(Ordering::Acquire)
     }
@@ -360,11 +362,9 @@ impl Streams {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Stops delaying guest output on account of selected requests. Home delays a guest's output until the
-    /// deputy has executed the guest's earlier requests.
-    ///
-    /// `is_left` receives a deputy's pid and a request's sequence number, and returns true to keep waiting
-    /// for that request.
+    /// Filters the list of requests for which guests' buffered output is waiting. Home holds back a guest's
+    /// output until the deputy has executed the guest's earlier requests. `is_left` receives a deputy's pid
+    /// and a request's sequence number, and returns true to keep waiting for that request.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -643,11 +643,12 @@ impl Streams {
         })
     }
 
-    /// Delays a guest's pipe or terminal output until its deputy has caught up. Whoever reads the output may
-    /// expect the guest's earlier requests to have taken effect. `writer` is the deputy's pid.
+    /// Delays a guest's pipe or terminal output until its earlier requests have been executed. The output's
+    /// reader may expect those requests to have taken effect.
     ///
-    /// Returns the sequence number of the request to wait for, or `None` if the output need not wait. Writes
-    /// to regular files are never delayed, since other guests may read those files by name.
+    /// `writer` is the pid of the guest's deputy. Returns the sequence number of the last request that the
+    /// deputy must execute, or `None` if the output need not wait. Writes to regular files are never delayed,
+    /// since other guests may read those files by name.
     pub fn awaits(
         &self,
         handle: u64,
@@ -867,11 +868,11 @@ impl Streams {
         }
     }
 
-    /// Collects the updates to send to the node ahead of the next frame. First collects the data and
-    /// readiness of sockets and pipes; `add_changes` then adds file cache invalidations.
+    /// Collects the updates that home must send to the node before its next message.
     ///
-    /// The invalidations are collected last but sent first. Data on a socket or pipe may prompt a guest to
-    /// read a changed file, so the node must already know of the change.
+    /// This function collects the data and readiness of sockets and pipes, and then calls `add_changes` to
+    /// collect file cache invalidations. The order matters: received data may prompt a guest to read a
+    /// changed file. The invalidations are therefore collected after the data, but sent before it.
     pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
         self.write_updates(&mut news.streams);
         add_changes(news);

@@ -17,8 +17,8 @@ use rustix::net::Shutdown;
 use super::{Entry, Holder, Ordering, StreamTable, Streams, TRANSFERS_MIN};
 use crate::backlog::{DeferredFrame, Disposition, Request};
 
-/// The state of a delayed I/O request when the guest cancelled it. Home delays a request until the earlier
-/// writes to the same socket or file have drained.
+/// Says how far a guest's queued I/O request had progressed when it was cancelled. Home queues a request
+/// until earlier writes to the same socket or file have finished, and then forwards it to the deputy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancelled {
     /// The guest's I/O request was cancelled while it still waited for buffered writes to drain. It has been
@@ -350,9 +350,9 @@ impl Streams {
         }
     }
 
-    /// Returns true if the guest cancelled I/O request `id` while home was forwarding it. Home queues
-    /// requests behind buffered writes, and then forwards them to the deputy one at a time. Only the request
-    /// dequeued last is checked.
+    /// Returns true if I/O request `id` was cancelled while being forwarded to the deputy. This concerns only
+    /// requests that were queued behind buffered writes. Home forwards those one at a time, and remembers
+    /// only the latest.
     pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
     }

@@ -171,7 +171,8 @@ impl Supervisor {
         }
     }
 
-    /// Handles a ptrace stop.
+    /// Handles a ptrace stop of a process that afield is sending to a node. Depending on the stop, the
+    /// process is patched to execute afield, resumed or detached.
     pub(super) fn handle_ptrace_stop(&mut self, pid: u32, status: i32) {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return;

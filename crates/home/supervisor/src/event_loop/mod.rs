@@ -57,8 +57,8 @@ const LOAN: u64 = 5 << 32;
 /// asked for a timeline of the job.
 const SHORT_EXITS: u64 = 15 << 32;
 
-/// How a job started, which determines the processes that are supervised. When a supervised process calls
-/// `execve`, afield chooses a machine for the new program.
+/// Says where a job started, and whether it is a child of this process. This determines when afield begins
+/// intercepting the job's `execve` calls at home to choose a machine for each program.
 #[derive(Debug)]
 pub enum Supervised {
     /// The job starts at home as this process's child, and is supervised from the start. This includes all
@@ -68,8 +68,9 @@ pub enum Supervised {
     /// here only after the guest has migrated home. Home's afield daemon reports each such migration on this
     /// channel.
     Returned(ReturnChannel),
-    /// The job starts on a node, with this process's child as its first deputy. Each of the job's processes
-    /// is supervised only after it has migrated home.
+    /// The job starts on a node, and its first deputy is this process's child. A guest's `execve` calls are
+    /// intercepted here only after the guest has migrated home. Holds the child's pid and the channel that
+    /// reports such migrations.
     Guest(u32, ReturnChannel),
 }
 
@@ -84,8 +85,8 @@ struct Listener {
 }
 
 impl Listener {
-    /// Closes this process's copy of the seccomp listener. If no process uses the filter any more, also kills
-    /// the helper process that would take the listener over.
+    /// Closes this process's descriptor for the seccomp listener. A standby process then takes over answering
+    /// the notifications. If no process uses the filter any more, the standby process is killed instead.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -285,9 +286,9 @@ impl Supervisor {
         });
     }
 
-    /// Returns true if this job also sends the compilers of existing build servers to nodes. An earlier job
-    /// may have left such a server running, for example Gradle's daemon. Only a `run --spread` job takes them
-    /// over.
+    /// Returns true if this job intercepts `execve` in build servers left by earlier jobs. The compilers of
+    /// such a server, for example Gradle's daemon, can then be sent to nodes. Only a `run --spread` job that
+    /// is not sandboxed at home does this.
     fn shares_servers(&self) -> bool {
         self.child_stays && self.spread.home_start.is_none() && self.spread.jail.is_none()
     }
@@ -568,11 +569,11 @@ impl Supervisor {
         }
     }
 
-    /// Lets a job start on its node next time if this run proves CPU-bound.
+    /// Reverses the decision to start a job at home if the job proves CPU-bound.
     ///
-    /// afield starts a job at home if an earlier run on the node spent too long waiting for home. That
-    /// decision is reversed once the job's first process has used as much CPU time (`cpu`) as the earlier run
-    /// spent waiting.
+    /// afield starts a job at home if an earlier run on a node spent too long waiting for home. `cpu` is the
+    /// CPU time of `process`; only the job's first process counts. Once `cpu` reaches the earlier waiting
+    /// time, future runs start on the node again.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child

@@ -10,13 +10,13 @@ use afield_sched::memory::reserve_bytes;
 /// Interval between reads of home's cgroup limits. Reading them takes about a hundred system calls.
 const LIMITS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The latest measurements of the home machine.
+/// The latest measurements of home's CPU load and spare memory.
 #[derive(Debug)]
 pub struct HomeLoad {
     pub cpus: Cpus,
     /// Moving average of the number of CPUs that processes outside the job demand.
     pub external: f64,
-    /// The bytes that home can give to new programs without coming under pressure.
+    /// Bytes of memory that new programs can allocate at home without causing memory pressure.
     pub spare_memory: u64,
     limits_read: Instant,
     /// The previous sample of busy time for the CPUs in the job's affinity mask. `None` if the mask includes

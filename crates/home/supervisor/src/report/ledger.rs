@@ -34,7 +34,7 @@ pub struct Machine {
 pub enum Origin {
     /// A process at home called `execve`, and afield's scheduler chose this machine for the program.
     Placed,
-    /// A guest forked, and the child has not executed a program of its own.
+    /// A guest on this node forked the process, which has not yet called `execve`.
     Forked,
     /// The program runs on this node because a guest that was already there called `execve`.
     Executed,
@@ -87,7 +87,7 @@ impl Run {
 /// The running programs of a job, and the totals of those that have finished.
 #[derive(Debug, Default)]
 pub struct Ledger {
-    /// Home, followed by the nodes.
+    /// The job's totals for each machine. Index 0 is home, and the rest are nodes.
     pub machines: Vec<Machine>,
     pub running: HashMap<u32, Run>,
     /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
@@ -137,8 +137,8 @@ impl Ledger {
         Some(run)
     }
 
-    /// Decrements a lost node's count of started programs, because program `pid` will restart elsewhere.
-    /// Returns the program's command line.
+    /// Removes program `pid` from its node's count of started programs. Call when the node is lost and the
+    /// program will restart elsewhere. Returns the program's command line.
     pub fn lost(&mut self, pid: u32) -> Option<String> {
         let run = self.running.get(&pid)?;
         if matches!(run.origin, Origin::Placed | Origin::Executed) {

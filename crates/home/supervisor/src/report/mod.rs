@@ -56,12 +56,13 @@ pub enum Verbosity {
     /// Neither the status line nor the summary is shown.
     #[default]
     Quiet,
-    /// The status line and the summary are shown if standard error is a terminal and the job is in the
-    /// foreground.
+    /// Show a live status line and a final summary only for an interactive job. The job must be in the
+    /// foreground, with a terminal as its standard error.
     OnTerminal,
-    /// The summary is always printed, and the status line is shown on a terminal.
+    /// Always print a summary when the job ends. Also show a live status line if standard error is a
+    /// terminal.
     Summary,
-    /// The summary is always printed, and there is no status line.
+    /// Always print a summary when the job ends, but show no live status line.
     SummaryOnly,
 }
 
@@ -246,7 +247,7 @@ impl Reporter {
         self.log.clear();
     }
 
-    /// Removes the status line for at least `pause`.
+    /// Hides afield's status line on the terminal for at least the duration `pause`.
     pub fn hide_line(&mut self, pause: Duration) {
         self.line = None;
         self.line_due = self.line_due.map(|_| Instant::now() + pause);
@@ -260,9 +261,9 @@ impl Reporter {
 
     /// Sends buffered log entries to home's afield daemon and updates the status line, when due.
     ///
-    /// Also polls for the exits of processes that have migrated home. The caller is not notified of some of
-    /// these, such as the exit of a guest's child. `is_watched` returns true for the pids that need no
-    /// polling.
+    /// Also checks whether processes that migrated home have exited. The caller is not notified of every
+    /// exit, for example that of a guest's child. `is_watched` returns true for the pids whose exit the
+    /// caller will notice; those are skipped.
     pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {
@@ -288,8 +289,9 @@ impl Reporter {
         }
     }
 
-    /// Removes the status line, prints the summary and writes the timeline. If the summary is disabled,
-    /// `verbose` still prints its first line.
+    /// Reports the end of a job to the user. Removes the terminal's status line, prints a summary of where
+    /// programs ran, and writes the timeline file if one was requested. If the summary is disabled but
+    /// `verbose` is set, only the summary's first line is printed.
     pub fn finish(&mut self, status: i32, verbose: bool, agent: Option<&mut Connection>) {
         self.line = None;
         self.ledger.end_all(self.now());

@@ -23,13 +23,13 @@ use rustix::termios::{LocalModes, Winsize, tcgetattr, tcgetpgrp, tcgetwinsize, t
 /// Interval between checks of the terminal's mode, size and foreground process group.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How long the status line stays hidden after the terminal was resized or used in raw mode.
+/// How long afield's status line stays hidden after a terminal resize or raw-mode use.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for the status line's helper process to restore the terminal.
 const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 
-/// Minimum height of a terminal that can spare a row.
+/// Minimum terminal height, in rows, at which afield shows its status line.
 const ROWS_MIN: u16 = 5;
 
 /// A handle to the helper process that draws a job's status line. Dropping the handle restores the terminal.

@@ -10,7 +10,8 @@ use super::ledger::Ledger;
 /// Maximum width of the status line's list of machines. Beyond it, the nodes are shown as one total.
 const MACHINES_WIDTH_MAX: usize = 44;
 
-/// Returns the status line, with the most important parts first because it is cut to the terminal's width.
+/// Formats the status line that is shown while a job runs. The most important fields come first, because the
+/// line is cut to the terminal's width.
 pub fn status(ledger: &Ledger, now: Duration) -> String {
     let count = |machine| ledger.running_on(machine).count();
     let nodes = ledger.machines.len() - 1;
@@ -36,7 +37,8 @@ pub fn status(ledger: &Ledger, now: Duration) -> String {
     )
 }
 
-/// Returns the lines of the summary. The first says how many programs started where.
+/// Formats the summary that afield prints when a job ends. The first line says how many programs started on
+/// each machine.
 pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
     let nodes = 1..ledger.machines.len();
     let counts = list(ledger, nodes.clone().chain([0]), |machine| {

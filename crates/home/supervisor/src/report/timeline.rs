@@ -14,16 +14,17 @@ use serde_json::{Value, json};
 
 use super::ledger::{Ledger, Origin, Run};
 
-/// Number of row numbers reserved for each machine in a job's timeline. The timeline is a Chrome trace, with
-/// one thread id per row. Rows from `LANES_MAX / 2` up show programs that mostly wait rather than compute.
+/// Maximum number of rows per machine in a job's timeline. The timeline is a Chrome trace in which each row
+/// needs a thread ID, so each machine gets this many IDs. Rows from `LANES_MAX / 2` up show programs that
+/// mostly wait rather than compute.
 const LANES_MAX: usize = 200_000;
 
-/// Upper bound on a machine's CPU count in the timeline, which shows a row for each CPU even if it stayed
-/// idle.
+/// Maximum CPU count assumed for one machine in a job's timeline. The timeline has a row for each CPU, even
+/// an idle one.
 const CPUS_MAX: u32 = 4096;
 
-/// Minimum run time before a program's sampled CPU time is considered reliable. A job's timeline shows a
-/// shorter program as computing rather than waiting, unless the program has children.
+/// Minimum run time for a childless program to appear as waiting in a job's timeline. A shorter program
+/// appears as computing, because its sampled CPU time is unreliable.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
 /// One machine's rows in a job's timeline. Each element is the end time of the last program drawn in that
@@ -61,7 +62,7 @@ impl Lanes {
 /// A row of the job's timeline: a machine's index and a row number within that machine.
 type Track = (usize, usize);
 
-/// Streams trace events into a JSON array.
+/// Writes a job's timeline as a JSON array of Chrome trace events.
 struct Trace<W> {
     out: W,
     separator: &'static str,

@@ -27,11 +27,11 @@ impl fmt::Display for Moment {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hours {
     text: String,
-    /// Bitmap of the days on which the window starts; bit 0 is Monday.
+    /// The weekdays on which a home's permitted hours begin, as a bitmap. Bit 0 is Monday.
     days: u8,
     /// Start of the period in which a home may start jobs, in minutes since midnight.
     begin: u16,
-    /// Length of the window in minutes.
+    /// Length in minutes of the period in which a home may start jobs.
     minutes: u16,
 }
 

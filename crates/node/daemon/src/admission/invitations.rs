@@ -1,8 +1,8 @@
-//! Issues and redeems one-time invitations to use this node.
+//! Manages invitations: one-time secrets with which a new home gets authorized on this node.
 //!
-//! Open invitations are stored beside `authorized_homes`, so that a daemon that is already running honours
-//! them. Each line is `HASH EXPIRY OPTIONS`, with the expiry in seconds since the Unix epoch. The file's lock
-//! ensures that only one of several concurrent homes can redeem a secret.
+//! Unused secrets are recorded in a file beside `authorized_homes`, so that a running node daemon accepts
+//! them too. Each line is `HASH EXPIRY OPTIONS`, with the expiry in seconds since the Unix epoch. A lock on
+//! the file keeps two homes from using the same secret concurrently.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,8 @@ use afield_link::secure::Fingerprint;
 use afield_link::secure::files::{self, FileError};
 use tracing::{info, warn};
 
-/// Records an invitation that admits one home, with the limits in `options`, until `lifetime` has passed.
+/// Registers a one-time `secret` with which a home can get authorized on this node. That home gets the
+/// resource limits in `options`. The secret expires after `lifetime`.
 pub fn issue(
     authorized_homes: &Path,
     secret: Secret,
@@ -32,9 +33,9 @@ pub fn issue(
     })
 }
 
-/// Lets a home redeem an invitation from `afield node --invite`. The home has authenticated with `key`, and
-/// sends the invitation's secret on `stream`. If the secret is valid, unused and unexpired, `key` is added to
-/// `authorized_homes`.
+/// Authorizes a new home that presents a one-time secret from `afield node --invite`. The home has
+/// authenticated with `key`, and sends the secret on `stream`. If the secret is valid, unused and unexpired,
+/// `key` is added to `authorized_homes`.
 pub(crate) fn serve(authorized_homes: &Path, key: Fingerprint, stream: &dyn ByteStream) -> io::Result<()> {
     let request = invitation::receive(stream)?;
     let (secret, remark) = request.split_first_chunk().ok_or(io::ErrorKind::InvalidData)?;
@@ -56,8 +57,9 @@ pub(crate) fn serve(authorized_homes: &Path, key: Fingerprint, stream: &dyn Byte
     invitation::send(stream, reply.as_bytes())
 }
 
-/// Deletes the one-time invitation with this `secret` and adds the home's `key` to `authorized_homes`.
-/// Returns false if the secret is unknown, already used or expired.
+/// Adds a home's `key` to `authorized_homes` in exchange for a one-time `secret`. The secret comes from
+/// `afield node --invite`, and is deleted by this call. Returns false if it is unknown, already used or
+/// expired.
 fn redeem(
     authorized_homes: &Path,
     secret: Secret,

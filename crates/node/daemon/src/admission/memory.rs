@@ -1,8 +1,9 @@
-//! Sheds guests when they exceed their home's memory limit, or when the machine runs short of memory.
+//! Evicts guests that use too much of the node's memory. This happens when they exceed their home's limit, or
+//! when the machine runs short of memory.
 //!
-//! An unprivileged node has no cgroup to bound its guests, so usage is polled. Under pressure all guests in
-//! the sandbox are paused, and home is asked to take the largest away. A guest is killed only if it cannot
-//! leave and the limit is exceeded.
+//! An unprivileged node cannot limit its guests with a cgroup, so it polls their usage. To free memory, it
+//! pauses all guests in the sandbox and asks home to migrate the largest elsewhere. A guest is killed only if
+//! the limit is exceeded and the guest cannot migrate, or if usage is far above the limit.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
@@ -25,7 +26,9 @@ use crate::session::start;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Interval between memory checks while the guests are paused, or while no guest can be evicted.
+/// Interval between checks of guests' memory usage while no more memory is available to them. The guests have
+/// reached their limit, or the node is short of memory. Guests are normally paused meanwhile, unless no guest
+/// can be evicted.
 const PAUSE_IDLE: Duration = Duration::from_millis(50);
 
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
@@ -50,11 +53,9 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// would free too little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// Margin in the threshold for killing a guest immediately to free memory. If guests use more than twice
-/// their limit plus this margin, the largest is killed without waiting for home to migrate it.
-///
-/// Even paused guests can reach the threshold, because a system call in progress or an incoming migration can
-/// still allocate.
+/// Bytes by which guests may exceed twice their memory limit before one is killed. Beyond this, the node
+/// kills the largest guest without waiting for home to migrate it. Pausing guests does not prevent such
+/// growth: a system call in progress or an incoming migration can still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.
@@ -274,7 +275,8 @@ fn own_bytes(pid: i32) -> u64 {
     sum_fields(&text, ["Pss_Anon:", "Pss_Shmem:", "SwapPss:"])
 }
 
-/// Adds up the named lines of a `/proc` file, which count KiB, and returns bytes.
+/// Sums the fields `names` in `text`, the contents of a `/proc` file. The fields are in KiB, and the result
+/// is in bytes.
 fn sum_fields(text: &str, names: [&str; 3]) -> u64 {
     let lines = text
         .lines()

@@ -51,7 +51,7 @@ pub struct Limits {
     pub cpus: Option<u32>,
     /// Maximum total memory of the home's guests, in bytes.
     pub memory_bytes: Option<u64>,
-    /// Maximum number of concurrent guests.
+    /// Maximum number of guests that the home may run on this node at once.
     pub guests: Option<u32>,
     /// Whether guests compete for CPUs with local programs, instead of running at idle priority.
     pub competes: bool,
@@ -62,7 +62,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// Returns a refusal message if `now` is outside the permitted hours.
+    /// Returns a refusal message if `now` is outside the home's permitted hours on this node.
     pub fn closed(&self, now: Moment) -> Option<String> {
         if self.hours.is_empty() || self.hours.iter().any(|hours| hours.include(now)) {
             return None;
@@ -84,7 +84,7 @@ pub struct Entry {
     pub options: String,
     /// The limits parsed from `options`.
     pub limits: Limits,
-    /// Free-form comment after the key.
+    /// The free-form comment after the key fingerprint on this line of `authorized_homes`.
     pub remark: String,
 }
 
@@ -221,7 +221,7 @@ fn fields_of(line: &str) -> (&str, &str, &str) {
     (options, key, remark.trim())
 }
 
-/// Splits a list of options into `name=value` items with lowercase names.
+/// Splits the options of an `authorized_homes` line into `name=value` items, with the names in lowercase.
 fn options_in(text: &str) -> Vec<String> {
     let text = text.split('=').map(str::trim).collect::<Vec<_>>().join("=");
     let mut options: Vec<String> = Vec::new();

@@ -72,7 +72,8 @@ fn invalid_line_admits_no_home() {
     );
 }
 
-/// Parsing arbitrary text terminates and admits only keys that appear in it.
+/// Checks that the `authorized_homes` parser copes with random text. Parsing must terminate, and must
+/// authorize only keys that appear in the text.
 #[test]
 fn arbitrary_text_is_tolerated() {
     let words = [

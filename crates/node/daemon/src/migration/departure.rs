@@ -31,9 +31,8 @@ pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 /// Stops a guest and migrates it off this node, following home's commands in `steps`. If the guest's memory
 /// was copied in advance, `precopy` tracks the pages dirtied since.
 ///
-/// Returns the dirty-page tracker if the guest resumes here and copying is to continue. The accompanying flag
-/// says why the guest resumed: `true` if home only wanted a periodic checkpoint, `false` if a temporary
-/// obstacle prevented the migration.
+/// Returns `Some` if the guest resumes on this node and its dirty pages are still tracked. The `bool` is true
+/// if home only wanted a periodic checkpoint, and false if the migration failed for a temporary reason.
 pub(super) fn depart(
     moves: &Moves,
     pid: u32,

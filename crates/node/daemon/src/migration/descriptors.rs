@@ -27,7 +27,7 @@ use rustix::fs::FileType;
 use super::common::{MEMFD, descriptors_of, leaves_behind};
 use crate::sandbox::mounts::OWN_DEVICES;
 
-/// A portable description of a guest's descriptor table.
+/// A description of a migrating guest's descriptor table, from which another machine can recreate it.
 #[derive(Debug, Default)]
 pub struct Table {
     pub descriptors: Vec<Descriptor>,
@@ -345,7 +345,8 @@ fn first_matching(all: &[LocalDescriptor], is_such: impl Fn(&&LocalDescriptor) -
     all.iter().find(is_such).map(|own| own.number)
 }
 
-/// Describes a descriptor for a device that every node has, such as `/dev/null`.
+/// Describes a migrating guest's open device, so that the target machine can reopen it. Returns `None` unless
+/// every node has the device, as with `/dev/null`.
 fn device(place: &str, flags: u32) -> Option<Inherited> {
     let status = rustix::fs::stat(place).ok()?;
     if FileType::from_raw_mode(status.st_mode) != FileType::CharacterDevice

@@ -36,8 +36,8 @@ pub use sharing::sharers;
 /// that executes these commands.
 #[derive(Debug)]
 pub enum Step {
-    /// Tells a migration's source node to start another round of copying the guest's memory. If the guest is
-    /// stopped for a checkpoint, this instead resumes it with dirty-page tracking enabled.
+    /// Tells a migration's source node to start another pass of copying the guest's memory. If the guest is
+    /// stopped for a checkpoint, the node instead resumes the guest and tracks which pages it dirties.
     Round(Answer<Result<(), String>>),
     /// Tells a migration's source node to start another round of copying the running guest's memory. The
     /// round is skipped unless the number of dirty bytes is within the given range.
@@ -59,7 +59,7 @@ pub enum Step {
     /// Gives a migration's target node a chunk of the guest's memory to write into the process being
     /// restored.
     Fill(Vec<u8>),
-    /// Asks the node to reply once it has written all guest memory received so far.
+    /// Asks the node to reply once all received pages are in the guest's memory.
     Filled(Answer<Result<(), String>>),
     /// Gives a migration's target node the guest's final state, once the guest has stopped. The node applies
     /// this state to the process that received the guest's memory in advance.
@@ -91,8 +91,8 @@ impl Step {
     }
 }
 
-/// Capacity of a migration thread's queue of steps. Home sends at most [`CHUNKS_IN_FLIGHT_MAX`]
-/// unacknowledged memory chunks, and few other steps.
+/// Maximum number of home's commands queued for the thread that migrates a guest. Home sends at most
+/// [`CHUNKS_IN_FLIGHT_MAX`] unacknowledged memory chunks, and few other commands.
 const STEPS_MAX: usize = 4 * CHUNKS_IN_FLIGHT_MAX;
 
 /// Tracks the migrations of a home's guests to and from this node.
@@ -103,7 +103,8 @@ pub struct Moves {
     spawner: Sender<Task>,
     /// Whether guests run at normal instead of idle priority.
     compete: bool,
-    /// Limit on the total memory of all guests.
+    /// Limit in bytes on the total memory of this home's guests. A migration to this node is refused if it
+    /// would exceed the limit.
     memory_bytes: Option<u64>,
     state: Mutex<State>,
 }

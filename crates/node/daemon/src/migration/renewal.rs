@@ -18,8 +18,9 @@ use afield_trace::PrecopyState;
 use super::{Moves, arrival, sharing};
 use crate::spawner::{DescriptorTransfer, PrecopySpawn, Task};
 
-/// Maximum count of descriptor numbers reserved for a guest in a pre-copy migration. The reserved numbers
-/// start at 0. The restore opens the guest's memory-mapped files above them, so that the two cannot collide.
+/// Maximum number of descriptors, counted from 0, reserved for a guest during a pre-copy migration. The
+/// target node opens the guest's memory-mapped files at higher numbers, so that they cannot collide with the
+/// guest's own descriptors.
 const FIRST_MAX: u64 = 8192;
 
 /// Timeout for reopening the guest's descriptors, which may need many round trips to home.

@@ -15,9 +15,9 @@ use afield_sharing::{OpenFile, Process, Survey, may_share};
 use super::Moves;
 use super::common::{descriptors_of, inode_of};
 
-/// Returns true if guest `pid` must migrate together with any guests that share its memory. One exception is
-/// a debugger's `vfork` child. That child migrates only to execute a program, so a copy of the parent's
-/// memory is enough.
+/// Returns true if guest `pid` must migrate together with any guests that share its memory. Returns false if
+/// the guest is still being set up or has already left. Also returns false if the guest migrates only to call
+/// `execve`, like a debugger's `vfork` child: a copy of the memory is enough for that.
 fn takes_part(guests: &Guests, pid: u32) -> bool {
     let register = guests.lock();
     register
@@ -182,14 +182,15 @@ pub(super) fn disown_mutexes(guests: &Guests, pid: u32) {
     }
 }
 
-/// The memfds of the guests that are migrating to this node. The outer key is a guest's pid. The inner map
-/// gives that guest's descriptor number for each memfd ID.
+/// Lists the memfds of guests that are migrating to this node. Guests that arrive later reopen these memfds
+/// to share the memory again. Maps a guest's pid, and then a memfd's ID, to the descriptor number in that
+/// guest.
 pub(super) type Arriving = HashMap<u32, HashMap<ObjectId, u32>>;
 
 impl Moves {
-    /// Reconnects arriving guest `pid` to the memory that it shares with the `earlier` guests. Those guests
-    /// arrived first and have already recreated the memfds. `descriptors` is updated to reopen those memfds,
-    /// and this guest's own are recorded for later arrivals.
+    /// Restores memory sharing between guests that migrate to this node together. The guests in `earlier`
+    /// arrived before guest `pid` and have already recreated their memfds. `descriptors` is updated so that
+    /// `pid` reopens those memfds. The memfds of `pid` are in turn recorded for guests that arrive later.
     pub(super) fn join(&self, (pid, earlier): (u32, &[u32]), descriptors: &mut [Descriptor]) {
         let arriving = &mut self.lock().arriving;
         let mut own = HashMap::new();

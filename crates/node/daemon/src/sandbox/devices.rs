@@ -1,8 +1,7 @@
-//! The protocol by which the sandbox's init process asks the FUSE server to add directory entries for a job's
-//! devices.
+//! Lets the sandbox's init process add directory entries for devices to the FUSE server.
 //!
-//! Init sends [`TAG`], then length-prefixed entries, then `None`. The server's process acknowledges each
-//! message with one byte.
+//! Init sends the byte [`TAG`], then each entry with a length prefix, and finally `None`. The FUSE server's
+//! process acknowledges each message with one byte.
 
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;

@@ -32,7 +32,8 @@ use super::{SandboxError, Step};
 /// FUSE entry without detaching the mounts on it, so their guests see a single file system.
 const KERNEL_MIN: (u32, u32) = (6, 2);
 
-/// Number of spare FUSE connections, for file systems that home mounts later.
+/// Number of extra FUSE connections created with a sandbox. Each of home's file systems needs its own
+/// connection, and home may mount more later.
 const SPARE: usize = 4;
 
 /// How long the sandbox's init waits for mounts that may hang, such as NFS mounts. After this time, init
@@ -42,7 +43,7 @@ const HUNG_MOUNT_TIMEOUT: Timespec = Timespec {
     tv_nsec: 0,
 };
 
-/// Stack size of a mount thread.
+/// Stack size of each thread that mounts home's file systems in the sandbox.
 const THREAD_BYTES: usize = 64 << 10;
 
 /// `PATH_MAX`, including the NUL.
@@ -79,11 +80,11 @@ fn valid_points(points: &[MountPoint]) -> impl Iterator<Item = &MountPoint> {
     points.iter().take(MOUNT_POINTS_MAX).filter(is_plain)
 }
 
-/// Orders home's mount points for mounting in the sandbox.
+/// Sorts home's mount points into the order for mounting them in the sandbox.
 ///
-/// The first result groups them by nesting depth, outermost first. Mounts whose file server may hang go in
-/// the second result instead. Each file system needs one of the `count` FUSE connections; those without one
-/// are skipped.
+/// Returns two lists. The first groups ordinary mounts by nesting depth, outermost first. The second holds
+/// the mounts that may hang, such as NFS mounts. Each file system needs its own FUSE connection, so only the
+/// first `count` file systems are included.
 fn sorted(points: &[MountPoint], count: usize) -> (Vec<Vec<&MountPoint>>, Vec<&MountPoint>) {
     let (mut levels, mut later) = (Vec::<Vec<_>>::new(), Vec::new());
     // The enclosing mounts, each with the level at which its children are mounted.
@@ -144,9 +145,9 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
 /// Recreates home's mount `points` below the sandbox's `root`, skipping those already mounted. If a mount
 /// fails, its files stay accessible but show the parent file system's device number.
 ///
-/// `roots` holds the directories in which the mount sources are looked up, one per FUSE connection. The first
-/// is the hidden `.afield` directory; the others are the connections' roots. `threads` must be 1 once the
-/// sandbox has guests.
+/// Each mount is a bind mount from below a directory in `roots`, which has one entry per FUSE connection.
+/// `roots[0]` is the hidden `.afield` directory, and the others are their connections' root directories. Up
+/// to `threads` mounts are made in parallel; `threads` must be 1 once the sandbox has guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,

@@ -255,7 +255,8 @@ fn serve(
     }
 }
 
-/// A new guest waiting for its pid to become free. An exiting guest still has that pid.
+/// A postponed request to fork a guest. The guest needs the same pid as at home, but an exiting guest still
+/// has that pid.
 struct DeferredGuest {
     guest: Box<GuestCommand>,
     answers: UnixStream,
@@ -289,9 +290,9 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Returns true if `pid` is a child of the calling process, the sandbox's init. If a new guest's pid is taken
-/// by such a child, reaping the child will free it. The number could instead belong to a guest's thread, for
-/// example.
+/// Returns true if `pid` is a child of the caller, the sandbox's init process. Init checks this when the pid
+/// needed for a new guest is taken. Init can free a child's pid by reaping it, but cannot free an ID used by
+/// a guest's thread, for example.
 fn is_child(pid: u32) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())

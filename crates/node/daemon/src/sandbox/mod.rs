@@ -121,7 +121,8 @@ pub struct Sandbox {
     pub commands: UnixStream,
     /// Pid of the sandbox's init process, as seen from outside the sandbox.
     pub init: u32,
-    /// The user and group IDs of home that the sandbox maps. They determine which file owners guests see.
+    /// Says which of home's user and group IDs exist in the sandbox's user namespace. This determines which
+    /// file owners guests see.
     pub ids: Ids,
     /// The node's devices that are mounted in the sandbox.
     pub loan: Loan,
@@ -270,8 +271,8 @@ impl Sandbox {
         self.command(&Command::SendDescriptors(descriptors), channel)
     }
 
-    /// Asks the sandbox's init process to start the service that installs descriptors in guests. The service
-    /// takes requests on `channel`; see [`afield_intercept::installer`].
+    /// Asks the sandbox's init process to start handling requests to install descriptors in guests. The
+    /// requests arrive on `channel`; see [`afield_intercept::installer`].
     pub fn start_installer(&self, channel: &UnixStream) -> io::Result<()> {
         self.command(&Command::StartInstaller, channel)
     }
@@ -307,8 +308,8 @@ enum Command {
     /// guest's new process, which has received the guest's memory in advance. Failures are reported on the
     /// socket sent with this command.
     SendDescriptors(Vec<Descriptor>),
-    /// Tells the sandbox's init process to start the service that installs descriptors in guests
-    /// ([`afield_intercept::installer`]). The service takes requests on the socket sent with this command.
+    /// Tells the sandbox's init process to start handling requests to install descriptors in guests. The
+    /// requests arrive on the socket sent with this command; see [`afield_intercept::installer`].
     StartInstaller,
     /// Tells the sandbox's init process to start the revalidation helper ([`afield_mount::fs::revalidator`]).
     /// This helper makes the kernel refresh the attributes of changed files. It takes requests on the socket
@@ -341,7 +342,7 @@ fn read_failure(commands: &mut UnixStream) -> SandboxError {
     }
 }
 
-/// Reports a failed step on `channel`, in the format that [`read_failure`] reads.
+/// Sends a sandbox setup error on `channel`, to be decoded by [`read_failure`].
 fn write_failure(mut channel: &UnixStream, error: &SandboxError) {
     let (step, errno) = match error {
         SandboxError::Step { step, source } => (step.clone(), afield_guests::sys::errno(source)),

@@ -40,8 +40,8 @@ pub struct SandboxDirectories {
     /// The directory of proxy files, which guests cannot reach by path. Each proxy file stands in for a
     /// descriptor held at home.
     pub hidden: OwnedFd,
-    /// One directory per FUSE connection, in which the sandbox's init looks up home's mount points. Init then
-    /// bind-mounts each result into the sandbox.
+    /// One directory per FUSE connection, containing the sources for the sandbox's bind mounts. The sandbox's
+    /// init process looks up each of home's mount points there, and bind-mounts it into place.
     pub roots: Vec<OwnedFd>,
     /// The sandbox's root directory, on which home's file tree is mounted.
     root: OwnedFd,

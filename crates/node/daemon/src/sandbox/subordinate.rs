@@ -28,7 +28,7 @@ const PROGRAM_TIME_MAX: Duration = Duration::from_secs(5);
 pub struct Kind {
     /// The file that assigns subordinate ranges to users.
     file: &'static str,
-    /// The privileged helper that writes the ID map.
+    /// The privileged program that writes a user namespace's ID map: `newuidmap` or `newgidmap`.
     program: &'static str,
 }
 

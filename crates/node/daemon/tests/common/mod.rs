@@ -102,7 +102,8 @@ fn session_in_this_process() {
     }
 }
 
-/// Answers a FUSE request as if the root were an empty, accessible directory.
+/// Builds a mock home's reply to a FUSE request. The mock's root directory is empty and accessible to
+/// everyone.
 pub fn answer(request: &[u8]) -> Vec<u8> {
     let (header, _) = RequestHeader::read_from_prefix(request).unwrap();
     let attributes = AttributesReply {

@@ -15,7 +15,7 @@ const THREAD_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 pub struct CloneArguments {
     /// `CLONE_*` flags.
     pub flags: u64,
-    /// Address at which to store a pidfd.
+    /// The address at which `clone3` stores the child's pidfd, if `CLONE_PIDFD` is set.
     pub pidfd: u64,
     /// Address at which to store the child's tid, in the child's memory.
     pub child_tid: u64,
@@ -25,15 +25,15 @@ pub struct CloneArguments {
     pub exit_signal: u64,
     /// Lowest address of the child's stack, or 0 to use the parent's.
     pub stack: u64,
-    /// Stack size in bytes.
+    /// The size in bytes of the child's stack, which starts at `stack`.
     pub stack_size: u64,
-    /// Thread-local storage.
+    /// The address of the child's thread-local storage, if `CLONE_SETTLS` is set.
     pub tls: u64,
     /// Address of the array of requested tids, innermost pid namespace first.
     pub set_tid: u64,
     /// Number of elements in `set_tid`.
     pub set_tid_size: u64,
-    /// Target cgroup.
+    /// A descriptor of the cgroup in which the child starts, if `CLONE_INTO_CGROUP` is set.
     pub cgroup: u64,
 }
 

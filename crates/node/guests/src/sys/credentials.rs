@@ -55,7 +55,7 @@ pub fn restore_fs_ids() {
     }
 }
 
-/// Permanently makes capabilities independent of user IDs.
+/// Sets and locks the caller's securebits, so that its user ID never affects its capabilities.
 pub fn detach_ids_from_capabilities() -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_SECUREBITS, SECURE_BITS) }.into()).map(drop)
@@ -146,8 +146,8 @@ pub fn set_ids(ids: [u32; 6]) -> io::Result<()> {
     Ok(())
 }
 
-/// Like [`set_ids`], but does nothing if the IDs already match. A sandbox that maps a single ID cannot set
-/// others.
+/// Calls [`set_ids`] unless the caller already has the user and group IDs in `ids`. In a sandbox that maps
+/// only one user and group, no other IDs can be set.
 pub fn set_ids_if_changed(ids: [u32; 6]) -> io::Result<()> {
     let mut own = [0u32; 6];
     let [
@@ -173,7 +173,7 @@ pub fn set_no_new_privs() -> io::Result<()> {
     super::check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) }.into()).map(drop)
 }
 
-/// Drops supplementary groups.
+/// Removes all of the calling thread's supplementary groups.
 pub fn clear_groups() -> io::Result<()> {
     // SAFETY: a count of zero reads no memory.
     super::check(unsafe { libc::syscall(libc::SYS_setgroups, 0, 0) }).map(drop)

@@ -12,11 +12,9 @@ use super::credentials;
 
 const PAGE: u64 = 4096;
 
-/// Retries a read or write of guest memory that failed with `EFAULT`, this time with the guest's fsuid and
-/// fsgid.
-///
-/// The access may fault in a page of a FUSE file, and FUSE rejects requests from IDs that are not mapped in
-/// the sandbox, such as the node's root user.
+/// Retries a failed access to guest memory with the guest's fsuid and fsgid. Only `EFAULT` is retried. The
+/// access may have faulted in a page of a FUSE file. FUSE rejects that if the caller's IDs are not mapped in
+/// the sandbox, as with the node's root user.
 fn as_guest<T>(tid: i32, error: io::Error, copy: impl Fn() -> io::Result<T>) -> io::Result<T> {
     if error.raw_os_error() != Some(libc::EFAULT) {
         return Err(error);

@@ -46,14 +46,14 @@ pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
         .collect())
 }
 
-/// Attaches a newly opened FUSE device to the connection of `mounted`.
+/// Attaches the new `/dev/fuse` descriptor `device` to the same FUSE connection as `mounted`.
 pub fn join_connection(device: BorrowedFd<'_>, mounted: BorrowedFd<'_>) -> io::Result<()> {
     let number = mounted.as_raw_fd() as u32;
     // SAFETY: the ioctl reads one live integer.
     super::check(unsafe { libc::ioctl(device.as_raw_fd(), FUSE_DEV_IOC_CLONE, &number) }.into()).map(drop)
 }
 
-/// mount(2). Empty strings stand for null pointers.
+/// Calls mount(2). An empty `source`, `kind` or `data` is passed as a null pointer.
 pub fn mount(source: &CStr, target: &CStr, kind: &CStr, flags: u64, data: &CStr) -> io::Result<()> {
     let pointer = |text: &CStr| {
         if text.is_empty() {

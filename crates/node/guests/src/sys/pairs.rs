@@ -40,7 +40,7 @@ pub fn has_filter(socket: BorrowedFd<'_>) -> bool {
 /// The result of peeking at a socket's receive queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeekedMessage {
-    /// Number of bytes copied.
+    /// Number of bytes copied from the socket's receive queue into the caller's buffer.
     pub count: usize,
     /// Whether the message was truncated.
     pub is_truncated: bool,

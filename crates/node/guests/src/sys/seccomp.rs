@@ -15,11 +15,11 @@ pub struct Notification {
     pub id: u64,
     /// The ID of the intercepted thread, as seen from outside the guests' pid namespace.
     pub tid: u32,
-    /// Always zero.
+    /// The `flags` field of `struct seccomp_notif`, which the kernel always sets to zero.
     pub flags: u32,
     /// System call number.
     pub number: i32,
-    /// `AUDIT_ARCH_*`.
+    /// The system call's ABI, as an `AUDIT_ARCH_*` value.
     pub arch: u32,
     /// Instruction pointer at the time of the call.
     pub instruction_pointer: u64,
@@ -112,7 +112,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Adopts a listener descriptor.
+    /// Takes ownership of a seccomp listener's descriptor. `number` identifies the listener in requests to
+    /// the sandbox's init process.
     pub fn new(descriptor: OwnedFd, number: u32) -> Self {
         // Switch directly to the guest when responding. Older kernels reject the flag, which is harmless.
         // SAFETY: an ioctl on our descriptor with an integer argument.

@@ -4,8 +4,8 @@ use std::io;
 
 use crate::quota::Slot;
 
-/// Allocates the node's table of guest counts, with `count` zeroed entries. Its memory is shared with all
-/// processes forked later, and is never unmapped.
+/// Allocates the table that counts each home's guests on this node. The table has `count` zeroed entries. It
+/// is shared with all processes forked later, and is never unmapped.
 pub fn shared_slots(count: usize) -> io::Result<&'static [Slot]> {
     // SAFETY: creates a new mapping, at an address that the kernel chooses.
     let place = unsafe {

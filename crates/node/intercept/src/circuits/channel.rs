@@ -47,7 +47,7 @@ const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time before TCP keepalive probes start.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// A connection to another node.
+/// A secure connection to another node, which carries messages directly between guests.
 #[derive(Debug)]
 pub(super) struct Channel {
     pub number: u64,
@@ -299,8 +299,8 @@ pub fn connect_peer(
     })
 }
 
-/// Reads from the peer node until the connection closes. Signals `ready` once the peer reports that it is
-/// ready.
+/// Receives and handles messages from another node until the connection closes. Signals `ready` when that
+/// node announces that it can accept messages.
 fn serve(supervisor: &Arc<SupervisorState>, number: u64, secured: Secured, mut ready: Option<Sender<()>>) {
     if let Err(errno) = enable_keepalive(&secured.socket) {
         debug!("another node: {errno}");

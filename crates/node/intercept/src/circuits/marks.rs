@@ -47,10 +47,10 @@ impl Marks {
     }
 
     /// Allocates a sequence number for home to relay to the peer node. The peer holds later node-to-node
-    /// messages until the number arrives, so that they cannot overtake traffic through home. Returns `None`
-    /// if there has been no such traffic since the previous number.
+    /// messages until the number arrives, so that they cannot overtake traffic through home.
     ///
-    /// `traffic` is the count of frames exchanged with home, or `None` if that count is unreliable.
+    /// `traffic` counts the messages exchanged with home, or is `None` if the count is unreliable. Returns
+    /// `None` if the count is unchanged since the previous sequence number.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;

@@ -114,7 +114,7 @@ pub struct Circuits {
     state: Mutex<State>,
     /// Signalled when home resumes serving a message-queue socket that it had delegated to this node.
     returned: Condvar,
-    /// Sends wakeup times to the timer thread.
+    /// The channel for scheduling wakeups of the thread that times out guests' message-queue reads.
     clock: OnceLock<Sender<Instant>>,
 }
 
@@ -159,7 +159,8 @@ enum ThreadKind {
     /// The calling thread serves FUSE requests. It must not access guest memory, because a page fault there
     /// could wait for the FUSE server.
     Files,
-    /// The thread that reads frames from home, which must neither access guest memory nor send to home.
+    /// The calling thread is the one that receives home's messages. It must neither access guest memory nor
+    /// send to home.
     Link,
 }
 

@@ -44,7 +44,8 @@ pub(super) struct Request {
     pub frame: Vec<u8>,
     pub read: Option<Read>,
     pub writes: bool,
-    /// New receive timeout of the socket, applied when the request succeeds.
+    /// The socket's new receive timeout, if this call is `setsockopt(SO_RCVTIMEO)`. The node applies the
+    /// timeout once the call has succeeded at home.
     pub limit: Option<ReceiveTimeout>,
     /// Deadline of a blocking read (`SO_RCVTIMEO`).
     pub deadline: Option<Instant>,
@@ -85,9 +86,9 @@ pub(super) enum RequestKind {
     /// An operation on a message-queue socket that only home can execute. If home has delegated the socket to
     /// the node, the node first hands it back. The socket may be delegated again later.
     NeedsRecall,
-    /// An operation after which only home may serve a guest's message-queue socket. The operation may share
-    /// the socket, or enable a feature that the node does not emulate. It therefore runs only after the node
-    /// has handed the socket back.
+    /// An operation that permanently stops the node from serving a guest's message-queue socket. Such an
+    /// operation may share the socket, or enable a feature that the node does not emulate. It runs only after
+    /// home has taken the socket back.
     EndsLending,
 }
 

@@ -54,7 +54,7 @@ pub(super) struct PendingRequest {
     is_taken_back: bool,
     /// True if this forwarded call is being cancelled because a signal has interrupted the calling thread.
     is_cancelled: bool,
-    /// The request is being cancelled because it timed out.
+    /// True if this forwarded read is being cancelled because the socket's `SO_RCVTIMEO` has expired.
     pub is_timed_out: bool,
 }
 
@@ -73,7 +73,7 @@ pub(super) enum Stage {
     /// The node is waiting to take over a message-queue socket's reads and writes. Home has given permission,
     /// but has yet to answer the guest's earlier calls.
     Beginning,
-    /// The node serves the connection, and its messages bypass home.
+    /// The node answers reads and writes on this message-queue socket. The socket's messages bypass home.
     Open,
     /// Home is taking back a message-queue socket that it had delegated to the node. The guest's calls on the
     /// socket wait until the handover is complete.

@@ -61,9 +61,10 @@ impl Traffic {
         self.count.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Subtracts one from the count of frames exchanged with home. Direct messages to other nodes are delayed
-    /// so that they cannot overtake counted frames. A frame that only manages message-queue connections needs
-    /// no such ordering, because guests cannot observe it.
+    /// Excludes one frame from the count of frames exchanged with home.
+    ///
+    /// The count keeps node-to-node messages from overtaking traffic through home. Call this for a frame that
+    /// only manages message-queue connections. Guests cannot observe such a frame, so it may be overtaken.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }

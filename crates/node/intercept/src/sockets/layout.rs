@@ -35,7 +35,8 @@ pub(super) fn write_bytes(tid: i32, address: u64, bytes: &[u8]) -> Result<(), i3
 }
 
 impl Layout {
-    /// Creates the single-buffer layout of `sendto` and `recvfrom`.
+    /// Describes the guest buffers of a `sendto` or `recvfrom` call. `base` and `length` locate the data, and
+    /// `name` locates the socket address.
     pub(super) fn flat(base: u64, length: u64, name: Option<(u64, usize)>) -> Self {
         // The kernel caps every transfer at `MAX_RW_COUNT`.
         let length = length.min(0x7fff_f000);

@@ -404,7 +404,8 @@ impl ReceiveTarget {
         put.map(|()| installed.received)
     }
 
-    /// Writes the messages to guest memory and installs the descriptors that they carry.
+    /// Copies socket messages received at home into the guest's buffers. Also installs their `SCM_RIGHTS`
+    /// descriptors in the guest.
     fn put_messages(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -462,8 +463,9 @@ struct Installed<'a> {
 }
 
 impl Installed<'_> {
-    /// Installs a message's descriptors and writes their numbers into its ancillary data. If not all can be
-    /// installed, truncates the data and returns false.
+    /// Installs the `SCM_RIGHTS` descriptors of a received socket message in the guest. Their new numbers are
+    /// written into `control`, the message's ancillary data. If not all can be installed, truncates `control`
+    /// and returns false.
     fn put(
         &mut self,
         supervisor: &Arc<SupervisorState>,

@@ -35,8 +35,8 @@ struct OutgoingMessages {
     names: Vec<Option<Vec<u8>>>,
     controls: Vec<Vec<u8>>,
     objects: Vec<PassedDescriptor>,
-    /// The `SCM_RIGHTS` descriptors that refer to files in the sandbox's tree. A receiving guest gets the
-    /// same open file.
+    /// The files and directories that these socket messages pass with `SCM_RIGHTS`. If the receiver is a
+    /// guest, it shares the sender's open file descriptions.
     files: Vec<File>,
     /// The `SCM_RIGHTS` descriptors that refer to objects in the node's kernel, such as pipes. A receiving
     /// guest gets the same open file; for other receivers the objects are moved to home.
@@ -53,15 +53,16 @@ struct OutgoingMessages {
 struct File {
     /// Index of this file among the descriptors that the send call passes with `SCM_RIGHTS`.
     index: usize,
-    /// The sender's descriptor number.
+    /// This file's descriptor number in the guest that is sending it with `SCM_RIGHTS`.
     number: u32,
     /// The FUSE inode id, if the file is on one of home's file systems.
     inode: Option<u64>,
-    /// Whether home can open the file by path.
+    /// Whether the file being passed still has a path, by which home can reopen it.
     named: bool,
     /// Whether the file was opened with `O_PATH`.
     only_path: bool,
-    /// Whether a receiver at home must share the file offset with guests.
+    /// Whether the file being passed uses its offset for I/O. If so, a receiving process at home must share
+    /// that offset with the sending guest.
     has_offset: bool,
 }
 
@@ -359,7 +360,8 @@ pub(super) const REOPEN_FLAGS: u32 = (libc::O_ACCMODE
     | libc::O_DIRECTORY
     | libc::O_PATH) as u32;
 
-/// Returns whether a file opened with `flags` uses its offset for I/O. A write-only `O_APPEND` file does not.
+/// Returns whether a file opened with `flags` uses its offset for reading or writing. Returns false for
+/// `O_PATH`, `O_DIRECTORY` and `O_WRONLY | O_APPEND`.
 fn uses_offset(flags: u64) -> bool {
     let flags = flags as i32;
     let kind = flags & (libc::O_ACCMODE | libc::O_APPEND);
@@ -748,7 +750,8 @@ pub(super) fn continue_transfer(
     }
 }
 
-/// Handles home's reply to a batch of messages, or to one chunk of a large message.
+/// Handles home's reply to a guest's `sendto`, `sendmsg` or `sendmmsg`. A large message travels in chunks, so
+/// this either sends the next chunk or completes the system call.
 fn handle_send_reply(
     supervisor: &Arc<SupervisorState>,
     call: Call,

@@ -50,8 +50,10 @@ pub struct CreateLookup {
     place: PathArgument,
     directory: u64,
     name: Box<[u8]>,
-    /// True if the path may end with a slash, because the call creates a directory. Other calls reject a
-    /// trailing slash. Their error depends on whether the name exists, so their lookup cannot be skipped.
+    /// True if the guest's system call creates a directory, and so accepts a trailing slash.
+    ///
+    /// Other calls fail on a trailing slash, with an errno that depends on whether the name exists. For them,
+    /// such a path must be looked up at home.
     slashes: bool,
 }
 
@@ -92,7 +94,8 @@ impl CreateLookup {
         })
     }
 
-    /// Returns whether the name being looked up is the last component of the call's path.
+    /// Returns whether this FUSE lookup is for the file that the guest is creating. The kernel also looks up
+    /// the directories that lead to that file.
     fn is_created_name(&self, shared: &Shared) -> bool {
         let Some(path) = read(self.tid, self.place, self.slashes) else {
             return false;

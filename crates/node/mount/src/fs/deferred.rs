@@ -17,8 +17,8 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// The FUSE lookup must go to home as usual. The guest is not creating that name exclusively (`O_EXCL`,
-    /// `mkdir`), which would have made the lookup unnecessary.
+    /// The FUSE lookup must go to home as usual. It could be skipped only if the guest were creating the name
+    /// exclusively, as with `mkdir` or `O_EXCL`.
     OrdinaryLookup,
     /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
     /// with home's version, which describes the deputy. `None` if the guest has exited.

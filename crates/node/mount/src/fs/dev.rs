@@ -171,7 +171,7 @@ fn opens(flags: i32) -> bool {
     flags & libc::O_PATH == 0
 }
 
-/// Returns the parent directory if a request is a lookup of `tty`.
+/// If `request` is a FUSE lookup of the name `tty`, returns the parent directory's inode.
 pub fn tty_lookup_directory(request: &Request<'_>) -> Option<u64> {
     let is_sought = request.opcode == Opcode::Lookup && request.name().is_ok_and(|name| *name == *TERMINAL);
     is_sought.then_some(request.header.node)

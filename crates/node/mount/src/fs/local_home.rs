@@ -31,7 +31,7 @@ use super::{Request, TRANSFER_BYTES_MAX, lock};
 /// the file directly. This works only if both are on the same machine.
 const READS: u32 = 8;
 
-/// Minimum size of a read that counts as sequential.
+/// Minimum size of a read that counts towards detecting a sequential scan of a file.
 const READ_BYTES_MIN: u64 = 64 << 10;
 
 /// Maximum number of home's files that the node keeps open for direct reads. A home on the same machine
@@ -60,7 +60,8 @@ pub struct LocalHome {
 struct State {
     fd_channel: FdChannel,
     connections: Vec<Connection>,
-    /// The files whose descriptors home has passed for direct reading, by home's file handle.
+    /// The files that the node reads directly, keyed by home's file handle. Home runs on the same machine,
+    /// and has passed the node a descriptor for each.
     files: HashMap<u64, File>,
     /// The next expected offset and the number of sequential reads so far for each open file, by home's file
     /// handle.
@@ -75,7 +76,8 @@ struct State {
 #[derive(Debug)]
 struct File {
     node: u64,
-    /// The file's descriptor, or `None` if its file system does not support non-blocking reads.
+    /// The descriptor that home passed so that the node can read this file directly. `None` if the file
+    /// system turned out not to support non-blocking reads.
     descriptor: Option<Arc<OwnedFd>>,
 }
 
@@ -219,8 +221,8 @@ impl LocalHome {
         }
     }
 
-    /// Stops direct reads of inode `node`, because the file has changed. The node closes the descriptors that
-    /// home passed to it for that file. `None` means all inodes.
+    /// Stops reading a changed file through descriptors that home passed to the node. The descriptors are
+    /// closed, and later reads go through home. `node` is the inode of the file, or `None` for all files.
     pub fn changed(&self, node: Option<u64>) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);

@@ -36,7 +36,8 @@ pub struct MappingBarrier {
     /// pages that home has not seen.
     active: AtomicBool,
     held: Mutex<Held>,
-    /// Signalled when a request is added to `held`.
+    /// Wakes the thread that sends dirty mapped pages home. Signalled when a FUSE request is added to `held`
+    /// to wait for those pages.
     more: Condvar,
 }
 
@@ -53,12 +54,13 @@ struct Held {
 }
 
 impl MappingBarrier {
-    /// Returns whether a shared writable mapping of a home file may exist.
+    /// Returns whether any guest may have a writable `MAP_SHARED` mapping of a file at home.
     pub fn is_active(&self) -> bool {
         self.active.load(Ordering::SeqCst)
     }
 
-    /// Records that no open file allows a shared writable mapping any more.
+    /// Records that guests can no longer have writable `MAP_SHARED` mappings of home's files. FUSE requests
+    /// therefore need not wait for dirty pages to be sent home.
     pub fn end(&self) {
         self.active.store(false, Ordering::SeqCst);
     }

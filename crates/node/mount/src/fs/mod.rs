@@ -85,11 +85,11 @@ pub const OWN_DEVICES: [&str; 5] = ["null", "zero", "full", "random", "urandom"]
 /// A FUSE request whose header has been validated.
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// The requested operation.
+    /// The FUSE operation that the kernel requests, decoded from the header.
     pub opcode: Opcode,
     /// The request header, which identifies the inode and the caller.
     pub header: RequestHeader,
-    /// The complete request, except for [`data`](Self::data).
+    /// The raw FUSE request, including its header. A write's payload may be in [`data`](Self::data) instead.
     pub bytes: &'a mut [u8],
     /// The data of a write, if it is in memory shared with home.
     pub data: Option<SharedBuffer>,
@@ -133,7 +133,7 @@ impl Request<'_> {
 pub enum Outcome {
     /// Send this complete reply to the kernel.
     Reply(Vec<u8>),
-    /// The reply is sent later, or the request needs none.
+    /// Send the kernel nothing now. The FUSE request is answered later, or needs no reply.
     Later,
     /// Send these bytes to home in place of the kernel's FUSE request, which is answered later.
     Instead(Vec<u8>),
@@ -141,7 +141,7 @@ pub enum Outcome {
     Promised {
         /// The encoded FUSE request to send to home.
         request: Vec<u8>,
-        /// The reply for the kernel.
+        /// The predicted FUSE reply, which the kernel gets without waiting for home.
         reply: Vec<u8>,
     },
 }
@@ -181,13 +181,13 @@ const FLAGS: u64 = init_flag::ASYNC_READ
     | init_flag::INIT_EXTENDED
     | init_flag::DIRECT_IO_ALLOW_MMAP;
 
-/// Init's thread ID in the sandbox's pid namespace.
+/// The pid of the sandbox's init process, as seen inside the sandbox.
 pub const INIT: u32 = 1;
 
 /// A FUSE request that awaits a reply from home, with the data needed to process that reply.
 #[derive(Debug)]
 enum Pending {
-    /// A request to home's file service whose reply needs post-processing.
+    /// A FUSE request on home's file tree. The node must process home's reply before the kernel sees it.
     Home(home::PendingRequest),
     /// A request on a socket, pipe or file that is open at home. The deputy's reply completes it.
     Handle(handles::PendingOperation),

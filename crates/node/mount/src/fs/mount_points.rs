@@ -60,12 +60,12 @@ pub struct MountPoints {
     /// Whether the latest attempt to mount home's file systems has finished, successfully or not. While this
     /// flag is set, the mount IDs in `made` are current.
     is_made: AtomicBool,
-    /// Mount setup has completed at least once.
+    /// True once the first attempt to mount home's file systems in the sandbox has finished.
     was_made: AtomicBool,
 }
 
 impl MountPoints {
-    /// Starts mount setup for the given mount points.
+    /// Records that home's file systems are about to be mounted at `points` in the sandbox.
     pub fn begin(&self, points: &[MountPoint]) {
         self.is_made.store(false, Ordering::Relaxed);
         lock(&self.found).clear();
@@ -89,8 +89,8 @@ impl MountPoints {
             .all(|point| (point.file_system as usize) < connections)
     }
 
-    /// Returns true until the initial mounts are complete. Until then the sandbox contains only setup
-    /// processes.
+    /// Returns whether home's file systems are still being mounted for the first time. During that phase, the
+    /// sandbox contains only afield's setup processes.
     pub fn is_building(&self) -> bool {
         !self.was_made.load(Ordering::Relaxed)
     }
@@ -132,7 +132,7 @@ impl MountPoints {
             .map(|point| point.id)
     }
 
-    /// The id of home's mount that contains a path.
+    /// Returns the mount ID that `path` has at home. The longest matching mount point determines the result.
     pub fn mount_at(&self, path: &Path) -> Option<u32> {
         let points = lock(&self.points);
         let around = points

@@ -57,11 +57,11 @@ pub struct PageSnapshots {
 }
 
 impl PageSnapshots {
-    /// Enables page snapshots for the inodes `nodes`, and returns the newly enabled inodes. Comparing a page
-    /// with its snapshot reveals guests' stores through `mmap`.
+    /// Starts keeping snapshots of the pages of the inodes `nodes`. Comparing a page with its snapshot
+    /// reveals guests' stores through `mmap`.
     ///
-    /// A snapshot is taken only when the kernel reads the page. The caller must therefore make the kernel
-    /// reread the returned inodes.
+    /// Returns the inodes that were not tracked before. The caller must make the kernel reread these files,
+    /// because a snapshot is taken only when the kernel reads a page.
     pub fn begin(&self, nodes: Vec<u64>) -> Vec<u64> {
         let mut state = lock(&self.state);
         let is_new = |node: &u64| !state.files.contains_key(node);

@@ -98,10 +98,9 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
     Ok(())
 }
 
-/// Validates a prefetched FUSE reply, which home sent before the kernel asked.
-///
-/// Home may be holding an inode reference or an open file for the reply. That resource is returned with the
-/// reply, and must be released if no guest uses the reply.
+/// Validates a FUSE reply that home sent before the kernel asked for it. Returns the reply together with any
+/// inode reference or open file that home holds for it. The reference or file must be released if no guest
+/// uses the reply.
 fn checked(
     shared: &Shared,
     question: &PrefetchKey,
@@ -235,10 +234,9 @@ pub fn release(shared: &Shared, back: Vec<HomeResource>) {
     home::send_forgets(shared, &forgets);
 }
 
-/// Asks home, from a worker thread, to release the resources of unused prefetched FUSE replies. Each such
-/// reply may pin an inode reference or an open file at home.
-///
-/// Safe to call while handling a message from home.
+/// Asks home to release the inode references and open files in `back`. Home held them for prefetched FUSE
+/// replies that went unused. A worker thread sends the request, so this function may be called while handling
+/// a message from home.
 pub fn release_later(shared: &Shared, back: Vec<HomeResource>) {
     if back.iter().any(|brought| *brought != HomeResource::Nothing) {
         shared.with_memory(Box::new(|shared| release(shared, back)));

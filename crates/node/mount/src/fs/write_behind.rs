@@ -66,7 +66,8 @@ pub enum WriteCompletion {
 pub enum WriteResult {
     /// The write succeeded.
     Done,
-    /// The write failed, so the inode's cached contents differ from home's.
+    /// An asynchronous file write failed at home. The file contents cached on the node now differ from
+    /// home's.
     Failed {
         /// The inode that was written.
         node: u64,
@@ -149,14 +150,15 @@ struct Inode {
     files: usize,
     /// Number of the inode's open files that allow shared writable mappings.
     mappable: usize,
-    /// The total count of asynchronous writes, taken just after this inode's latest one. The count covers all
-    /// files. Once home has acknowledged this many writes, the inode has none outstanding.
+    /// The sequence number of this inode's latest asynchronous write, plus one. Writes to all files share one
+    /// sequence. Once home has acknowledged this many writes, the inode has none outstanding.
     last: u64,
     /// Number of failed writes to the inode.
     failures: u64,
     /// The errno of the last failed write.
     errno: i32,
-    /// The inode's last write error has been reported to a guest through at least one open file.
+    /// True once a guest has received the error of this inode's latest failed write. Until then, a new open
+    /// of the file also inherits the error.
     is_reported: bool,
 }
 
@@ -456,8 +458,9 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether an open file has a write-behind lease, valid or expired. Home grants these leases only
-    /// on file systems that do nothing on `close`.
+    /// Returns whether the open file `handle` has a write-behind lease, even an expired one. A valid lease
+    /// lets writes return before home has executed them. Home grants leases only on file systems that do
+    /// nothing on `close`.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);
@@ -538,7 +541,7 @@ mod tests {
         next: u64,
     }
 
-    /// The outcome of a write in a test.
+    /// Whether a simulated guest write returns at once, waits for home, or fails.
     #[derive(Debug, PartialEq)]
     enum Written {
         Accepted { unique: u64, asks: bool },

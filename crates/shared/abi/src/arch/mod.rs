@@ -11,6 +11,6 @@ pub use x86_64 as native;
 pub struct Call {
     /// The number in the architecture's table.
     pub number: u32,
-    /// The name without `sys_`.
+    /// The system call's name, without the `sys_` prefix.
     pub name: &'static str,
 }

@@ -347,8 +347,8 @@ pub const LOCK_FLOCK: u32 = 1 << 0;
 /// node adds it because FUSE does not distinguish these from POSIX record locks.
 pub const LOCK_OFD: u32 = 1 << 31;
 
-/// [`FlushRequest`] flag set by the node when the guest's `close` has already returned. Home's reply then
-/// only confirms that it has executed the earlier file writes.
+/// Marks a [`FlushRequest`] for a `close` that has already returned to the guest. The node sets this flag.
+/// Home's reply only confirms that the earlier writes to the file have been executed.
 pub const FLUSH_ASYNC: u32 = 1;
 
 /// [`LockRequest`] flag set by the node on an unlock that it has already reported to the guest as successful.
@@ -388,11 +388,11 @@ pub mod write_flag {
     /// The node keeps the data of this write to a temporary file on its own disk. Home receives no data, and
     /// only updates the file's size and modification time.
     pub const RETAINED: u32 = 1 << 28;
-    /// The write uploads part of a temporary file to home. Until now, the file's data was [stored only on the
-    /// node](RETAINED).
+    /// Marks a FUSE write that uploads a temporary file's data to home. Until the upload, the data is [stored
+    /// only on the node](RETAINED).
     ///
-    /// These writes carry no file handle. An empty write ends the upload, and is the only one that home
-    /// answers.
+    /// These writes carry no file handle. Home replies only to the last one, which is empty and ends the
+    /// upload.
     pub const SPILL: u32 = 1 << 27;
 }
 

@@ -52,7 +52,8 @@ pub enum Outcome {
     Carried,
     /// This state prevents migration, so the process continues where it is.
     Refused,
-    /// After the migration, this counter shows only what the process has used on its new machine.
+    /// Migration succeeds but resets this kind of state, a usage counter. The counter then covers only the
+    /// process's usage on its new machine.
     Reset,
     /// The case cannot arise: a process cannot have this kind of state on the migration's source machine.
     Impossible,
@@ -61,7 +62,8 @@ pub enum Outcome {
 /// Marks a kind of process state as surviving migration in all three directions: home to node, node to node,
 /// and node to home.
 pub const CARRIED: [Outcome; 3] = [Outcome::Carried; 3];
-/// The outcomes for state that prevents migration in every direction.
+/// Marks a kind of process state as preventing migration in all three directions. These are home to node,
+/// node to node, and node to home.
 pub const REFUSED: [Outcome; 3] = [Outcome::Refused; 3];
 /// Marks a kind of process state as possible only at home. A process with such state cannot migrate to a
 /// node, and a guest cannot acquire it.
@@ -73,8 +75,8 @@ pub struct Row {
     /// The identifier of this kind of process state. It names both the Rust constant and the end-to-end
     /// migration test case.
     pub name: &'static str,
-    /// A noun phrase for this kind of process state. The error for a refused migration prints it after "it
-    /// has".
+    /// A noun phrase that describes this kind of process state to the user. If the state prevents a
+    /// migration, the error message reads "it has" followed by this phrase.
     pub what: &'static str,
     /// Whether the state survives or prevents migration, for each direction in [`Route::ALL`].
     pub outcomes: [Outcome; 3],
@@ -104,7 +106,8 @@ impl Row {
     /// Checks whether a process with this state may migrate in the given direction.
     ///
     /// # Errors
-    /// Returns the [error message](Self::refusal) unless migration preserves the state.
+    /// Returns the [error message](Self::refusal) if the state prevents migration or should not exist on the
+    /// source machine.
     pub fn check(&self, route: Route, detail: impl Display) -> Result<(), String> {
         match self.outcome(route) {
             Outcome::Carried | Outcome::Reset => Ok(()),

@@ -50,7 +50,7 @@ const TIMERS: &str = "on the node for timers created there";
 const PIPES: &str = "on a pipe of home, the process continues at home";
 const DUPLICATES: &str = "tracked to detect when the last descriptor is closed";
 
-/// The system call table's explanation of why `signalfd` is intercepted.
+/// The note on `signalfd` in `docs/syscalls.md`, explaining why afield intercepts the call.
 const SIGNALS: &str = "on the node; the process's later reads are intercepted to correct the signal's sender";
 
 pub(super) const ROWS: &[Row] = &[

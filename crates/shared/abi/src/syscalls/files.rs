@@ -9,13 +9,13 @@ use super::Restart::{Fails, Restart};
 use super::Test::{Equal, MaskSet};
 use super::{Handler, Row, call, nr, rule};
 
-/// The system call table's explanation of why xattr calls are intercepted.
+/// The note on the xattr calls in `docs/syscalls.md`, explaining why afield intercepts them.
 const XATTR_NOTE: &str =
     "ACLs and privileged attributes are set by the deputy, others through the FUSE server";
 
 /// Mode bit that is set for character and block devices, and for no other file type that `mknod` can create.
 const DEVICE: u32 = libc::S_IFCHR;
-/// Documentation text for the condition that the mode passed to `mknod` specifies a device.
+/// The text in `docs/syscalls.md` that says when afield intercepts `mknod`.
 const IS_DEVICE: &str = "mode specifies a device";
 /// The note in `docs/syscalls.md` for `mknod`: the deputy creates devices, and other file types are created
 /// through FUSE.

@@ -4,7 +4,8 @@
 /// call, modify what is forwarded to home, or do nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Handler {
-    /// No special handling; the call is executed where the system-call table says.
+    /// The system call needs no special handler. Its `Class` alone decides where it is executed, such as at
+    /// home or on the node.
     Class,
     /// The call works only at home, so the process is migrated there.
     MigrateHome,

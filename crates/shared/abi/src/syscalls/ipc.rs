@@ -1,5 +1,5 @@
-//! Table rows for System V IPC and POSIX message queues, which are private to a sandbox and shared by its
-//! guests.
+//! Specifies how afield handles the system calls for System V IPC and POSIX message queues. These IPC objects
+//! are visible only to the guests in one sandbox on a node.
 
 use super::Class::{Event, Node};
 use super::Interception::Notify;

@@ -63,7 +63,7 @@ pub enum Class {
     Never(i32),
 }
 
-/// The mechanism that intercepts a call.
+/// The seccomp mechanism by which a node intercepts a guest's system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Interception {
     /// The tracer stops the thread before the call (`SECCOMP_RET_TRACE`).
@@ -101,11 +101,11 @@ impl Test {
 /// Overrides where a system call is executed, depending on one argument. The first matching rule applies.
 #[derive(Debug, Clone, Copy)]
 pub struct Rule {
-    /// Index of the argument, 0 to 5.
+    /// Index, 0 to 5, of the system call argument that this rule tests.
     pub argument: u8,
-    /// The condition on the argument.
+    /// The condition that the selected system call argument must meet for this rule to apply.
     pub test: Test,
-    /// Where the call is executed if the rule matches.
+    /// Where to execute the system call, such as at home, if this rule matches.
     pub class: Class,
     /// How each argument is forwarded to home if this rule matches. `None` keeps the system call's default.
     pub shape: Option<[Arg; 6]>,
@@ -187,7 +187,7 @@ pub enum Len {
     /// the `int`, as `accept` does with `addrlen`. The length is capped at `max`, and a negative value means
     /// zero.
     Pointee {
-        /// Index of the argument that points to the count.
+        /// Index of the system call argument that points to the buffer's length.
         index: u8,
         /// Maximum length in bytes.
         max: u32,
@@ -224,7 +224,7 @@ pub enum Restart {
     NoHandler,
 }
 
-/// Describes a call that returns a new descriptor for an object at home.
+/// Says whether a descriptor created by a system call at home is non-blocking or close-on-exec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NewDescriptor {
     /// Index of the argument, if any, that may contain `O_NONBLOCK` and `O_CLOEXEC` (or aliases such as
@@ -262,7 +262,7 @@ pub struct Row {
     pub handler: Handler,
     /// How each argument is forwarded to home, unless a matching entry of `rules` overrides this.
     pub shape: [Arg; 6],
-    /// Restart behavior of an interrupted call if no rule matches.
+    /// How the system call restarts after a signal, unless an entry of `rules` matches.
     pub restart: Restart,
     /// The flag, if any, that makes this system call non-blocking, as `(argument index, bit mask)`.
     pub nonblocking: Option<(u8, u32)>,
@@ -371,7 +371,8 @@ impl Rule {
     }
 }
 
-/// Creates the table entry for system call `number`, with defaults that the builder methods can override.
+/// Creates a description of how afield handles system call `number`. `class` says where the call is executed.
+/// The other fields get defaults, which the builder methods can override.
 const fn call(number: u32, class: Class) -> Row {
     Row {
         number,
@@ -488,8 +489,8 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Returns whether a guest migrates home when the node cannot support system call `number`. The other
-/// unsupported calls simply fail, because programs already expect some kernels to lack them.
+/// Returns whether a guest migrates home if the node cannot execute system call `number`. If not, the call
+/// simply fails; programs already expect some kernels to lack such calls.
 pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(
@@ -545,7 +546,7 @@ impl Row {
     }
 }
 
-/// Renders the table as `docs/syscalls.md`.
+/// Generates `docs/syscalls.md`, which lists how afield handles each system call.
 pub fn markdown() -> String {
     let mut text = String::from(MARKDOWN_HEAD);
     for row in rows() {

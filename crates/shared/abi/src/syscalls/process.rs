@@ -28,7 +28,8 @@ const CLONE_NEW: u32 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWPID
     | libc::CLONE_NEWNET) as u32;
 
-/// Magic value in the unused sixth argument of `seccomp` that identifies a call injected by the tracer.
+/// Magic value that marks a `seccomp` call as injected by afield's tracer. It is passed in the call's unused
+/// sixth argument.
 pub const TRACERS_FILTER: u32 = 0x6166_6c64;
 
 /// Resource limits that are read and set at home, because only home can account for or grant these resources.

@@ -1,4 +1,5 @@
-//! Table rows for clocks, timers and scheduling. A sandbox's monotonic clocks are aligned with home's.
+//! Specifies how afield handles the system calls for clocks, timers and scheduling. The monotonic clocks that
+//! guests see are aligned with home's.
 
 use super::Arg::{In, InOut, Out, Value};
 use super::Class::{Event, Home, Never, Node};
@@ -8,7 +9,7 @@ use super::Restart::NoHandler;
 use super::Test::{Any, Equal};
 use super::{Handler, Len, Row, Rule, call, nr, rule};
 
-/// The system call table's explanation of why calls that arm a timer are intercepted.
+/// The note on timer-arming calls in `docs/syscalls.md`, explaining why afield intercepts them.
 const TIMERS: &str = "on the node; tracked because its signal may have to interrupt a call at home";
 
 /// The real-time scheduling policies, `SCHED_FIFO` and `SCHED_RR`, with and without `SCHED_RESET_ON_FORK`.
@@ -16,8 +17,8 @@ const REAL_TIME: &[u32] = &[1, 2, 0x4000_0001, 0x4000_0002];
 
 const OWN_THREAD: Rule = rule(0, Equal(0), Node, "pid is 0");
 
-/// Describes a buffer whose size in bytes is system call argument `index`. Used for CPU masks and `struct
-/// sched_attr`.
+/// Returns a buffer length that is taken from system call argument `index`. The length is in bytes and is
+/// capped at 4096. Used for CPU masks and `struct sched_attr`.
 const fn sized_by(index: u8) -> Len {
     Argument {
         index,

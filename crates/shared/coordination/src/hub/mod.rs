@@ -154,7 +154,7 @@ impl Hub {
         self.locks.lacks_tokens()
     }
 
-    /// Returns the exclusive upper bound of the fencing tokens that this server may issue.
+    /// Returns the exclusive upper bound of the fencing tokens that this lock server may issue.
     pub fn tokens_end(&self) -> u64 {
         self.locks.tokens_end()
     }
@@ -165,8 +165,8 @@ impl Hub {
         self.flush_outcomes(now);
     }
 
-    /// Registers a new client of this server. If `mailbox` names a message queue, all the client's sends and
-    /// receives use that queue. This is the case when the client connected to the queue's own socket.
+    /// Registers a new client of the coordination server. Set `mailbox` if the client connected to the socket
+    /// of one particular message queue. All of the client's sends and receives then use that queue.
     pub fn open(&mut self, connection: Connection, pid: u32, mailbox: Option<Arc<str>>) {
         let peer = Peer {
             pid,
@@ -227,16 +227,16 @@ impl Hub {
         time
     }
 
-    /// Returns whether two clients of the message queue `mailbox` can start bypassing this server. The
-    /// receiver `back` must be waiting for a message, and the sender `front` must have no pending request.
-    /// See [`circuits`](crate::circuits).
+    /// Returns whether two clients of the message queue `mailbox` can start exchanging messages directly. The
+    /// queue must be empty, with `back` as its only waiting receiver. The sender `front` must have no pending
+    /// request. See [`circuits`](crate::circuits).
     pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
         let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
         (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)
     }
 
-    /// Logs a message that two clients exchanged directly, given the pids of its sender and receiver and its
-    /// length.
+    /// Logs a message that bypassed the mailbox (message queue) server. `from` and `to` are the pids of the
+    /// sender and receiver, and `bytes` is the message's length.
     pub fn record_direct_message(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
         self.last_ticket += 1;
         let number = self.last_ticket;

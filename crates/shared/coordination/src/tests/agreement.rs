@@ -36,8 +36,8 @@ struct Node {
     hub: Hub,
     /// The time at which a restarted node starts granting locks again.
     opens: Option<Time>,
-    /// This simulated node's first unreserved fencing token. The value survives a crash of the node, as if
-    /// stored on disk.
+    /// The lowest fencing token that this simulated node has not yet reserved for granting locks. The value
+    /// survives a crash of the node, as if stored on disk.
     tokens: u64,
 }
 
@@ -49,8 +49,8 @@ impl Node {
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// Passes a client's request to the simulated lock server. A `raise` request may ask for a fencing token
-    /// beyond the server's reserved range. In that case more tokens are reserved first, as on a real node.
+    /// Passes a client's request to the simulated lock server. If the client asks to raise its fencing token
+    /// beyond the server's reserved range, a higher range is reserved first, as on a real node.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"
@@ -74,8 +74,8 @@ struct Home {
     state: State,
     agreement: Option<Agreement>,
     connections: [Option<u64>; NODES],
-    /// The time at which the simulated command that runs under the lock will exit. Set only after this client
-    /// has lost the lock.
+    /// The time at which this simulated client will leave its critical section. It is set only after the
+    /// client has lost the lock, and models a command that takes time to exit.
     ends: Option<Time>,
     /// The simulated time at which this lock client acts next.
     due: Time,

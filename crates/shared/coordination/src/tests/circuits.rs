@@ -37,7 +37,8 @@ struct Simulation {
     /// Whether to discard the next message from the queue's server as a duplicate. The receiving client has
     /// already read that message over the direct channel from the sender.
     has_next: bool,
-    /// Whether the simulation is draining and sends no new messages.
+    /// Whether the simulation is in its final phase. Clients then send no new messages, so that those in
+    /// flight can drain.
     is_ending: bool,
     written: u64,
     received: Vec<u64>,
@@ -329,8 +330,8 @@ fn messages_survive_a_lost_endpoint() {
     );
 }
 
-/// An RPC reply meant for a lost caller must not go to the next caller. In this test, the caller disappears
-/// while the server is handling its request.
+/// Checks that an RPC reply is not misdelivered after its caller has disappeared. The caller disappears while
+/// the server is handling the request, and the reply must not be matched to the next request.
 #[test]
 fn a_server_keeps_the_call_of_a_lost_caller() {
     let (mut caller, mut server) = (Endpoint::new(Role::Caller), Endpoint::new(Role::Server));

@@ -50,8 +50,8 @@ struct Client {
     last: BTreeMap<u64, u64>,
     /// Whether the client is waiting for a reply.
     waits: bool,
-    /// The service ids that this simulated client knows. A watcher learns them from the service registry; a
-    /// service knows only its own.
+    /// The IDs of the registered services known to this simulated client. A client that watches the registry
+    /// learns the IDs from there. A client that publishes a service knows only that service's ID.
     services: BTreeSet<String>,
 }
 

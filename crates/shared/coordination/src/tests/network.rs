@@ -13,8 +13,8 @@ use crate::Time;
 /// Interval between keepalive datagrams on an idle connection.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Inactivity timeouts of the client end and of the server end, which waits longer. See `HOLDER_SILENCE_MAX`
-/// and `AUTHORITY_SILENCE_MAX`.
+/// How long a simulated connection may be silent before each end times out. The client's timeout comes first,
+/// then the server's longer one. They model `HOLDER_SILENCE_MAX` and `AUTHORITY_SILENCE_MAX`.
 const SILENCE_MAX: [Duration; 2] = [Duration::from_secs(4), Duration::from_secs(12)];
 
 /// Index of a connection's end: 0 for the client, 1 for the server.
@@ -49,7 +49,7 @@ struct Side {
 /// An event at one end of a connection.
 #[derive(Debug)]
 pub enum Event {
-    /// A message arrived.
+    /// This message arrived from the other end of the simulated connection.
     Message(String),
     /// The connection closed or timed out.
     Ended,
@@ -106,7 +106,8 @@ impl Network {
         self.losses = 0;
     }
 
-    /// Opens a connection, or returns `None` if the path is broken.
+    /// Opens a simulated connection from `client` to the server `authority`, and returns the connection's ID.
+    /// Returns `None` if a network partition separates the two.
     pub fn connect(&mut self, client: usize, authority: usize) -> Option<u64> {
         if self.cut.contains(&(client, authority)) {
             return None;

@@ -72,7 +72,8 @@ impl Specification for Counter {
 #[derive(Default)]
 pub struct Register {
     pub value: u64,
-    /// The highest fencing token seen from any writer.
+    /// The highest fencing token that a writing client has presented to this counter. Accesses with lower
+    /// tokens are rejected.
     pub writer: u64,
 }
 
@@ -83,8 +84,9 @@ enum State {
     Waits,
     /// The client holds the lock with this fencing token and has not read the shared counter yet.
     Holds(u64),
-    /// The client has a fencing token and the counter value that it read. Its next step is a write, which may
-    /// be rejected if the client has unknowingly lost the lock.
+    /// The simulated client has read the shared counter and will write it next. The fields are the client's
+    /// fencing token and the value read. The write may be rejected if the client has unknowingly lost the
+    /// lock.
     HasRead(u64, u64),
 }
 

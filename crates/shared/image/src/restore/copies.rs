@@ -12,9 +12,9 @@ use crate::sys::memory::Span;
 const STEP: &str = "restoring a removed file";
 
 impl Restore {
-    /// Backs the restored mappings of deleted files with memfds. Each such mapping is first restored as
-    /// anonymous memory. This copies its pages into a new memfd, and maps the memfd privately at the same
-    /// address.
+    /// Recreates a migrated process's mappings of deleted files, using memfds in place of the files. The
+    /// contents have already been restored as anonymous memory. Each range is copied into a new memfd, which
+    /// is then mapped privately at the same address.
     pub(super) fn back_copies(&mut self) -> Result<(), Error> {
         let copied = self
             .image

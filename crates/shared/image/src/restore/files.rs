@@ -1,4 +1,4 @@
-//! Recreates shared memory without a backing file as a `memfd`.
+//! Recreates a restored process's shared memory. Memory that has no backing file is placed in a new `memfd`.
 
 use crate::arch::Call;
 use crate::error::Error;

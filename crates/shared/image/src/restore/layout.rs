@@ -66,9 +66,9 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     free_range
 }
 
-/// Returns whether to create an [origin page](crate::origin) even if source and target have identical vDSOs.
-/// Besides redirecting vDSO calls, that page records the program's original CPU and keeps the CPU-time clocks
-/// from restarting at zero.
+/// Returns whether a restore must add [an extra page](crate::origin) even if the vDSO is unchanged. That page
+/// normally redirects vDSO calls to a different kernel. But it also records the program's original CPU, and
+/// keeps the CPU-time clocks from restarting at zero.
 fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.

@@ -25,7 +25,7 @@ enum Change {
     /// The address range now belongs to a new mapping, `Image::mappings[mapping]`. If `replaces` is set, the
     /// range was mapped before and must be unmapped first.
     Map { mapping: usize, replaces: bool },
-    /// Only the protection has changed.
+    /// The address range has new `PROT_*` bits, but its mapping is otherwise unchanged.
     Protect { protection: u32 },
 }
 
@@ -94,9 +94,9 @@ impl Restore {
         self.drop_absent()
     }
 
-    /// Removes the guard regions (`MADV_GUARD_INSTALL`) that were installed when the restore began. They come
-    /// from `former`, the image used for pre-copying, and may be out of date. The current image's guard
-    /// regions are installed later.
+    /// Removes outdated guard regions (`MADV_GUARD_INSTALL`) from a partly restored process. They were
+    /// installed from the earlier snapshot `former`, and the source process has run since then. The current
+    /// guard regions are installed later.
     fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
         let (mut remove, mut unprotect) = (Vec::new(), Vec::new());
         for mapping in &former.mappings {

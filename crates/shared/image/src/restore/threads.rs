@@ -329,9 +329,11 @@ impl Restore {
         Ok(result)
     }
 
-    /// Unmaps the restored process's scratch memory for injected system calls. The main thread's interrupted
-    /// timed wait needs that memory, so it is restored first. Returns the registers with which the main
-    /// thread must resume.
+    /// Unmaps the scratch memory used to inject system calls into the restored process. Returns the registers
+    /// with which the main thread must resume.
+    ///
+    /// If that thread was in a timed wait such as `nanosleep`, the wait is restored first, while the scratch
+    /// memory is still available.
     fn unmap_scratch(&mut self, thread: &Thread, leader: &Caller) -> Result<Registers, Error> {
         let registers = self.begin_wait(thread, leader)?;
         self.injector.forget_stub();

@@ -131,8 +131,10 @@ impl Restore {
         Ok(())
     }
 
-    /// Writes the restored process's [origin page](crate::origin), if it has one. The page stores CPU-time
-    /// clock offsets by thread ID, so the threads must already have their final IDs.
+    /// Fills in the [page that migration adds to a process](crate::origin), if there is one. The page holds
+    /// vDSO trampolines, a description of the program's original CPU, and CPU-time clock offsets.
+    ///
+    /// The offsets are keyed by thread ID, so the restored threads must already have their final IDs.
     pub(super) fn write_origin_page(&mut self) -> Result<(), Error> {
         let origin = self.image.origin;
         let Some(start) = origin.page else {

@@ -192,7 +192,7 @@ pub struct RseqArea {
     pub address: u64,
     /// Size of the rseq area in bytes.
     pub size: u32,
-    /// The signature that must precede an abort handler.
+    /// The 32-bit signature that must precede each of the thread's rseq abort handlers.
     pub signature: u32,
     flags: u32,
     padding: u32,

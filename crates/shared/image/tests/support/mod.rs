@@ -76,9 +76,11 @@ pub struct Running {
     /// The program's pid in the test's pid namespace.
     pub pid: i32,
     output: PathBuf,
-    /// The program itself, or the `unshare` process that owns its namespaces.
+    /// The process spawned by the test. It is either the test program or, after a migration, the `unshare`
+    /// command under which that program runs.
     child: Child,
-    /// Standard input of the shell in the new namespaces, held open to keep it alive.
+    /// The standard input of the shell that started the migrated test program. The test holds this pipe open
+    /// to keep the shell alive.
     _input: Option<ChildStdin>,
 }
 
@@ -126,12 +128,13 @@ impl Running {
         assert!(status.unwrap().success());
     }
 
-    /// Moves the program into new namespaces.
+    /// Simulates a migration by checkpointing the test program and restoring it in new namespaces.
     pub fn relocate(self, directory: &Directory) -> Self {
         self.relocate_as(directory, |_| {})
     }
 
-    /// Moves the program, letting `see` inspect or modify its image.
+    /// Checkpoints the test program and restores it in new namespaces. The callback `see` can inspect or
+    /// modify the checkpoint before the restore.
     pub fn relocate_as(self, directory: &Directory, see: impl FnOnce(&mut Image)) -> Self {
         let held = StoppedProcess::stop(self.pid).unwrap();
         let mut image = held.capture();
@@ -142,8 +145,8 @@ impl Running {
         moved
     }
 
-    /// Moves the program into new namespaces with `rounds` of pre-copy. `meanwhile` runs before the first
-    /// round.
+    /// Migrates the test program into new namespaces, copying its memory while it runs. `rounds` is the
+    /// number of copying passes before the final stop. The callback `meanwhile` runs before the first pass.
     pub fn relocate_ahead(self, directory: &Directory, rounds: usize, meanwhile: impl FnOnce(&Self)) -> Self {
         let held = StoppedProcess::stop(self.pid).unwrap();
         let early = held.capture();
@@ -182,7 +185,8 @@ impl Running {
         moved
     }
 
-    /// Starts the process into which the image will be restored, in new namespaces and with the image's pid.
+    /// Starts a process in new namespaces, ready to have the checkpoint `image` restored into it. The process
+    /// gets the pid saved in the checkpoint.
     fn enter_sandbox(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
         let program = directory.0.join("skeleton");
         if !program.exists() {
@@ -236,8 +240,8 @@ impl Running {
         (running, skeleton)
     }
 
-    /// Moves the program into new namespaces and leaves a mock deputy in its place, which waits for
-    /// `come_home`.
+    /// Simulates a migration from home by restoring the test program in new namespaces. The original process
+    /// becomes a shell that stands in for the deputy until `come_home` is called.
     pub fn depart(&self, directory: &Directory) -> Self {
         let held = StoppedProcess::stop(self.pid).unwrap();
         let image = held.capture();
@@ -307,7 +311,7 @@ trait Captured {
 }
 
 impl Captured for StoppedProcess {
-    /// Captures the image and round-trips it through the wire encoding.
+    /// Checkpoints the stopped process. The result is encoded and decoded again, to exercise the wire format.
     fn capture(&self) -> Image {
         let image = capture(&self.threads, &self.sleepers).unwrap();
         Image::decode(&image.encode().unwrap()).unwrap()

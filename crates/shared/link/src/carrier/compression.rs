@@ -26,9 +26,9 @@ const COMPRESSED_BYTES_MIN: usize = 1 << 10;
 /// only the compression.
 const COST_FACTOR: f64 = 1.4;
 
-/// Maximum amount of data for which compression is suspended, in multiples of a frame's size. Compression is
-/// suspended when compressing a frame costs more time than it saves. The suspension doubles with each such
-/// frame in a row, up to this limit.
+/// Upper limit on the backoff factor for frame compression. If compressing a frame costs more time than it
+/// saves, the next `factor * frame size` bytes are sent uncompressed. The factor roughly doubles each time
+/// this happens in a row.
 const BACKOFF_MAX: usize = 256;
 
 /// Minimum size of a frame that is timed to measure the link's rate. Smaller frames cross the link too
@@ -42,8 +42,9 @@ const SAMPLES_MAX: usize = 64;
 /// [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Limits bandwidth measurements to `1 / PROBED_PART` of the link's time and compressible bytes. Measuring
-/// has a cost, because the timed frame is sent uncompressed.
+/// Minimum spacing of bandwidth measurements, as a multiple of the last timed frame's size. Measuring is
+/// costly because the timed frame is sent uncompressed. This spacing limits such frames to `1 / PROBED_PART`
+/// of the link's time and of its compressible traffic.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.
@@ -130,7 +131,8 @@ impl Policy {
         Some(self.probe_id)
     }
 
-    /// Completes a measurement of the link's rate. `round_trip` is the latency of the idle link.
+    /// Records a bandwidth sample when the peer answers a `Probe` frame. `round_trip`, the latency of the
+    /// idle link, is subtracted from the measured time.
     pub(super) fn finish_probe(&mut self, now: Time, reply_id: u64, round_trip: Duration) {
         let Some(probe) = self.pending.take_if(|_| reply_id == self.probe_id + 1) else {
             return;

@@ -22,7 +22,7 @@ const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 /// wakeup.
 const SLEEP_MAX: Duration = Duration::from_secs(30);
 
-/// Home's reconnection state.
+/// The callback and retry schedule with which home reconnects to a node.
 struct Dialler {
     dial: Dial,
     epoch: u64,
@@ -65,7 +65,8 @@ impl Shared {
         self.deliver_events();
     }
 
-    /// Returns true if the maintenance thread can exit.
+    /// Returns whether the link's background thread can exit. The home-node session must have ended, and any
+    /// attempt to notify the peer must have finished or timed out.
     fn is_done(&self, inner: &Inner) -> bool {
         match (&inner.close_reason, inner.closing_until) {
             (None, _) => false,
@@ -95,7 +96,8 @@ impl Shared {
         }
     }
 
-    /// Sleeps until a socket event, wakeup or timer, and handles it.
+    /// Waits for the link's next event and handles that event. An event is socket readiness, a wakeup from
+    /// another thread or a timer expiry.
     fn wait(&self, dialler: Option<&Dialler>) {
         let (stream, mut wanted, until) = {
             let inner = self.lock();
@@ -166,7 +168,7 @@ impl Shared {
         }
     }
 
-    /// Makes one reconnection attempt.
+    /// Makes one attempt to reconnect home to the node and resume their session.
     fn redial(&self, dialler: &mut Dialler) {
         dialler.epoch += 1;
         let end = {

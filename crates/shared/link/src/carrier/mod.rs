@@ -86,7 +86,7 @@ pub enum LinkEvent {
 /// Error from a reconnection attempt.
 #[derive(Debug, Error)]
 pub enum RedialError {
-    /// Temporary failure; a later attempt may succeed.
+    /// Home failed to reconnect to the node, but a later attempt may succeed.
     #[error("{0}")]
     Temporary(String),
     /// Reconnecting failed permanently; further attempts would fail too.
@@ -133,7 +133,7 @@ struct Shared {
     read_buffer: Mutex<Box<[u8]>>,
     /// Signalled when the send queues may have free space.
     space_available: Condvar,
-    /// Signalled when the maintenance thread finishes.
+    /// Signalled when the link's background thread, which runs timers and reconnects, has finished.
     finished: Condvar,
     /// Epoll instance watching the connection and the `arrived` eventfd; readable when a frame may be
     /// available.
@@ -147,14 +147,16 @@ struct Shared {
     /// Eventfd that wakes a sending thread from `poll`. When the send queue is full, one sender polls the
     /// connection until there is space.
     wake_writer: OwnedFd,
-    /// The instant from which the protocol state machine's timestamps are measured.
+    /// The time at which this end of the home-node link was created. The link protocol's timestamps are
+    /// relative to it.
     began: Instant,
     session: SessionId,
     secret: Secret,
     candidates: AtomicUsize,
 }
 
-/// Callback that the maintenance thread invokes when the connection state changes.
+/// Callback for state changes of the home-node link, such as a lost connection. It runs on the link's
+/// background thread.
 type OnEvent = Box<dyn FnMut(LinkEvent) + Send>;
 
 struct Inner {
@@ -163,7 +165,8 @@ struct Inner {
     stream: Option<Arc<dyn ByteStream>>,
     /// Incremented whenever the connection is lost or replaced.
     generation: u64,
-    /// The socket's send buffer is full; the maintenance thread waits for it to become writable.
+    /// Whether the socket's send buffer is full. If so, the link's background thread waits for the socket to
+    /// become writable.
     blocked: bool,
     /// Whether a sender is polling the connection while it waits for send queue space. If so, the link's
     /// maintenance thread need not poll.
@@ -179,7 +182,8 @@ struct Inner {
     has_callback: bool,
     /// Deadline for notifying the peer, if this end is closing the home-node session.
     closing_until: Option<Instant>,
-    /// The reconnection callback, stored until the maintenance thread starts.
+    /// The callback with which home reconnects to the node. It is stored here until the link's background
+    /// thread starts and takes it.
     dial: Option<Dial>,
     /// Whether the thread that runs the link's timers and reconnects has been started.
     maintenance_started: bool,
@@ -552,8 +556,8 @@ impl Carrier {
 
     /// Tries to resume the node's session with home on a newly accepted connection.
     ///
-    /// A new thread calls `secure` with a deadline to set up the transport, normally TLS. The thread then
-    /// checks that the peer is home. The session keeps its current connection until both steps succeed.
+    /// A new thread calls `secure` with a deadline to set up the transport, normally TLS, and then
+    /// authenticates the peer as home. Until the peer is authenticated, the session keeps its old connection.
     pub fn offer(&self, secure: impl FnOnce(Instant) -> io::Result<Arc<dyn ByteStream>> + Send + 'static) {
         if self.shared.candidates.fetch_add(1, Ordering::SeqCst) >= CANDIDATES_MAX {
             self.shared.candidates.fetch_sub(1, Ordering::SeqCst);
@@ -587,9 +591,10 @@ pub enum CarrierError {
     Timeout,
 }
 
-/// Returns the ordering class for a piggybacked frame of this kind. Cache invalidations may not overtake
-/// queued bulk data, because they must arrive after the file data that they invalidate. Socket and pipe state
-/// updates may overtake bulk data, since they never refer to it.
+/// Decides whether a piggybacked frame may overtake bulk data in the send queue.
+///
+/// Cache invalidations may not, because they must arrive after the file data that they invalidate. Socket and
+/// pipe state updates may, because they never refer to bulk data.
 fn piggyback_class(kind: Kind) -> Class {
     match kind {
         Kind::Invalidate => Class::Fence,

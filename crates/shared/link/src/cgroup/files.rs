@@ -61,8 +61,8 @@ impl LimitFile {
             .map(Self)
     }
 
-    /// Returns this cgroup file's non-zero code. Home puts the code in its FUSE open reply
-    /// (`OpenReply::backing`) to tell the node which cgroup file a guest has opened.
+    /// Returns a non-zero number that identifies this cgroup file. When a guest opens the file, home sends
+    /// the number in `OpenReply::backing` so that the node can recognize the file.
     pub fn code(self) -> i32 {
         self.0 as i32 + 1
     }

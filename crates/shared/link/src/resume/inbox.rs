@@ -79,7 +79,7 @@ impl Inbox {
         self.received
     }
 
-    /// Returns the total size of the frames consumed.
+    /// Returns the total size in bytes of all frames dequeued from the receive queue so far.
     pub fn taken_bytes(&self) -> u64 {
         self.taken_bytes
     }
@@ -130,7 +130,7 @@ impl Inbox {
         self.unacknowledged_bytes = 0;
     }
 
-    /// Records that the peer has been sent credit for all consumed frames.
+    /// Records that the peer has been sent an up-to-date acknowledgement and receive window update.
     pub fn mark_credited(&mut self) {
         self.mark_acknowledged();
         self.credited_bytes = self.taken_bytes;
@@ -268,7 +268,8 @@ fn record_length(bytes: &[u8]) -> Result<usize, ProtocolError> {
     Ok(HEAD_BYTES + head.length())
 }
 
-/// Returns the length of the first record in `bytes`, or `None` if it is incomplete.
+/// Returns the encoded length of the first frame fragment or control message in `bytes`. Returns `None` if
+/// only part of that fragment or message has arrived.
 fn whole_record(bytes: &[u8]) -> Result<Option<usize>, ProtocolError> {
     if bytes.len() < HEAD_BYTES {
         return Ok(None);

@@ -25,8 +25,8 @@ pub struct Keepalive {
     /// Number and send time of the outstanding ping.
     outstanding_ping: Option<(u64, Time)>,
     number_last: u64,
-    /// The link's round-trip time, smoothed as in TCP (gain 1/8). After a reconnection, this and the minimum
-    /// in `least` keep their old values until the first new sample.
+    /// The link's round-trip time, smoothed as in TCP (gain 1/8). After a reconnection, `smoothed` and the
+    /// minimum, `least`, keep their old values until the first new measurement.
     smoothed: Option<Duration>,
     least: Option<Duration>,
     /// Number of round-trip samples on this connection.
@@ -78,7 +78,8 @@ impl Keepalive {
         now.saturating_sub(self.last_received)
     }
 
-    /// Processes a pong. Unsolicited pongs and those for lost connections are ignored.
+    /// Updates the round-trip time estimates when the peer answers a ping. The answer is ignored unless
+    /// `number` matches the outstanding ping on the current connection.
     pub fn handle_pong(&mut self, number: u64, now: Time) {
         let Some((_, sent)) = self.outstanding_ping.take_if(|(waiting, _)| *waiting == number) else {
             return;

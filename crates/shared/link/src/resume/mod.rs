@@ -65,8 +65,8 @@ pub enum Class {
         /// such processes.
         stream: u32,
     },
-    /// An in-order frame that does not overtake even bulk data. Used for cache invalidations, which must
-    /// arrive after the file data that they invalidate.
+    /// The frame is delivered after all earlier frames, including bulk data. Cache invalidations need this,
+    /// because they must arrive after the file data that they invalidate.
     Fence,
 }
 
@@ -131,9 +131,9 @@ pub enum ProtocolError {
     /// A fragment is missing from the sequence.
     #[error("the other side sent piece {got} where {expected} was next")]
     Gap {
-        /// The expected sequence number.
+        /// The sequence number that the peer's next frame fragment should have had.
         expected: u64,
-        /// The received sequence number.
+        /// The sequence number of the frame fragment that arrived out of order.
         got: u64,
     },
     /// The peer acknowledged unsent data, or asked again for data it had acknowledged.
@@ -154,7 +154,7 @@ pub enum ProtocolError {
 /// The connection state of the link between home and a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase {
-    /// Disconnected since the given time.
+    /// Home and the node have been disconnected since the given time.
     Down(Time),
     /// Home and the node are connected.
     Up,
@@ -164,7 +164,8 @@ pub enum Phase {
     Dead,
 }
 
-/// The result of [`Core::handle_timeout`].
+/// Says whether a timeout has ended the connection or the whole home-node session. Returned by
+/// [`Core::handle_timeout`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Timeout {
     /// The connection state is unchanged.
@@ -178,7 +179,7 @@ pub enum Timeout {
 /// A link's traffic counters and current queue sizes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Number of frames submitted for sending.
+    /// Number of frames that this end of the link has queued for its peer so far.
     pub frames_out: u64,
     /// Bytes written to connections.
     pub bytes_out: u64,
@@ -186,7 +187,8 @@ pub struct Traffic {
     pub frames_in: u64,
     /// Bytes read from connections.
     pub bytes_in: u64,
-    /// Unacknowledged bytes, either sent or about to be sent.
+    /// Number of bytes in the link's send buffer that the peer has not acknowledged. This includes bytes that
+    /// have not been sent yet.
     pub unacknowledged_bytes: usize,
     /// Total size of the frames queued for sending.
     pub waiting_bytes: usize,
@@ -273,7 +275,7 @@ impl Core {
         self.keepalive.round_trip()
     }
 
-    /// Returns the number of round-trip samples.
+    /// Returns how many times the round-trip time has been measured on the current connection.
     pub fn round_trip_count(&self) -> u64 {
         self.keepalive.count()
     }
@@ -350,12 +352,14 @@ impl Core {
         Ok(())
     }
 
-    /// Closes the sending side. The close record is sent after all queued frames.
+    /// Starts closing the sending side of the link. All queued frames are still sent, followed by a message
+    /// that tells the peer about the close.
     pub fn close(&mut self) {
         self.closing = self.closing.max(1);
     }
 
-    /// Returns true once all output, including the close record, has been written to the connection.
+    /// Returns true once this end has finished closing the link. All queued frames and the final close
+    /// message have been written to the connection by that point.
     pub fn is_closed(&self) -> bool {
         self.closing == 2 && self.control.is_empty()
     }
@@ -426,7 +430,8 @@ impl Core {
         }
     }
 
-    /// Handles expired timers: ping, connection timeout and grace period.
+    /// Handles the link's expired timers. This may queue a ping, report a silent connection as lost, or give
+    /// up waiting for a reconnection.
     pub fn handle_timeout(&mut self, now: Time) -> Timeout {
         match self.phase {
             Phase::Up => match self.keepalive.due(now) {

@@ -248,7 +248,9 @@ fn key(secret: &Secret) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, &secret.0)
 }
 
-/// Builds the HMAC input: the handshake transcript without proofs, followed by the prover's role.
+/// Builds the HMAC input with which home or a node authenticates itself when reconnecting. The input
+/// concatenates `resume`, `challenge` with its HMAC field zeroed, and `who`. The tag `who` names the side
+/// that is authenticating itself.
 fn transcript(resume: &Resume, challenge: &Challenge, who: &[u8; 4]) -> Vec<u8> {
     let challenge = Challenge {
         proof: [0; 32],

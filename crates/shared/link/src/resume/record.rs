@@ -76,7 +76,7 @@ impl Head {
         }
     }
 
-    /// Checks that the header is self-consistent and returns the record kind.
+    /// Validates this header and returns its type: a frame fragment or one of the control messages.
     pub fn check(&self) -> Result<RecordKind, ProtocolError> {
         let kind = match self.kind {
             1 => RecordKind::Fragment,
@@ -98,12 +98,12 @@ impl Head {
         }
     }
 
-    /// Returns the payload length.
+    /// Returns the number of payload bytes that follow this header.
     pub fn length(&self) -> usize {
         usize::from(self.length.get())
     }
 
-    /// Returns the [`FIRST`] and [`LAST`] flags.
+    /// Returns the flags that mark a fragment as the [`FIRST`] or [`LAST`] of its frame.
     pub fn flags(&self) -> u8 {
         self.flags
     }

@@ -84,7 +84,7 @@ impl SendBuffer {
         count
     }
 
-    /// Frees surplus empty chunks.
+    /// Frees the send buffer's unused allocations, except for `SPARE_IDLE` of them kept for reuse.
     pub fn trim(&mut self) {
         self.spare.truncate(SPARE_IDLE);
     }

@@ -48,7 +48,7 @@ fn provider() -> Arc<CryptoProvider> {
 #[derive(Debug)]
 struct KeyVerifier {
     algorithms: WebPkiSupportedAlgorithms,
-    /// The pinned key; `None` accepts any key.
+    /// The fingerprint that the peer's public key must have. With `None`, any key is accepted.
     expected: Option<Fingerprint>,
     /// The key that the peer presented.
     seen: Arc<Mutex<Option<Fingerprint>>>,
@@ -225,7 +225,8 @@ pub fn accept(socket: TcpStream, identity: &Identity, deadline: Instant) -> Resu
     Ok(Secured { socket, peer, tls })
 }
 
-/// Runs the handshake to its end. rustls limits the size of handshake messages.
+/// Exchanges TLS handshake messages until the handshake completes, or fails at `deadline`. rustls limits the
+/// size of those messages.
 fn handshake(tls: &mut Connection, mut socket: &TcpStream, deadline: Instant) -> Result<(), SecureError> {
     while tls.is_handshaking() || tls.wants_write() {
         let remaining = deadline.saturating_duration_since(Instant::now());

@@ -84,7 +84,8 @@ impl SecureStream {
         })
     }
 
-    /// Sends queued records until the socket is full. Returns whether all were sent.
+    /// Writes pending TLS records to the socket until a write would block. Returns true if all records were
+    /// written.
     fn send_pending(&self, tls: &mut Connection) -> io::Result<bool> {
         while tls.wants_write() {
             match tls.write_tls(&mut Sink(&self.socket)) {

@@ -88,7 +88,7 @@ struct Faults {
 #[derive(Clone, Copy)]
 struct Clock {
     offset_us: u64,
-    /// The clock's speed, in thousandths of the global clock's.
+    /// The speed of this simulated machine's clock. A value of 1000 means no drift, and 1100 means 10% fast.
     rate: u64,
 }
 

@@ -52,7 +52,7 @@ const MOVE_SECONDS: f64 = 0.5;
 /// Minimum CPU demand for migrating a program, in thousandths of a CPU.
 const DEMAND_MIN: u32 = 500;
 
-/// The planner's migration state.
+/// Tracks the migration in progress, the back-off after failed migrations, and the average migration cost.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     /// The migration in progress.
@@ -279,8 +279,8 @@ impl Machine {
     }
 }
 
-/// Returns the earliest time for a program's first migration. `runs` counts its recorded past executions; a
-/// program with none waits longer.
+/// Returns the earliest time at which a newly started program may migrate. `runs` is the number of the
+/// program's recorded past runs. The delay is longer if `runs` is 0.
 pub(super) fn first_cooldown_end(runs: u32, now: Duration) -> Duration {
     now + if runs == 0 { COOLDOWN } else { COOLDOWN_PROFILED }
 }

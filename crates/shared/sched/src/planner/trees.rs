@@ -43,9 +43,9 @@ const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl 
 /// one after another, so it and its children can be placed on one machine.
 #[derive(Debug, Default)]
 pub(super) struct Drivers {
-    /// How many times each command has run a few children sequentially, as `cc` does. After enough such runs,
-    /// the command is placed on one machine together with its children. The key is `Program::kind`, which
-    /// similar command lines share.
+    /// Counts, for each command, the runs in which it behaved like `cc`. In such a run, the command executes
+    /// a few children one after another. After enough of these runs, the command and its children are placed
+    /// on one machine. The key is `Program::kind`, a hash that similar command lines share.
     runs: HashMap<u64, u32>,
     /// The names of programs that must not be scheduled as one unit with their descendants.
     rejected: HashSet<String>,
@@ -162,8 +162,8 @@ impl Planner {
         }
     }
 
-    /// Records in a program's parent that the program is no longer running. `family` is the child's record.
-    /// Returns the parent's record, or `None` if the planner is not tracking the parent.
+    /// Decrements a parent program's count of running children when one child ends. `family` belongs to the
+    /// child. Returns the parent's `Family`, or `None` if the scheduler is not tracking the parent.
     pub(super) fn leave_parent(&mut self, family: &Family) -> Option<&mut Family> {
         let parent = family.parent?;
         let followed = self.tickets.get_mut(&parent.0)?;

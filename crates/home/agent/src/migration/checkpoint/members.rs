@@ -79,7 +79,8 @@ pub(super) struct Members<'a> {
 }
 
 impl<'a> Members<'a> {
-    /// Returns the entry for process `pid`. On first use, adds it and blocks migrations of the process.
+    /// Returns the state kept for checkpointing process `pid`. The first call for a pid creates that state
+    /// and blocks migrations of the process.
     pub fn get(&mut self, pid: u32) -> Result<&mut Member<'a>, Refusal> {
         let vacant = match self.reserved.entry(pid) {
             Entry::Occupied(known) => return Ok(known.into_mut()),

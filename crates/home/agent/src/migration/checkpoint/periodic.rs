@@ -31,7 +31,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Schedules(Mutex<HashMap<u32, Arc<Scheduled>>>);
 
 impl Schedules {
-    /// Returns whether the job of process `pid` was started with `--checkpoint-every`.
+    /// Returns whether `pid` is the first process of a job with periodic checkpoints (`--checkpoint-every`).
     pub(crate) fn covers(&self, pid: u32) -> bool {
         lock(&self.0).contains_key(&pid)
     }

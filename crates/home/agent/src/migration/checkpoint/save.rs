@@ -212,7 +212,8 @@ impl<'a> Series<'a> {
         Ok(report)
     }
 
-    /// Reads the state and the remaining memory of the stopped processes.
+    /// Captures the state of the processes stopped for a checkpoint. Also appends to `output` the memory that
+    /// was not copied while they ran.
     fn record(&self, members: &mut Members<'_>, output: &mut Output<'_, '_>) -> Result<Recorder, Refusal> {
         let (mut recorder, order) = (Recorder::new(self.request.pid), output.report.pids.clone());
         self.scheduled.inspect(|scheduled| scheduled.log.mark());

@@ -91,8 +91,8 @@ impl Guests<'_> {
         false
     }
 
-    /// Forgets the stopped guests without resuming them, for `afield checkpoint --exit`. The node kills them
-    /// once their deputies have died.
+    /// Leaves the checkpointed guests stopped for good, for `afield checkpoint --exit`. The node kills the
+    /// guests once their deputies have died.
     pub(in crate::migration) fn abandon(&mut self) {
         self.tracked = None;
         self.stopped.clear();

@@ -1,6 +1,7 @@
-//! Switches a deputy to its guest's new machine during a migration. Only one node connection at a time reads
-//! the deputy's socket. The deputy's messages to the guest are queued during the migration, and then
-//! delivered wherever the guest resumes.
+//! Reconnects a deputy to the machine to which its guest migrates.
+//!
+//! Each node connection has an event loop, and only one of these reads the deputy's socket at a time. The
+//! deputy's messages to the guest are queued during the migration, and delivered wherever the guest resumes.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

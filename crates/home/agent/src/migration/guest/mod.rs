@@ -1,4 +1,4 @@
-//! A node as the source of a move.
+//! Stops guests on a node and fetches their state, so that they can migrate elsewhere.
 
 mod checkpoint;
 pub(super) mod deputy;

@@ -87,7 +87,8 @@ impl Pause {
         Clocks::of(self.pid).lag_behind(self.until)
     }
 
-    /// Returns a message for the user if the wait for home's clocks to catch up is long enough to notice.
+    /// Returns a message that tells the user why a migrated process is paused at home. The process waits for
+    /// home's monotonic clock to catch up with its own. Returns `None` if the pause is too short to notice.
     pub(super) fn notice(self) -> Option<String> {
         let left = Some(self.left()).filter(|left| *left > Clocks::TOLERANCE)?;
         Some(format!(

@@ -48,8 +48,8 @@ pub(super) struct Guest {
     precopy: VecDeque<Vec<u8>>,
     restore_spec: RestoreSpec,
     image: Image,
-    /// The descriptor numbers for mapping the files of `image` into the restored process. An entry of -1
-    /// stands for a memory object that only this guest uses. The restore recreates such objects.
+    /// The descriptor to pass to `mmap` for each mapped file in `image`. An entry is -1 for an in-memory file
+    /// that only this guest uses. The restore recreates such files.
     files: Vec<i32>,
     /// The descriptors in `files` that stay open after the restore, because closing them would release the
     /// process's record locks.
@@ -327,7 +327,7 @@ impl InboundMigration<'_> {
     }
 }
 
-/// The result of reading a deputy's channel.
+/// The result of reading a deputy's socket while its guest migrates home.
 enum ChannelEvent {
     Nothing,
     Answer(Result<DryRun, String>),

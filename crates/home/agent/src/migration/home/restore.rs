@@ -21,8 +21,8 @@ const TRIAL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The file descriptor numbers needed to restore a guest.
 pub(super) struct RestoreDescriptors<'a> {
-    /// The descriptor to pass to `mmap` for each of the guest's mapped files. An entry of -1 means that the
-    /// restore must create a memory object instead.
+    /// The descriptor to pass to `mmap` for each of the guest's mapped files. An entry is -1 if the file
+    /// exists only in memory and the restore must recreate it.
     pub(super) files: &'a [i32],
     pub(super) closed_on_execve: &'a [u32],
     /// The descriptors in `files` that stay open after the guest is restored at home. Closing them would
@@ -60,8 +60,9 @@ pub(super) struct DryRun {
     pid: i32,
     /// The deputy's credentials. The guest must have the same ones after being restored at home.
     pub(super) credentials: Credentials,
-    /// Channel to the dry-run child. The child writes its pid when ready, waits for a byte, and writes an
-    /// errno if it cannot execute the program.
+    /// The channel to the deputy's child in which afield tests a guest's restore. The child writes its pid
+    /// when ready and waits for one byte. It then executes the guest's program, or writes an errno if that
+    /// fails.
     channel: OwnedFd,
 }
 

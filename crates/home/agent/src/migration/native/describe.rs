@@ -1,4 +1,5 @@
-//! Describes a native process in the form in which nodes describe their guests.
+//! Converts the state of a process at home to the migration format. Nodes use the same format for their
+//! guests.
 
 use std::collections::HashSet;
 use std::fs;

@@ -52,8 +52,8 @@ pub(super) struct Natives<'a> {
     /// The address and name of the migration's target node, and the environment variables for running ssh to
     /// reach it.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
-    /// The latest scan for processes that share memory with the migrating ones. The `shared` field is built
-    /// from this scan.
+    /// The result of the latest search for processes that share memory with the migrating processes. It is
+    /// used to fill in the `shared` field.
     survey: Survey,
     shared: Option<SharedObjects>,
     aliases: Aliases,

@@ -1,4 +1,4 @@
-//! Shared memory of native processes that leave home.
+//! Captures the shared memory of processes that migrate from home to a node.
 
 use std::collections::HashMap;
 use std::fs;

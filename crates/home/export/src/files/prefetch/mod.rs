@@ -190,8 +190,8 @@ impl PrefetchState {
         self.budget.answers_max == 0
     }
 
-    /// Records that a directory's listing is being prefetched. Returns true, and changes nothing, if an
-    /// earlier prefetch is still on record.
+    /// Returns true if home remembers prefetching this directory's listing. Otherwise, records that the
+    /// listing is being prefetched now.
     fn is_listed(&self, directory: u64) -> bool {
         let mut listed = lock(&self.listed);
         if listed.contains_key(&directory) {
@@ -235,7 +235,7 @@ impl Changes {
 /// A batch of FUSE replies that home sends to a node before the node has made the corresponding requests.
 #[derive(Debug)]
 pub struct PrefetchBatch {
-    /// The replies, in the [`afield_link::prefetch`] wire format.
+    /// The prefetched FUSE replies to send to the node, in the [`afield_link::prefetch`] wire format.
     pub payload: Vec<u8>,
     begun: Option<LogPosition>,
     changes: u64,

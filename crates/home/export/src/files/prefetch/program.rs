@@ -121,8 +121,8 @@ impl RequestList {
         Some(canonical)
     }
 
-    /// Adds the lookups and symlink reads that resolve `path` to the predicted requests. Returns the
-    /// canonical path.
+    /// Predicts the lookups and symlink reads that a node will request to resolve `path`. Adds them to the
+    /// requests to prefetch, and returns the canonical path.
     fn resolve(&mut self, path: &[u8]) -> Option<Vec<u8>> {
         let mut done = Vec::new();
         let mut left: VecDeque<Vec<u8>> = names(path).collect();

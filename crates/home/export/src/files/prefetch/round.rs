@@ -19,7 +19,8 @@ use super::traces::{Operation, TraceEntry};
 use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget};
 use crate::files::{FileService, Outcome};
 
-/// Maximum number of entries in a listing sent with attributes. Larger directories are sent as names only.
+/// Maximum number of entries for which a prefetched directory listing includes file attributes. For a larger
+/// directory, home sends only the names.
 const ATTRIBUTES_MAX: usize = 192;
 
 /// Maximum number of entries in a directory listing prefetched with attributes. Applies when a guest is
@@ -44,7 +45,7 @@ pub(super) struct Round<'a> {
     pub(super) bytes: usize,
     /// Inode IDs of the paths resolved so far; `None` if the lookup failed.
     resolved: HashMap<Box<[u8]>, Option<u64>>,
-    /// Inode ID of the program being executed, if any.
+    /// The inode ID of the executable, if a guest's `execve` triggered this prefetch.
     pub(super) program: Option<u64>,
     /// Recorded requests that could not be replayed, for example because the file is gone. They are removed
     /// from the program's history.

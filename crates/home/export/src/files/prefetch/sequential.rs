@@ -47,9 +47,9 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// since a program may read only files of one type.
 const GAP_MAX: usize = 16;
 
-/// The prefetch window size at which merely opening a directory prefetches its first files. The window is the
-/// number of files sent ahead of a guest. It grows while the guest reads files in order, so a large window
-/// suggests that this pattern will continue.
+/// Threshold for prefetching a directory's first files as soon as a guest opens the directory. Home
+/// prefetches more files at a time while a guest keeps reading files in order. Once that number reaches this
+/// threshold, home expects the pattern to continue.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -81,9 +81,9 @@ pub(super) struct SequentialState {
     /// Number of files to prefetch ahead of a guest that opens a directory's files in order.
     window: usize,
     order: Order,
-    /// The pid of the last guest to open a directory, and whether it reads files. The flag is set when the
-    /// guest opens a file, and cleared when it unlinks one. This heuristic avoids prefetching file data for
-    /// programs such as `find` and `rm`.
+    /// The pid of the last guest to open a directory, and whether that guest reads files. The second value is
+    /// a guess: opening a file sets it, and unlinking a file clears it. Home uses the guess to avoid
+    /// prefetching file data for programs such as `find` and `rm`.
     walker: (u32, bool),
     /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and when that
     /// happened.
@@ -127,10 +127,10 @@ impl SequentialState {
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records an open of `file`, and returns how many following files to prefetch.
+    /// Records that a guest has opened `file`, and returns how many following files to prefetch.
     ///
-    /// `follows` is the sort order (`readdir` or by name) in which `file` comes shortly after the directory's
-    /// [last](Self::last) used file. Pass `None` if the open is not sequential in either order.
+    /// An open is sequential if `file` comes shortly after the directory's [last](Self::last) used file, in
+    /// `readdir` order or in name order. `follows` says which order matched, and is `None` if neither did.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -158,8 +158,8 @@ impl SequentialState {
         }
     }
 
-    /// Returns true if the node is making its second open of a file in `directory`. Call before recording
-    /// that open with `opened`.
+    /// Returns true the second time that the node opens a file in `directory`. Call before recording that
+    /// open with `opened`.
     fn is_second(&mut self, directory: u64) -> bool {
         if self.several.len() >= RECENT_MAX {
             self.several.clear();
@@ -366,8 +366,9 @@ impl FileService {
         Ok(looked)
     }
 
-    /// Returns true if a tree walk has moved from the last file of one directory to the first file of
-    /// another.
+    /// Returns true if opening `file` continues a guest's sequential reading of a directory tree. `file` must
+    /// be the first file in `directory`. The previous file, `last`, must be the final one in another
+    /// directory, `before`.
     fn continues_walk(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
         let files = |directory| self.ordered_children(directory, libc::S_IFREG);
         before != directory
@@ -388,8 +389,9 @@ impl FileService {
         all.get(at + 1).filter(|_| was_read).map(|(node, _)| *node)
     }
 
-    /// Returns a directory's known entries of type `kind`, sorted in the order in which guests were seen to
-    /// read files: as listed, or by name.
+    /// Returns a directory's entries of file type `kind`, in the order that guests will probably read them.
+    /// That is `readdir` order or name order, whichever guests last followed. Only entries already in the
+    /// inode table are included.
     pub(super) fn ordered_children(&self, directory: u64, kind: u32) -> Vec<(u64, CString)> {
         let mut all = self.children(directory, kind);
         let order = lock(&self.prefetch.sequential).order;

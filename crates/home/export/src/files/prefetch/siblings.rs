@@ -69,17 +69,18 @@ pub(super) struct Series {
     /// Inode IDs of the files whose metadata has already been prefetched. The set covers one directory and
     /// one type of query, such as `readlink`.
     sent: HashSet<u64>,
-    /// Number of metadata queries left before home next prefetches this directory's metadata. Home raises it
-    /// to back off when a prefetch finds too few new files.
+    /// Number of metadata queries to let pass before prefetching for this directory's files again. Home
+    /// raises the number to back off when a prefetch finds too few new files.
     skips_left: u32,
     backoff: u32,
 }
 
 impl Series {
-    /// Counts a metadata query, and returns whether to prefetch for the directory's other files. `node` is
-    /// the inode ID of the queried file.
+    /// Decides whether a query for one file's metadata triggers prefetching for its directory's other files.
+    /// `node` is the inode ID of the queried file.
     ///
-    /// Prefetching normally starts at the second query in a directory. Set `alone` if one query is enough.
+    /// Each call counts one query, and prefetching normally starts at the second query in a directory. Set
+    /// `alone` if one query is enough.
     fn is_due(&mut self, now: Instant, node: u64, alone: bool) -> bool {
         if self
             .since
@@ -99,11 +100,12 @@ impl Series {
         is_due
     }
 
-    /// Sets how many metadata queries must pass before the next prefetch for this directory. Prefetches are
-    /// repeated because each covers only the files that the node knows so far.
+    /// Adjusts the backoff after home has prefetched the metadata of a directory's files. Such a prefetch
+    /// covers only the files that the node knows so far, so home repeats it. The backoff is the number of
+    /// metadata queries to skip before the next prefetch.
     ///
-    /// `count` is the number of new files that the latest prefetch found. Below `USEFUL_SCAN_MIN`, the
-    /// backoff doubles; otherwise it is reset to zero.
+    /// `count` is the number of new files just found. If `count` is below `USEFUL_SCAN_MIN`, the backoff
+    /// doubles; otherwise the backoff is reset to zero.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -24,7 +24,7 @@ pub type Program = Arc<[u8]>;
 /// The operation that a recorded file request performs on its path.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Operation {
-    /// Prefetch the lookup of the last path component, which may not exist.
+    /// Prefetch the lookup of the path's last component, whether or not that file exists.
     Name,
     /// Prefetch the symbolic link's target.
     Link,
@@ -37,8 +37,8 @@ pub enum Operation {
     Listing,
     /// Prefetch the result of an `access` check with this mask (read or execute).
     Access(u32),
-    /// Prefetch the reply that the file lacks this extended attribute. Queries for existing attributes are
-    /// not recorded.
+    /// Prefetch the negative result of `getxattr` for this attribute name. Only queries for missing
+    /// attributes are recorded for prefetching.
     Extended(Box<[u8]>),
     /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),

@@ -16,8 +16,9 @@ use super::coherence::{caching_client, invalidations, prefetching_client};
 use super::{Client, record, z};
 use crate::test_support;
 
-/// Executes a modifying request, and checks the returned attributes against `GETATTR`. Home attaches one
-/// attribute record per affected inode to its reply. Returns each record's inode ID and flags.
+/// Executes a FUSE request that modifies files, and verifies the attributes attached to the reply. Home
+/// attaches one record per affected inode, which must match the result of `GETATTR`. Returns each record's
+/// inode ID and flags.
 fn post_op_of(client: &Client, opcode: Opcode, node: u64, parts: &[&[u8]]) -> Vec<(u64, u32)> {
     let (_, result, after) = client.change(opcode, node, parts);
     result.unwrap();

@@ -1,5 +1,5 @@
-//! Tests with requests that no kernel would send. The service must answer or ignore them, keep working, and
-//! access nothing outside its root.
+//! Tests home's file server with FUSE requests that no kernel would send. The server must answer or ignore
+//! them, keep working, and access nothing outside its root directory.
 
 use afield_abi::fuse::{
     AccessRequest, AllocateRequest, BatchForgetRequest, CopyRangeRequest, CreateRequest, FlushRequest,

@@ -1,4 +1,5 @@
-//! Tests of a connection with a write backlog whose peer is not reading.
+//! Tests a guest's socket whose peer has stopped reading. The send buffer is full, so home must buffer
+//! further writes itself.
 
 use std::time::Duration;
 

@@ -544,9 +544,9 @@ fn urgent_data_disables_updates() {
     assert_eq!(only(&stream_updates(&streams)).head.flags.get(), UNKNOWN);
 }
 
-/// Socket data must not reach the node ahead of an earlier file change. A peer may change a file and then
-/// send data, just as home is collecting cache invalidations. That data must wait for the next batch of
-/// updates.
+/// Checks that socket data cannot overtake the cache invalidation for an earlier file change. A peer may
+/// change a file and then send data, just as home is collecting invalidations for the node. Home must leave
+/// that data for its next message.
 #[test]
 fn update_precedes_change_notification() {
     let (guest, peer) = pair();

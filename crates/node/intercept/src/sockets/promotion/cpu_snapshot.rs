@@ -7,7 +7,8 @@ use afield_guests::sys::process;
 
 use super::survey::Guest;
 
-/// A snapshot of each guest's CPU time, taken before the descriptor scan.
+/// A snapshot of guests' CPU times, taken before their descriptor tables are read. A guest whose time has
+/// since increased may have changed its table meanwhile.
 pub(super) struct CpuSnapshot(Vec<(u32, i32, Option<i128>)>);
 
 impl CpuSnapshot {

@@ -1,4 +1,5 @@
-//! Open files of home's tree that guests share with processes at home. The shared offset is kept at home.
+//! Lets guests share an open file description with processes at home. The file is opened at home, so that
+//! home's kernel keeps the one offset that they all use.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -101,7 +102,7 @@ impl Promotion {
         };
         let offset = descriptor.offset;
         let then = move |supervisor: &Arc<SupervisorState>, call: Call, result: Result<Reply, Refusal>| {
-            /// File type code for a regular file in home's reply.
+            /// The byte with which home reports that the file it opened is a regular file.
             const REGULAR: u8 = 2;
             let reply = match result {
                 Ok(reply) => reply,

@@ -98,8 +98,9 @@ pub(super) struct Promoted {
     /// For each object that was moved to home: its index in the `SCM_RIGHTS` message, and the handle of its
     /// replacement.
     pub(super) handles: Vec<(usize, u64)>,
-    /// The handles of the objects that were copied to home rather than moved. Examples are sealed memfds and
-    /// timerfds. Guests keep the originals, so only the outgoing `SCM_RIGHTS` message refers to the copies.
+    /// The handles of home's copies of sealed memfds, timerfds and similar objects. A guest is passing these
+    /// objects with `SCM_RIGHTS`. Guests keep the originals, so only the outgoing message refers to the
+    /// copies.
     pub(super) copies: Vec<u64>,
 }
 
@@ -340,7 +341,8 @@ impl Promotion {
         (self.then)(supervisor, call, Err(refusal));
     }
 
-    /// Adds the socket pair of each socket in `sockets` to the objects being moved to home.
+    /// Adds socket pairs to the list of objects being moved to home. Each inode in `sockets` identifies one
+    /// end of a pair.
     fn find_pairs(&mut self, supervisor: &SupervisorState, sockets: &[u64]) -> Result<(), Refusal> {
         if sockets.is_empty() {
             return Ok(());
@@ -643,8 +645,8 @@ impl Promotion {
     }
 }
 
-/// Fails a send with `EOPNOTSUPP` because an attached object cannot be moved to home, and reports the reason
-/// to the user.
+/// Fails a guest's `SCM_RIGHTS` send with `EOPNOTSUPP`, and reports the reason to the user. Called when a
+/// passed pipe, socket or file cannot be moved to home.
 pub(super) fn refuse(supervisor: &SupervisorState, call: Call, refusal: Refusal) {
     let sent =
         supervisor

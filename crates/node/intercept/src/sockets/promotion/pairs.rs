@@ -199,7 +199,8 @@ fn of_messages(
     Ok(messages)
 }
 
-/// A fresh socket pair, used as a reference for default options and per-message memory accounting.
+/// A scratch socket pair for comparison with a guest's sockets. It shows the default socket options, and how
+/// much buffer space the kernel charges for a message.
 struct ReferencePair([OwnedFd; 2]);
 
 impl ReferencePair {

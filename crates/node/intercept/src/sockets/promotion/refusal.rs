@@ -8,7 +8,7 @@ pub(in crate::sockets) enum Refusal {
     /// The descriptor refers to a type of kernel object that cannot be recreated at home. Holds the type's
     /// name for the error message.
     Kind(&'static str),
-    /// A process maps the memfd but has no descriptor for it.
+    /// A guest maps the memfd without holding a descriptor for it. Such a memfd cannot be moved to home.
     OnlyMapped,
     /// The memfd is too large or uses huge pages.
     LargeMemory,
@@ -24,7 +24,8 @@ pub(in crate::sockets) enum Refusal {
     /// A file cannot be moved to home because of unusual descriptor table sharing (`CLONE_FILES`). A guest
     /// that holds the file has per-thread tables, or shares its table with another process.
     SharedTable,
-    /// The object cannot be moved to home because its signal-driven I/O (`O_ASYNC`) cannot be recreated.
+    /// A pipe, socket or file cannot be moved to home. Its signal-driven I/O (`O_ASYNC`) cannot be recreated
+    /// there.
     Signals,
     /// The pipe, socket or file cannot be moved to home, because a guest's AIO context (`io_setup`) may refer
     /// to it.
@@ -33,9 +34,9 @@ pub(in crate::sockets) enum Refusal {
     BeyondLimit,
     /// The contents of the pipe, socket pair or other object do not fit in one message to home.
     TooLarge,
-    /// The pipe contains both stream data and `O_DIRECT` packets.
+    /// The pipe holds both stream data and `O_DIRECT` packets. Such a pipe cannot be recreated at home.
     Mixed,
-    /// The kernel does not report socket peers (`CONFIG_UNIX_DIAG`).
+    /// The node's kernel cannot identify the other end of a socket pair. That requires `CONFIG_UNIX_DIAG`.
     NoSockDiag,
     /// One end of a socket pair has been disconnected from its peer.
     Disconnected,

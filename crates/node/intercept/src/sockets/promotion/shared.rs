@@ -18,7 +18,8 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 pub struct SharedDescriptors {
     /// The descriptors for files on home's file system, each as descriptor number and FUSE inode id.
     pub files: Vec<(u32, u64)>,
-    /// Numbers of the shared descriptors that refer to objects in the node's kernel, such as pipes.
+    /// The guest's descriptor numbers for pipes and similar objects shared with other guests. These objects
+    /// exist in the node's kernel.
     pub own: Vec<u32>,
 }
 

@@ -28,8 +28,8 @@ pub(super) enum Object {
     Pair([u64; 2]),
     /// A memfd, identified by inode.
     Memory(u64),
-    /// An open file on home's file system, identified by its descriptor number in the sending guest and its
-    /// FUSE inode id.
+    /// An open file on home's file system, which a guest is passing to another process. The fields are the
+    /// guest's descriptor number and the FUSE inode id.
     File(u32, u64),
 }
 
@@ -72,8 +72,8 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// The pipe, socket pair or file that this descriptor refers to. It is an index into the list of objects
-    /// being replaced. For a pipe or socket pair, `end` says which end.
+    /// The index of this descriptor's file among those being replaced, usually by equivalents at home. For a
+    /// pipe or socket pair, `end` says which end the descriptor refers to.
     pub(super) object: usize,
     pub(super) end: usize,
 }
@@ -116,11 +116,14 @@ pub(super) struct References {
 }
 
 /// Finds guests' references to the pipes, sockets or files in `things`. A reference is a descriptor, an epoll
-/// registration or a memory mapping. `still` lists the guests that are already paused.
+/// registration or a memory mapping.
 ///
-/// Fails if a paused guest has a reference that cannot be replaced. A running guest may soon drop such a
-/// reference, so that guest is only listed for pausing and another scan. So is any guest that ran during the
-/// scan, because it may have renumbered or passed on a descriptor.
+/// `still` lists the guests that are already paused. Fails if one of them has a reference that cannot be
+/// replaced.
+///
+/// The result also lists running guests to pause and scan again. These include guests with an irreplaceable
+/// reference, which they may soon drop. They also include guests that ran during the scan, and so may have
+/// renumbered or passed on a descriptor.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,
@@ -248,7 +251,7 @@ fn scan_guest(
 
 impl Guest {
     /// Returns one live thread for each of the guest's descriptor tables. Normally all threads share one
-    /// table. It cannot always be read through the main thread, which may have exited.
+    /// table. The main thread cannot always be used to read that table, because it may have exited.
     fn one_of_each_table(&self) -> impl Iterator<Item = i32> {
         let first = self.threads.first().copied();
         let others = self.threads.iter().copied().skip(1);
@@ -453,7 +456,7 @@ fn has_asynchronous(leader: i32) -> bool {
         .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
 }
 
-/// The system call to name in errors about passing a descriptor to home.
+/// The system call that error messages blame when a descriptor cannot be passed to home.
 pub(super) const REFUSED: u32 = nr::SENDMSG;
 
 #[cfg(test)]

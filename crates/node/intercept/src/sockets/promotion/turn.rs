@@ -23,8 +23,8 @@ pub struct Promotions {
 struct State {
     taken: bool,
     waiting: VecDeque<MemoryTask>,
-    /// Threads blocked until the pipes, sockets or files that they are passing have been moved to home. Maps
-    /// each tid to its pid and pending seccomp notification.
+    /// The guest threads blocked in an `SCM_RIGHTS` send, by tid. Each waits for the passed pipes, sockets or
+    /// files to be moved to home. The value holds the thread's pid and pending seccomp notification.
     senders: HashMap<i32, (u32, Arc<Listener>, u64)>,
 }
 
@@ -156,8 +156,8 @@ pub struct QuiesceGuard {
 }
 
 impl QuiesceGuard {
-    /// Creates a guard that resumes the paused guests when dropped. Use this constructor when the pause is
-    /// not caused by a guest sending descriptors.
+    /// Creates a guard that resumes the paused guests when dropped. This constructor is for pauses that no
+    /// guest's `SCM_RIGHTS` send has caused, such as for migration.
     pub(super) fn without_sender(supervisor: &Arc<SupervisorState>) -> Self {
         Self {
             supervisor: Arc::clone(supervisor),

@@ -133,8 +133,8 @@ impl Coherence {
     /// Updates the node's caches for a FUSE `SETATTR` answered without waiting for home. Cached replies about
     /// the file are now stale, and are dropped.
     ///
-    /// `attributes` is the predicted result. It is cached unless the file's attributes have been changed or
-    /// invalidated since the prediction.
+    /// `attributes` is what the node expects the `SETATTR` to produce. This prediction is cached only if it
+    /// still holds.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

@@ -111,8 +111,8 @@ impl AttributeCache {
         }
     }
 
-    /// Records a guest's write that ends at offset `end`. Call both when the request is sent and when home
-    /// replies.
+    /// Updates a file's cached size for a guest's write that ends at offset `end`. The file's other cached
+    /// attributes become stale. Call both when the write is sent to home and when home replies.
     pub fn written(&mut self, node: u64, end: u64) {
         if let Some(known) = self.of.get_mut(&node) {
             known.validity = Validity::Size;
@@ -120,9 +120,9 @@ impl AttributeCache {
         }
     }
 
-    /// Caches `attributes` for inode `node`, trusting only the size. Used when a guest's `SETATTR` or read
-    /// may have changed the other attributes at home. [`written`](Self::written) leaves an entry in the same
-    /// state.
+    /// Caches `attributes` for inode `node`, but marks only the file size as valid. A guest's `SETATTR` or
+    /// read may have changed the other attributes at home. [`written`](Self::written) marks cached attributes
+    /// in the same way after a write.
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Validity::Size, now);
     }

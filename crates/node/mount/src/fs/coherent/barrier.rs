@@ -44,9 +44,10 @@ impl Gate {
         self.closed
     }
 
-    /// Queues a frame from home for delivery once the pending invalidations have completed.
+    /// Queues a message from home until the node's kernel has finished invalidating its file caches.
     ///
     /// # Errors
+    ///
     /// Fails if the queue is full.
     pub fn enqueue(&mut self, frame: Frame) -> Result<(), LinkError> {
         if self.waiting.len() >= WAITING_MAX {
@@ -75,8 +76,8 @@ impl Gate {
         next
     }
 
-    /// Suspends delivery of home's frames until the invalidations submitted with [`Barrier::apply`] have
-    /// completed.
+    /// Suspends the delivery of messages from home. Delivery resumes once the kernel has finished the cache
+    /// invalidations passed to [`Barrier::apply`].
     pub fn close(&mut self) {
         self.closed = true;
     }
@@ -84,10 +85,11 @@ impl Gate {
 
 #[derive(Debug, Default)]
 struct Progress {
-    /// The last batch of invalidations has been applied.
+    /// True once the node's kernel has applied the latest batch of file cache invalidations.
     done: bool,
-    /// True if no thread is waiting for the current kernel cache invalidations to finish. Delivery of home's
-    /// frames has been suspended instead, so the invalidation thread must resume it afterwards.
+    /// True if no thread is waiting for the current kernel cache invalidations to finish. Messages from home
+    /// are being queued instead. The thread that applies the invalidations must restart message delivery when
+    /// it is done.
     detached: bool,
 }
 
@@ -121,12 +123,12 @@ impl Barrier {
         lock(&self.gate)
     }
 
-    /// Submits kernel cache invalidations to the invalidation thread. If `waits` is true, waits briefly for
-    /// them to complete. Returns false if they may still be running; the caller must then suspend the
-    /// delivery of home's frames (`Gate::close`).
+    /// Hands kernel cache invalidations to the thread that applies them. If `waits` is true, waits briefly
+    /// for them to complete. Returns false if they may still be running. In that case, the caller must
+    /// suspend the delivery of home's messages with `Gate::close`.
     ///
-    /// The caller must hold the `Gate` lock. If delivery is already suspended, the invalidations that caused
-    /// the suspension must have completed.
+    /// The caller must hold the `Gate` lock. If delivery is already suspended, the previous batch of
+    /// invalidations must have completed.
     #[must_use]
     pub fn apply(&self, notices: Vec<Invalidation>, waits: bool) -> bool {
         *lock(&self.progress) = Progress {

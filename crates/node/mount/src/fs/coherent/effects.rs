@@ -19,10 +19,10 @@ use crate::fs::{RESERVED_BITS, Request, dev};
 #[derive(Debug)]
 pub(super) enum ReplyEffect {
     Nothing,
-    /// Home's FUSE reply describes a file that was looked up or created. Holds the file's name, if it has
-    /// one.
+    /// Home's FUSE reply describes a file that was looked up or created. The field is the file's name, or
+    /// `None` for an `O_TMPFILE` file.
     Entry(Option<Box<[u8]>>),
-    /// The reply is to an `unlink` or `rmdir` of this file name.
+    /// Home's FUSE reply answers an `unlink` or `rmdir`. The field is the name being removed.
     Removed(Box<[u8]>),
     Moved {
         old: Box<[u8]>,
@@ -35,7 +35,8 @@ pub(super) enum ReplyEffect {
     Attributes,
     Statx,
     Opened(Contents),
-    /// The inode's permissions may have changed. `sets_owner` is true if the request sets its owner or group.
+    /// The FUSE request may have changed the inode's permissions. `sets_owner` is true if it sets the inode's
+    /// uid or gid.
     Permissions {
         sets_owner: bool,
     },
@@ -49,11 +50,11 @@ pub(super) enum ReplyEffect {
     /// The reply says whether home has agreed to close an idle file temporarily. If so, home reopens the file
     /// on its next use. The field is home's file handle.
     Suspended(u64),
-    /// The reply carries home's handle for a file already open on the node. No other open file shares that
-    /// handle. Either home has reopened the file for locking, or the guest's `open` returned without waiting
-    /// for home.
+    /// Home's FUSE reply supplies an unshared handle for a file already open on the node. The `u64` is the
+    /// node's own handle for the file.
     ///
-    /// The `u64` is the node's own handle for the file.
+    /// This happens when home reopens a file for locking, or when a guest's `open` has returned without
+    /// waiting for home.
     ExclusiveOpen(u64, OpenKey),
 }
 
@@ -138,8 +139,10 @@ pub(super) fn reply_effect(request: &Request<'_>) -> ReplyEffect {
     }
 }
 
-/// Records that the kernel may cache a directory entry from a FUSE reply. `passing` is true if the reply has
-/// overtaken an unfinished cache invalidation. The entry is then marked uncacheable.
+/// Records that the kernel may cache a directory entry from a FUSE reply.
+///
+/// `passing` is true if an earlier cache invalidation is still in progress. In that case, `entry` is marked
+/// uncacheable instead.
 pub(super) fn note_entry(
     kept: &mut KernelCache,
     directory: u64,

@@ -20,7 +20,8 @@ impl Coherence {
         lock(&self.state).opens.open(key)
     }
 
-    /// Releases a handle from [`open_cached`](Self::open_cached) on which no lock was taken.
+    /// Releases a FUSE file handle returned by [`open_cached`](Self::open_cached). No file lock may have been
+    /// taken through the handle.
     pub fn release_cached(&self, shared: &Shared, node: u64, handle: u64) {
         let key = OpenKey {
             node,
@@ -34,7 +35,8 @@ impl Coherence {
         );
     }
 
-    /// Makes the next `OPEN` of a file go to home.
+    /// Invalidates the cached file handles of inode `node`. The next FUSE `OPEN` of the file must therefore
+    /// go to home.
     pub fn drop_cached_handles(&self, shared: &Shared, node: u64) {
         let closings = lock(&self.state).opens.invalidate(node);
         self.close(shared, closings);
@@ -75,7 +77,7 @@ pub(super) fn open_request(of: &RequestHeader, unique: u64, way: OpenKey, open_f
     own_request(*of, opcode, unique, way.node, record.as_bytes())
 }
 
-/// Returns the offset of the file handle in a request's body.
+/// Returns the byte position of the file handle within a FUSE request's body.
 pub(in crate::fs) fn handle_at(request: &Request<'_>) -> Option<usize> {
     match request.opcode {
         Opcode::Read

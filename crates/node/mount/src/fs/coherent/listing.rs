@@ -26,7 +26,8 @@ pub struct Listing {
     names: HashMap<Box<[u8]>, usize>,
     /// The listing is in `READDIRPLUS` format: its entries include inodes and attributes where possible.
     full: bool,
-    /// An entry has changed. The listing can still answer lookups of other names, but no longer `readdir`.
+    /// True if a directory entry has changed since home sent this listing. The listing can still answer
+    /// lookups of other names, but no longer `readdir`.
     changed: bool,
     bytes: usize,
 }
@@ -44,8 +45,8 @@ impl Listing {
         }
     }
 
-    /// Parses directory entries, which include inodes and attributes if `full`. Returns `None` if they are
-    /// invalid.
+    /// Parses a directory listing from home, or returns `None` if the listing is invalid. The format is that
+    /// of FUSE `READDIRPLUS` if `full` is true, and `READDIR` otherwise.
     pub fn parse(mut rest: &[u8], full: bool) -> Option<Self> {
         let mut listing = Self {
             full,
@@ -127,8 +128,8 @@ impl Listing {
         (entry.node != 0).then(|| std::mem::take(entry))
     }
 
-    /// Discards the lookup results of all entries in this listing that refer to `node`. Returns the number of
-    /// lookup references to release.
+    /// Discards the inode ID and attributes from this listing's entries for inode `node`. The names stay
+    /// listed. Returns the number of FUSE lookup references that the caller must release at home.
     pub fn invalidate(&mut self, node: u64) -> usize {
         let mut count = 0;
         for entry in &mut self.entries {

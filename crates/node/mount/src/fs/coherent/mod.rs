@@ -82,7 +82,8 @@ use touched::Modifications;
 /// Request ID bit that marks FUSE requests issued by afield itself rather than the kernel.
 const OWN_REQUEST: u64 = 1 << 62;
 
-/// `open` flags that do not affect the resulting open file at home.
+/// The `open` flags that make no difference to the open file at home. Read-only opens with only these flags
+/// can share one cached file handle.
 const PLAIN_FLAGS: u32 = (libc::O_NONBLOCK | libc::O_DIRECTORY | libc::O_NOFOLLOW | libc::O_CLOEXEC) as u32
     | LARGE_FILE
     | EXECUTION;
@@ -127,12 +128,12 @@ pub enum Delivery {
     /// Deliver the FUSE reply, then apply these kernel cache invalidations before delivering anything else
     /// from home. The `u32` is the ID, in the sandbox, of the thread that waits for the reply.
     DeliverAndInvalidate(u32, Vec<Invalidation>),
-    /// Discard the reply: the request did not come from the kernel.
+    /// Discard home's FUSE reply. afield issued the request itself, so the node's kernel expects no reply.
     Drop,
 }
 
 impl Coherence {
-    /// Creates empty caches. `owner` is the home user.
+    /// Creates the node's file caches, initially empty. `owner` is the uid and gid of the user at home.
     pub fn new(owner: Owner) -> Self {
         Self {
             state: Mutex::default(),
@@ -170,9 +171,9 @@ impl Coherence {
         lock(&self.state).kernel_cache.is_anchored(directory, name)
     }
 
-    /// Returns whether `path` is certain to still lead to directory `node`. It must be the only known path to
-    /// the directory, and home must be watching it for changes. Returns false during any guest's rename or
-    /// `rmdir`, which could affect the path.
+    /// Returns whether `path` is certain to still lead to directory `node`. This requires that no other path
+    /// to the directory is known, and that home is watching `path` for changes. Returns false during any
+    /// guest's rename or `rmdir`, which could affect the path.
     pub fn leads_to(&self, path: &[u8], node: u64) -> bool {
         let state = lock(&self.state);
         let moves = |sent: &InFlightRequest| {
@@ -216,21 +217,21 @@ impl Coherence {
             .collect()
     }
 
-    /// Returns the FUSE connections to which an invalidation applies.
+    /// Returns the FUSE connections over which the kernel must be sent the cache invalidation `notice`.
     fn connections(&self, notice: &Invalidation) -> ConnectionSet {
         lock(&self.state).kernel_cache.connections(notice.node())
     }
 
-    /// Returns whether a FUSE request's sender has the same privileges as home's file server. All such guests
-    /// get the same replies from home, so they can share cached replies.
+    /// Returns whether the requesting guest has the same privileges as home's file server. Guests with those
+    /// privileges all get the same FUSE replies from home, so they can share cached replies.
     fn has_service_credentials(&self, header: &RequestHeader) -> bool {
         let is_owners =
             || (header.uid, header.gid) == self.owner && !self.rights_differ.load(Ordering::Relaxed);
         self.owner.0 != 0 || is_owners()
     }
 
-    /// Records that a guest may now have fewer privileges than home's file service, even if both have the
-    /// same uid.
+    /// Records that a guest may have lost privileges without changing its uid. A matching uid no longer
+    /// proves that a guest may use cached FUSE replies.
     pub fn rights_differ(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
     }
@@ -594,12 +595,14 @@ impl Coherence {
         OWN_REQUEST | self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Stops tracking a request as in flight, for example because it could not be sent.
+    /// Stops expecting home's reply to the FUSE request `unique`. Used, for example, when the request could
+    /// not be sent.
     pub fn untrack(&self, unique: u64) {
         lock(&self.state).sent.remove(&unique);
     }
 
-    /// Releases idle open files and expired prefetched replies. Call once per second.
+    /// Asks home to close the cached open files that guests have stopped using. Also drops prefetched FUSE
+    /// replies that have expired. Call once per second.
     pub fn trim(&self, shared: &Shared) {
         let (idle, back) = {
             let mut state = lock(&self.state);
@@ -623,7 +626,8 @@ impl Coherence {
         }
     }
 
-    /// Returns whether the caller's credentials allow answering the request with a prefetched reply.
+    /// Returns whether this FUSE request may use a reply that home sent in advance. The requesting guest must
+    /// have the same privileges as home's file server.
     pub fn may_use_prefetched(&self, request: &Request<'_>) -> bool {
         self.has_service_credentials(&request.header)
     }
@@ -703,7 +707,7 @@ impl Coherence {
         (sent.opcode == Opcode::Read).then_some(sent.node)
     }
 
-    /// Removes all requests that home has not answered and returns their IDs.
+    /// Stops tracking all FUSE requests that await home's reply, and returns their IDs.
     pub fn take_unanswered(&self) -> Vec<u64> {
         lock(&self.state).sent.drain().map(|(unique, _)| unique).collect()
     }

@@ -29,7 +29,8 @@ pub struct NewFileCache {
     /// The inode and sequence number of each cached file, oldest first, for eviction. May list files that
     /// have since been removed from the cache or cached again.
     order: VecDeque<(u64, u64)>,
-    /// The last sequence number assigned to a cached file.
+    /// The sequence number of the file most recently added to this cache. The numbers distinguish successive
+    /// cached copies of the same inode.
     last_sequence: u64,
     bytes: usize,
     /// True once caching of newly written files has been permanently disabled for this sandbox.
@@ -85,12 +86,13 @@ impl NewFileCache {
         self.limit();
     }
 
-    /// Returns whether a file's contents are cached.
+    /// Returns whether the contents of the newly written file with inode `node` are cached.
     pub fn has(&self, node: u64) -> bool {
         self.of.contains_key(&node)
     }
 
-    /// Reads up to `size` bytes at `offset`, if the file is cached.
+    /// Reads up to `size` bytes at `offset` from a newly written file's cached contents. Returns `None` if
+    /// the file is not cached.
     pub fn read(&self, node: u64, offset: u64, size: usize) -> Option<&[u8]> {
         let bytes = &self.of.get(&node)?.bytes[..];
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());

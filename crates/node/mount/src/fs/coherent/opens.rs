@@ -34,9 +34,9 @@ const ACTIVE_HANDLES_MAX: usize = 4096;
 /// The key of the open file cache: an inode and how it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct OpenKey {
-    /// The inode that is opened.
+    /// The inode ID of the file or directory that a guest opens.
     pub node: u64,
-    /// Flags of `open`.
+    /// The `O_*` flags with which the file is opened.
     pub flags: u32,
     /// The inode is opened as a directory.
     pub directory: bool,
@@ -73,13 +73,14 @@ pub enum ExclusiveHandle {
     NeedsReopen(OpenKey),
 }
 
-/// Cached file handles that have become idle.
+/// The cached file handles that guests have not used recently. Home is asked to close them, either
+/// temporarily or permanently.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
     /// The handles of idle files that home should close temporarily. Home reopens such a file on its next
     /// use. It may also refuse the request.
     pub to_suspend: Vec<HandleToClose>,
-    /// Handles evicted from the cache, to be closed at home.
+    /// The file handles that the node has evicted from its open-file cache. Home must be asked to close them.
     pub closings: Vec<HandleToClose>,
 }
 
@@ -89,7 +90,7 @@ pub struct Idle {
 pub struct OpenFileCache {
     by_key: HashMap<OpenKey, u64>,
     held: HashMap<u64, CachedHandle>,
-    /// The cached home handles, by inode.
+    /// The cached FUSE file handles from home, by inode. Later opens can reuse them.
     nodes: HashMap<u64, Vec<u64>>,
     /// The cached file handles that home currently keeps open. Home closes idle files temporarily, and
     /// reopens them on their next use.
@@ -145,8 +146,8 @@ impl OpenFileCache {
         Some(self.add(home, false))
     }
 
-    /// Allocates a local handle for a file that home is opening asynchronously. It is [bound to home's
-    /// handle](Self::set_own) when the reply arrives.
+    /// Allocates a FUSE file handle for a file that home has yet to open. This lets the guest's `open` return
+    /// at once. The handle is [bound to home's handle](Self::set_own) when home replies.
     pub fn promise(&mut self) -> u64 {
         self.add(PROMISED, false)
     }
@@ -230,7 +231,8 @@ impl OpenFileCache {
         self.at_once = true;
     }
 
-    /// Drops one reference to a cached home handle, and returns the handle if it can now be closed.
+    /// Records that one open file has stopped using the cached file handle `home`. Returns the handle if it
+    /// should now be closed at home.
     fn drop_reference(&mut self, home: u64) -> Option<HandleToClose> {
         let held = self.held.get_mut(&home)?;
         held.users -= 1;
@@ -242,11 +244,11 @@ impl OpenFileCache {
         }
     }
 
-    /// Releases the node-allocated file handle `number`.
+    /// Releases `number`, a FUSE file handle that the node allocated. It maps to a handle at home, which
+    /// several open files may share.
     ///
-    /// Returns `Err` with home's handle if that handle was not shared with other open files. The caller must
-    /// then forward the FUSE `RELEASE`. Returns `Ok(Some(..))` if home's handle was a shared one and can now
-    /// be closed.
+    /// If home's handle was not shared, returns it as `Err`, and the caller must forward the FUSE `RELEASE`.
+    /// If it was shared and can now be closed, returns it in `Ok(Some(..))`.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -275,16 +277,15 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Invalidates all cached handles. Returns those that can be closed now.
+    /// Stops reusing all currently cached file handles for new opens. Returns the handles that no guest is
+    /// using, which home can close now.
     pub fn invalidate_all(&mut self) -> Vec<HandleToClose> {
         let all: Vec<u64> = self.held.keys().copied().collect();
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the cached file handles that have become idle.
-    ///
-    /// Call periodically; each call counts as one tick. A handle is idle after more than `most` ticks without
-    /// use, or sooner if the cache is filling up.
+    /// Returns the cached file handles that guests have not used recently. Call periodically. A handle is
+    /// returned after more than `most` calls without use, or sooner if the cache is filling up.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -328,8 +329,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts an idle file handle that home has refused to close temporarily. Normally, home closes an idle
-    /// file and reopens it on demand, so the handle can stay cached.
+    /// Evicts the idle file handle `home` from the cache. Home normally closes an idle file and reopens it on
+    /// demand, but has refused to do so for this one.
     ///
     /// Returns the handle if no guest uses it, so that the caller can close it permanently.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {

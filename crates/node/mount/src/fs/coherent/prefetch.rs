@@ -31,18 +31,19 @@ const LISTING_BYTES_MAX: usize = 1 << 20;
 /// Number of one-second ticks after which an unused prefetched reply expires.
 const EXPIRY_TICKS: u64 = 30;
 
-/// The request that a prefetched reply answers.
+/// The cache key for a FUSE reply that home has sent in advance. It describes the request that the reply
+/// would answer.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum PrefetchKey {
     /// A lookup of a name in a directory.
     Name(u64, Box<[u8]>),
-    /// `statx` of an inode.
+    /// A FUSE `STATX` request for this inode.
     Status(u64),
     /// A request for an inode's attributes.
     Attributes(u64),
     /// A request for a symbolic link's target.
     Link(u64),
-    /// A read-only open.
+    /// A read-only FUSE `OPEN` or `OPENDIR` request.
     Open {
         /// The inode of the file or directory.
         node: u64,
@@ -53,7 +54,7 @@ pub enum PrefetchKey {
     },
     /// An access check or extended attribute lookup on an inode.
     Query(u64, query_cache::InodeQuery),
-    /// A complete listing of a directory.
+    /// A request for all entries of the directory with this inode.
     Names(u64),
 }
 
@@ -134,16 +135,15 @@ impl PrefetchKey {
 pub enum HomeResource {
     /// The prefetched reply holds neither an inode reference nor an open file at home.
     Nothing,
-    /// A reference to this inode. Home incremented the inode's FUSE lookup count when it prefetched the
-    /// reply.
+    /// A FUSE lookup reference to this inode. Home took the reference when it answered a lookup in advance.
     Node(u64),
     /// A file or directory that home holds open for a prefetched reply.
     Open {
-        /// Home's file handle.
+        /// The FUSE file handle that home allocated when it opened the file in advance.
         handle: u64,
-        /// The inode that is open.
+        /// The inode of the file or directory that home has opened in advance.
         node: u64,
-        /// The handle is a directory handle.
+        /// True if home has opened a directory (`OPENDIR`) rather than a file.
         directory: bool,
     },
 }
@@ -160,7 +160,7 @@ impl HomeResource {
 /// A prefetched result: the body of a successful FUSE reply, or an errno.
 pub type Answer = Result<Vec<u8>, i32>;
 
-/// The payload of a prefetch cache entry.
+/// Cached data that home has sent in advance: one FUSE reply, or a directory listing.
 #[derive(Debug)]
 pub enum Payload {
     /// A prefetched reply to a single FUSE request.
@@ -183,13 +183,15 @@ struct CacheEntry {
     question: PrefetchKey,
     payload: Payload,
     resource: HomeResource,
-    /// Arrival time, counted in calls to [`PrefetchCache::trim`].
+    /// When this prefetched reply arrived or, for a directory listing, was last used. Time is counted in
+    /// calls to [`PrefetchCache::trim`].
     since: u64,
 }
 
 impl CacheEntry {
-    /// Returns the inodes under which this prefetched reply is indexed. A lookup is indexed under the inode
-    /// that it found. It is not indexed under the parent directory, which may have very many cached lookups.
+    /// Returns the inodes under which the cache indexes this prefetched FUSE reply. A lookup reply is indexed
+    /// only under the inode that was found. The parent directory is left out because it may have very many
+    /// cached lookups.
     fn nodes(&self) -> HashSet<u64> {
         let mut nodes = HashSet::new();
         if !matches!(self.question, PrefetchKey::Name(..)) {
@@ -219,12 +221,13 @@ impl CacheEntry {
 /// The cache of prefetched replies.
 #[derive(Debug, Default)]
 pub struct PrefetchCache {
-    /// The cache entries, by sequence number in order of arrival.
+    /// The FUSE replies and directory listings that home has sent in advance. The keys are sequence numbers,
+    /// so the oldest entry comes first.
     held: BTreeMap<u64, CacheEntry>,
     numbers: HashMap<PrefetchKey, u64>,
     /// For each inode, the keys in `held` of the prefetched FUSE replies that concern that inode.
     by_inode: HashMap<u64, BTreeSet<u64>>,
-    /// The keys in `held` of the prefetched lookup replies, by parent directory.
+    /// An index of the prefetched FUSE lookup replies by parent directory. The values are keys into `held`.
     names: HashMap<u64, BTreeSet<u64>>,
     bytes: usize,
     /// The inodes that guests have modified. Prefetched replies about them are rejected, because home may
@@ -675,8 +678,8 @@ mod tests {
         assert!(early.bytes <= BYTES_MAX && early.held.len() < 17);
     }
 
-    /// Inserts, uses and invalidates replies at random. Checks that each of home's references is consumed or
-    /// released exactly once, and that no stale reply is used.
+    /// Inserts, uses and invalidates prefetched FUSE replies at random. Checks that no stale reply is used,
+    /// and that each inode reference or file handle is consumed or released exactly once.
     #[test]
     fn random_histories_keep_count() {
         for seed in 1..300u64 {
@@ -684,13 +687,16 @@ mod tests {
         }
     }
 
-    /// A versioned model of a small tree at home: inodes 1 to 4 are directories, 5 to 12 are files.
+    /// A simulated file tree at home, with version counters that expose stale cached replies. Inodes 1 to 4
+    /// are directories, and 5 to 12 are files.
     struct Home {
         random: u64,
-        /// The version of each inode's attributes and contents; `names` holds the version of each name.
+        /// How many times the test has changed each inode's attributes or contents. `names` counts the
+        /// changes to each directory entry.
         versions: HashMap<u64, u64>,
         names: HashMap<(u64, u64), u64>,
-        /// Lookup counts by inode; `open` holds the open file handles.
+        /// The simulated home's FUSE lookup count for each inode. `open` holds the handles of that home's
+        /// open files.
         counted: HashMap<u64, i64>,
         open: HashSet<u64>,
         handles: u64,

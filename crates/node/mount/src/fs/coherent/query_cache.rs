@@ -23,17 +23,18 @@ const ANSWERS_MAX: usize = 8;
 /// Maximum length of an extended attribute name that is cached.
 const NAME_BYTES_MAX: usize = 64;
 
-/// A cacheable query about an inode.
+/// An access check or extended attribute lookup whose result the node may cache.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum InodeQuery {
-    /// An access check with the given mask.
+    /// A FUSE `ACCESS` check for these permissions (`R_OK`, `W_OK`, `X_OK`).
     Access(u32),
     /// A lookup of the named extended attribute.
     Extended(Box<[u8]>),
 }
 
 impl InodeQuery {
-    /// Returns the cacheable query that a FUSE request makes, if any.
+    /// Parses a FUSE `ACCESS` or `GETXATTR` request into a cache key. Returns `None` for other requests, and
+    /// for those that cannot be cached.
     pub fn of(request: &Request<'_>) -> Option<Self> {
         match request.opcode {
             Opcode::Access => {
@@ -49,7 +50,7 @@ impl InodeQuery {
         }
     }
 
-    /// Returns whether the query checks for write access.
+    /// Returns whether this is a FUSE `ACCESS` check for write permission (`W_OK`).
     pub fn checks_write_access(&self) -> bool {
         matches!(self, Self::Access(mask) if mask & libc::W_OK as u32 != 0)
     }

@@ -421,7 +421,8 @@ fn is_own_device(name: &[u8], entry: &EntryReply) -> bool {
     mode & libc::S_IFMT == libc::S_IFCHR && major == 1 && OWN_DEVICES.iter().any(|own| own.as_bytes() == name)
 }
 
-/// Lets the kernel cache a lookup reply for at least a second, even if home marked it uncacheable.
+/// Lets the kernel cache a FUSE lookup reply for at least one second. This applies even if home marked the
+/// reply uncacheable.
 ///
 /// Used only during sandbox setup, which looks up the same names repeatedly. This is safe because mount
 /// points do not change, and no guest starts before all mounts exist.

@@ -16,13 +16,13 @@ use crate::fs::{Outcome, Request, data_reply, lock};
 /// The state of the helper process that looks files up so that the kernel refreshes their attributes.
 #[derive(Debug, Default)]
 pub struct Revalidation {
-    /// True while the revalidation helper is available. That process looks files up to make the kernel
-    /// refresh their attributes.
+    /// True while the helper process for refreshing file attributes is available. The helper looks a file up,
+    /// so that the FUSE reply gives the kernel new attributes.
     begun: AtomicBool,
     /// Sandbox pid of the helper process that makes the kernel refresh file attributes; zero before its first
     /// use.
     process: AtomicU32,
-    /// The inode being revalidated and its current attributes.
+    /// The inode whose attributes are being refreshed in the node's kernel, with the new attributes.
     current: Mutex<Option<(u64, Attributes)>>,
 }
 

@@ -25,7 +25,8 @@ use super::touched::Modifications;
 /// Maximum total size of cached symbolic link targets.
 pub(super) const LINKS_BYTES_MAX: usize = 8 << 20;
 
-/// Maximum number of inodes whose last change or read is tracked individually.
+/// Maximum number of inodes for which the node remembers guests' last change or read. On overflow, all inodes
+/// are treated as just changed or read.
 const CHANGED_MAX: usize = 1 << 14;
 
 /// The extended attribute that holds file capabilities. The kernel queries it before writing to a file.
@@ -39,7 +40,7 @@ pub(super) struct InFlightRequest {
     pub(super) opcode: Opcode,
     pub(super) node: u64,
     pub(super) effect: ReplyEffect,
-    /// The names and inodes that the request modifies.
+    /// The directory entries and inodes that this FUSE request modifies.
     pub(super) touched: Modifications,
     /// The logical time (`State::changes`) at which this FUSE request was sent to home, used to detect a
     /// stale reply.
@@ -51,8 +52,8 @@ pub(super) struct InFlightRequest {
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
-    /// The logical time assumed for inodes that are not in `by_node`. It is an upper bound on the time of
-    /// their last change or read.
+    /// An upper bound on the last access time of all inodes missing from `by_node`. It is the value of the
+    /// logical clock when that table was last cleared.
     others: u64,
 }
 
@@ -85,10 +86,11 @@ pub(super) struct State {
     pub(super) births: BirthTimes,
     pub(super) creations: Creations,
     pub(super) accepted_owners: AcceptedOwners,
-    /// Logical clock that advances when a guest's change or read is sent to home, and again when home
-    /// replies.
+    /// A logical clock for detecting stale file attributes in home's replies. It advances when a guest's file
+    /// modification or read is sent to home, and again when home replies.
     pub(super) changes: u64,
-    /// The logical time, as a value of `changes`, at which each inode was last modified.
+    /// When guests last modified each inode, according to the logical clock `changes`. Attributes requested
+    /// from home before that time may be stale.
     changed: LastEvents,
     /// The logical time, as a value of `changes`, at which each inode was last read.
     read: LastEvents,
@@ -161,8 +163,9 @@ impl State {
         }
     }
 
-    /// Caches the attributes that home attached to a reply, which stay valid until home invalidates them.
-    /// `changes` is the logical time at which the request was sent, used to detect a stale reply.
+    /// Caches the file attributes that home attached to a FUSE reply. They stay valid until home invalidates
+    /// them. `changes` is the logical time at which the request was sent, and is used to detect stale
+    /// attributes.
     pub(super) fn cache_post_op(&mut self, after: &PostOpAttributes, changes: u64) {
         if !self.kernel_cache.is_known(after.inode) {
             return;
@@ -198,7 +201,8 @@ impl State {
         }
     }
 
-    /// Caches a negative entry for a name that a guest has removed. Home must be watching the directory.
+    /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be
+    /// watching the directory for changes.
     pub(super) fn cache_negative_entry(&mut self, directory: u64, name: Box<[u8]>) {
         let nothing = EntryReply {
             entry_valid: FOREVER_SECONDS,

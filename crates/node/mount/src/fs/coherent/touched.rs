@@ -12,7 +12,7 @@ use crate::fs::Request;
 /// The names and inodes that a request modifies.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Modifications {
-    /// The modified names, each with its directory.
+    /// The directory entries that a FUSE request modifies, each as directory inode and file name.
     names: Vec<(u64, Box<[u8]>)>,
     /// The inodes whose attributes change because the FUSE request links, unlinks or renames them.
     nodes: Vec<u64>,
@@ -22,7 +22,8 @@ pub struct Modifications {
     /// If the FUSE request is a write at a known file offset, the file's inode and the offset at which the
     /// write ends.
     written: Option<(u64, u64)>,
-    /// The affected inodes are unknown, so everything must be invalidated.
+    /// True if the node cannot tell which inodes the FUSE request modifies. All inodes must be treated as
+    /// modified.
     all: bool,
 }
 
@@ -90,7 +91,7 @@ impl Modifications {
         touched
     }
 
-    /// Describes a `SETATTR` request, which modifies only inode `node`.
+    /// Returns the modifications made by a FUSE `SETATTR`, which affects only inode `node`.
     pub(super) fn set(node: u64) -> Self {
         Self {
             own: vec![node],
@@ -98,11 +99,11 @@ impl Modifications {
         }
     }
 
-    /// Records that a FUSE request modifies the entry `name` in `directory`. The entry's inode is recorded
-    /// too, if the node has the entry cached.
+    /// Records that a FUSE request modifies the entry `name` in `directory`. If the node has the entry
+    /// cached, its inode is recorded too.
     ///
-    /// Set `changes` if the request modifies the inode itself, as `unlink` does. For an uncached entry, this
-    /// marks all inodes as modified, because the affected one is unknown.
+    /// Set `changes` if the request also modifies that inode, as `unlink` does. If `changes` is set and the
+    /// inode is unknown, all inodes are marked as modified.
     fn name(&mut self, directory: u64, name: &[u8], kept: &KernelCache, changes: bool) {
         self.names.push((directory, name.into()));
         match kept.cached_entry(directory, name) {
@@ -123,7 +124,8 @@ impl Modifications {
         directories.copied().chain(self.targets())
     }
 
-    /// Returns the modified names, each with its directory.
+    /// Returns the directory entries that the FUSE request modifies. Each is a directory inode and a file
+    /// name.
     pub fn names(&self) -> &[(u64, Box<[u8]>)] {
         &self.names
     }
@@ -139,7 +141,8 @@ impl Modifications {
         self.written.is_some_and(|(written, _)| written == node)
     }
 
-    /// Returns whether every inode must be treated as modified by the request.
+    /// Returns true if the node cannot tell which inodes the FUSE request modifies. All inodes must be
+    /// treated as modified.
     pub fn is_all(&self) -> bool {
         self.all
     }

@@ -15,7 +15,8 @@ use super::{QueuedRead, lock};
 /// of a library, saves fetching the data.
 const SYSTEM: &str = "/usr/";
 
-/// The node's own installed copy of a home file.
+/// Whether the node has its own copy of a file at home. A library in `/usr`, for example, is often identical
+/// on both machines and need not be fetched.
 #[derive(Debug)]
 enum LocalCopy {
     /// The node may have its own installed copy of the file, at this path relative to [`SYSTEM`].
@@ -43,7 +44,8 @@ pub struct FileManifest {
 }
 
 impl FileManifest {
-    /// Describes a file of `size` bytes. `path` is where the node may have its own copy.
+    /// Creates the cache record for a file of `size` bytes, with no content hashes yet. If `path` is under
+    /// `/usr`, the node may have an identical file there to read instead.
     pub fn new(size: u64, path: &[u8]) -> Self {
         let local = match path.strip_prefix(SYSTEM.as_bytes()) {
             Some(path) => LocalCopy::Possible(path.to_vec()),
@@ -106,8 +108,8 @@ impl FileManifest {
         }
     }
 
-    /// Returns whether the size and hashes that home now reports match the recorded ones. If home sent
-    /// neither hashes nor data, only the size is compared.
+    /// Returns whether home's latest description of this file matches the cached size and content hashes. If
+    /// home sent neither hashes nor data, only the size is compared.
     pub fn matches(&self, announced: &Contents<'_>) -> bool {
         let is_known = |received: &[Hash]| {
             let known = lock(&self.hashes);
@@ -190,8 +192,8 @@ impl FileManifest {
     }
 }
 
-/// Opens a file below [`SYSTEM`] if it has the given size, is readable by all users and is writable only by
-/// root.
+/// Opens the node's own file at `path`, relative to [`SYSTEM`]. Returns `None` unless the file has `size`
+/// bytes, is world-readable, and is writable only by root.
 fn open(path: &[u8], size: u64) -> Option<File> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let system = rustix::fs::open(SYSTEM, flags, Mode::empty()).ok()?;

@@ -78,14 +78,15 @@ const OWN_REQUEST: u64 = 3 << 61;
 /// Maximum number of file chunk hashes kept in memory, across all files.
 const HASHES_MAX: usize = 1 << 20;
 
-/// Minimum size of a read that is expanded to whole cache chunks, in a file larger than [`SMALL_BYTES`].
-/// Smaller reads count as random access.
+/// Minimum size at which a guest's read is enlarged to whole chunks for caching. Smaller reads count as
+/// random access. This minimum applies only to files larger than [`SMALL_BYTES`].
 const WIDENED_BYTES_MIN: usize = 16 << 10;
 const SMALL_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Default)]
 struct Table {
-    /// The files that can be read from the cache, by inode.
+    /// The size and content hashes of each cacheable file, by inode. The node uses the hashes to find the
+    /// file's data in its cache.
     files: HashMap<u64, Arc<FileManifest>>,
     writers: Writers,
     /// Number of file chunk hashes stored since the `files` table was last cleared. Removing a single file
@@ -103,8 +104,8 @@ pub struct CachedRead {
     /// The file offset from which home is asked to read. It may be below `offset` if the guest's read was
     /// expanded to whole cache chunks.
     from: u64,
-    /// Indices of the file chunks requested from home; empty unless the read was expanded to chunk
-    /// boundaries.
+    /// The indices of the whole file chunks that this read fetches from home. The node may enlarge a read to
+    /// whole chunks so that it can cache them. If it did not, the range is empty.
     pieces: Range<u64>,
 }
 
@@ -136,14 +137,15 @@ struct ReceivedData {
 /// File chunks to write to the disk cache, with their hashes.
 type DiskBatch = Vec<(Hash, Arc<[u8]>)>;
 
-/// How the content cache handles a read.
+/// The decision whether to answer a FUSE read from the node's cache or from home.
 #[derive(Debug)]
 pub enum Step {
-    /// The read was served from memory with this reply.
+    /// The data was in the node's in-memory cache. The field is the FUSE reply for the kernel.
     Reply(Vec<u8>),
-    /// Another thread will answer the read.
+    /// A worker thread will answer the FUSE read later. The data must first arrive from the disk cache or
+    /// from home.
     Later,
-    /// Send the read to home, and pass the reply to the content cache.
+    /// Send the FUSE read to home, and cache the returned data on the node.
     Ask(CachedRead),
     /// Forward the read to home without using the node's cache of file contents.
     Pass,
@@ -158,7 +160,8 @@ pub struct ContentCache {
     disk_reads: Queue<QueuedRead>,
     received: Queue<ReceivedData>,
     disk_writes: Queue<DiskBatch>,
-    /// The chunks that are queued for the disk, so that reads can find them meanwhile.
+    /// The file chunks waiting to be written to the disk cache, by hash. Reads find the chunks here until
+    /// they are on disk.
     unsaved: Mutex<HashMap<Hash, Arc<[u8]>>>,
     written: written::WrittenData,
     /// Number of read-ahead bytes in flight.
@@ -198,7 +201,8 @@ impl ContentCache {
         }
     }
 
-    /// Drops the state of a file that the kernel has forgotten.
+    /// Drops the cached size, content hashes and buffered writes of inode `node`. Called when the kernel
+    /// sends `FUSE_FORGET` for it.
     pub fn forget(&self, node: u64) {
         self.changed(node);
         self.discard_written(node);
@@ -210,7 +214,8 @@ impl ContentCache {
         end(lock(&self.table).files.remove(&node));
     }
 
-    /// Invalidates the recorded sizes and hashes of all files.
+    /// Discards the cached size and content hashes of every file. Used when any file at home may have
+    /// changed.
     pub fn all_changed(&self) {
         lock(&self.table).forget_known();
     }
@@ -410,8 +415,8 @@ impl ContentCache {
         absent
     }
 
-    /// Reserves one file chunk's worth of the read-ahead budget. Returns false if at least `most` bytes of
-    /// read-ahead are already in flight.
+    /// Adds one file chunk to the count of read-ahead bytes being fetched. Returns false, and adds nothing,
+    /// if the count has already reached `most`.
     fn try_reserve(&self, most: usize) -> bool {
         let add = |bytes: usize| (bytes < most).then_some(bytes + CHUNK_BYTES);
         let flying = &self.in_flight_bytes;
@@ -498,7 +503,7 @@ impl ContentCache {
         Some(piece)
     }
 
-    /// Returns whether any received data has yet to be written to disk.
+    /// Returns whether any file data has yet to reach the node's disk cache.
     pub fn is_busy(&self) -> bool {
         self.received.is_busy() || self.disk_writes.is_busy()
     }
@@ -583,7 +588,8 @@ impl Table {
     }
 }
 
-/// Invalidates the size and chunk hashes of a file just removed from the content cache.
+/// Marks a file's recorded size and content hashes as stale. The record has been removed from the cache, but
+/// reads in progress may still refer to it.
 fn end(entry: Option<Arc<FileManifest>>) {
     if let Some(known) = entry {
         known.invalidate();
@@ -722,7 +728,7 @@ pub fn send_readahead(shared: &Shared, contents: &ContentCache, flights: Vec<Fet
     }
 }
 
-/// Sends home a read that missed the disk cache.
+/// Forwards a FUSE read to home because the node's disk cache lacks the data.
 fn ask(shared: &Shared, reading: CachedRead, request: &[u8]) {
     let unique = reading.unique;
     shared

@@ -38,7 +38,8 @@ pub struct Queue<T> {
 }
 
 impl<T> Queue<T> {
-    /// Creates a queue with a maximum total weight of `most`.
+    /// Creates an empty queue with capacity `most`. Each item is pushed with a weight, such as its size in
+    /// bytes, which counts against the capacity.
     pub fn new(most: usize) -> Self {
         let inside = QueueState {
             waiting: VecDeque::new(),
@@ -63,7 +64,7 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Enqueues an item regardless of the limit.
+    /// Enqueues an item even if the queue is full.
     pub fn push_always(&self, thing: T, weight: usize) {
         let mut inside = lock(&self.inside);
         inside.weight += weight;
@@ -72,7 +73,7 @@ impl<T> Queue<T> {
         self.not_empty.notify_one();
     }
 
-    /// Processes queued items forever.
+    /// Calls `work` on each queued item, forever. Blocks while the queue is empty.
     pub fn serve(&self, mut work: impl FnMut(T)) -> ! {
         loop {
             work(self.take());

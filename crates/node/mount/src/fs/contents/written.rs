@@ -32,7 +32,8 @@ const PREDICTIONS_MAX: usize = 64;
 /// trip, so its cached handles stay in use.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
-/// The content cache's copies of data that guests are writing.
+/// Copies of the file data that guests are writing. The node caches this data so that later reads need not
+/// fetch it from home.
 #[derive(Debug, Default)]
 pub(super) struct WrittenData {
     pub(super) assembler: Mutex<Assembler>,
@@ -46,8 +47,8 @@ pub(super) struct WrittenData {
 }
 
 impl ContentCache {
-    /// Records that home has executed all of this sandbox's changes to inode `node`. Replies that home
-    /// prefetches from now on include those changes.
+    /// Records that home has executed all of the guests' changes to inode `node`. Any file data that home
+    /// sends from now on includes those changes.
     pub fn confirm_written(&self, node: u64) {
         lock(&self.table).writers.confirm(node);
     }

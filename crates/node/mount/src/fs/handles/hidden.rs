@@ -10,7 +10,8 @@ use crate::session::Shared;
 const HIDDEN_PROC_NODE: u64 = HIDDEN | 1;
 const HIDDEN_ROOTS_NODE: u64 = HIDDEN | 2;
 
-/// Returns the attributes of a hidden directory, which can be searched but not listed.
+/// Returns the attributes of one of afield's internal directories in the sandbox. Such a directory can be
+/// searched but not listed.
 pub(super) fn directory(node: u64) -> Attributes {
     Attributes {
         inode: node,

@@ -22,19 +22,20 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a mapped file stays cached despite page transfers for other files. The period starts at the
-/// file's first read.
+/// How long a mapped file's cached pages survive paging I/O on other files. The period starts at the file's
+/// first read.
 ///
-/// Processes at home can modify a file that they passed to a guest, so each message from home normally
-/// invalidates the file's mapped pages. Without this grace period, a program that maps several such files
-/// would lose one file's pages whenever it read another's.
+/// Each message from home normally invalidates the mapped pages of files received from processes there, which
+/// may have modified them. Without this grace period, reading one such file's pages would evict those of all
+/// the others.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for deputies to acknowledge the writeback of mapped pages. A guest waits only for
 /// other guests' deputies. Writeback normally completes as fast as any other request.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum number of unacknowledged writeback bytes. Beyond this, writeback waits for home.
+/// Maximum number of bytes of dirty mapped pages sent to home but not yet acknowledged. Beyond this limit,
+/// the kernel's writeback waits for home's reply.
 const BEHIND_BYTES_MAX: usize = 16 << 20;
 
 /// The node's state for memory-mapped files that guests received from processes at home.
@@ -43,7 +44,8 @@ pub struct MappedObjects {
     /// The memory-mapped files that have pages in the node's page cache. Maps each inode to the time of its
     /// first page read since the last invalidation.
     filled: Mutex<HashMap<u64, Instant>>,
-    /// Set if the kernel may cache pages of any file in `filled`. Can be checked without locking that table.
+    /// True if the kernel may have cached pages of a memory-mapped file listed in `filled`. This flag can be
+    /// read without locking `filled`.
     any: AtomicBool,
     /// The inodes with shared writable mappings.
     stored: Mutex<HashSet<u64>>,
@@ -52,7 +54,7 @@ pub struct MappedObjects {
     kept: Mutex<HashMap<u64, Vec<u32>>>,
     /// Number of bytes of mapped-page writeback that each deputy has yet to acknowledge, by pid.
     unacknowledged: Mutex<HashMap<u32, usize>>,
-    /// Signalled when home acknowledges writeback.
+    /// Wakes the threads waiting for deputies to acknowledge the writeback of mapped pages.
     arrived: Condvar,
 }
 
@@ -62,7 +64,8 @@ impl MappedObjects {
         lock(&self.stored).insert(node);
     }
 
-    /// Stops tracking a file that can no longer be mapped.
+    /// Stops tracking the mapped pages of inode `node`. Called when guests can no longer have the file
+    /// memory-mapped.
     pub fn end(&self, node: u64) {
         lock(&self.stored).remove(&node);
         lock(&self.filled).remove(&node);
@@ -98,7 +101,7 @@ impl MappedObjects {
         !lock(&self.stored).is_empty()
     }
 
-    /// Records that the kernel caches pages of a file.
+    /// Records that the node's page cache holds pages of the memory-mapped inode `node`.
     pub(super) fn filled(&self, node: u64) {
         lock(&self.filled).entry(node).or_insert_with(Instant::now);
         self.any.store(true, Ordering::SeqCst);
@@ -222,11 +225,11 @@ pub(super) fn write_back(shared: &Arc<Shared>, header: &RequestHeader, body: &[u
     }
 }
 
-/// Retries a mapped file's writeback through the deputy of another guest that maps it. Called when the guest
-/// that originally mapped the file has exited.
+/// Retries the writeback of a memory-mapped file through another guest's deputy. Called when the guest that
+/// originally mapped the file has exited.
 ///
-/// The search runs on a worker thread, because inspecting a process during `execve` may block on the FUSE
-/// server.
+/// The other guest must also map the file. A worker thread searches for such a guest, because inspecting a
+/// process during `execve` may block on the FUSE server.
 fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     let (unique, node) = (header.unique, header.node);
     let mut request = header.as_bytes().to_vec();
@@ -244,7 +247,7 @@ fn find_mapper(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     }));
 }
 
-/// Whether a process has a file mapped.
+/// Returns whether `/proc/{tid}/maps` lists a mapping of inode `node`.
 fn maps(tid: i32, node: u64) -> bool {
     // A process that closes files during `execve` has lost its old mappings, and reading `maps` would block
     // until the call completes.

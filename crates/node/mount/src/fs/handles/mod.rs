@@ -78,11 +78,11 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the ID of the FUSE request that is waiting for this deputy operation. Normally that is
-    /// `unique`, the operation's own ID.
+    /// Returns the ID of the FUSE request that this deputy operation will answer.
     ///
-    /// A writeback of mapped pages is the exception, because it is sent under a new ID. If the kernel is not
-    /// waiting for the writeback, the result is `None`.
+    /// Normally that is `unique`, the operation's own ID. A writeback of mapped pages is sent to the deputy
+    /// under a new ID, so the kernel's original ID is returned. Returns `None` for a writeback that the
+    /// kernel is not waiting for.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -90,7 +90,8 @@ impl PendingOperation {
         }
     }
 
-    /// Records that a signal has interrupted the caller. Returns true if a cancellation must be sent to home.
+    /// Records that a signal has interrupted the thread waiting for this FUSE request. Returns true if home
+    /// must be asked to cancel the request. That is needed only once, and only for operations that can block.
     pub fn interrupt(&mut self) -> bool {
         let may_wait = matches!(
             self.kind,

@@ -63,7 +63,7 @@ pub struct Streams {
 /// The result of trying to serve a socket or pipe read without asking home.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Read {
-    /// This many bytes were read.
+    /// The node has served the read without asking home, and returned this many bytes.
     Some(usize),
     /// No data is available yet.
     WouldBlock,
@@ -72,7 +72,8 @@ pub enum Read {
     InFlight,
     /// The node cannot answer the read from its read-ahead data, so the caller must send it to home.
     Forward,
-    /// The read fails with this errno, which was saved from an earlier call that returned a short count.
+    /// The read fails with this errno. An earlier call on the socket hit the error, but returned a short
+    /// count instead.
     Failed(i32),
 }
 
@@ -198,8 +199,8 @@ impl Streams {
         send()
     }
 
-    /// Caches `ready`, the poll events that a deputy has reported for a socket or pipe. Does nothing if the
-    /// node still has valid poll events that came with the read-ahead data.
+    /// Caches `ready`, the poll events that a deputy has reported for a socket or pipe. Home also sends poll
+    /// events along with read-ahead data. While those are valid, `ready` is ignored.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -452,11 +453,12 @@ impl Streams {
             .is_some_and(|flow| lock(&flow.state).has_capacity(bytes))
     }
 
-    /// Stores the new data, poll events and write flow-control limits that home has sent for sockets and
-    /// pipes, and wakes waiting readers and pollers. Messages must be applied in the order in which home sent
-    /// them.
+    /// Applies a message from home about the state of guests' sockets and pipes. The message carries incoming
+    /// data, poll events and flow-control limits for writes. Waiting readers and pollers are woken. Messages
+    /// must be applied in the order in which home sent them.
     ///
     /// # Errors
+    ///
     /// Fails if the payload is malformed.
     pub fn apply_updates(&self, shared: &Shared, payload: &[u8]) -> Result<(), LinkError> {
         for news in streams::decode(payload)? {

@@ -18,8 +18,8 @@ use crate::fs::{HANDLE, lock};
 /// Maximum number of polling processes woken when a file or socket at home becomes ready.
 pub(super) const POLLERS_MAX: usize = 64;
 
-/// File status flags that are set only on the open file at home: the FUSE file that represents it on the node
-/// is opened without them.
+/// The file status flags that apply only to the deputy's open file at home. The guest's descriptor refers to
+/// a FUSE proxy file, which is opened without these flags.
 const HOME_FLAGS: u32 =
     (libc::O_ASYNC | libc::O_DIRECT | libc::O_NOATIME | libc::O_SYNC | libc::O_NOFOLLOW) as u32;
 
@@ -28,14 +28,14 @@ const HOME_FLAGS: u32 =
 pub(super) struct ObjectState {
     /// True if the open file at home has no file offset, like a socket or pipe.
     pub(super) stream: bool,
-    /// The status flags among [`HOME_FLAGS`] that are set on the open file at home.
+    /// The status flags of the open file at home. Only the bits in [`HOME_FLAGS`] are recorded.
     flags: u32,
     /// The file position in the node's kernel after the last operation that moved it. A read or write that
     /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
-    /// True if several FUSE files on the node represent this open file at home. This happens when guests
-    /// already share the file as they arrive on the node. The node's kernel then keeps a separate offset for
-    /// each FUSE file, so those offsets may differ from home's.
+    /// True if several FUSE files on the node represent this one open file at home. This happens when guests
+    /// that share the file arrive on the node. Each FUSE file has its own offset, which may differ from
+    /// home's.
     pub(super) several: bool,
     /// The file's size in bytes as last reported by home; unused for sockets and pipes. The node's kernel
     /// denies access to mapped pages beyond it.
@@ -47,7 +47,8 @@ pub(super) struct ObjectState {
     /// True if the open file at home is a terminal, so that job control (`SIGTTIN`, `SIGTTOU`) applies to
     /// operations on it.
     pub(super) terminal: bool,
-    /// Home has reported that the object is not a terminal, which cannot change.
+    /// True once home has reported that this open file is not a terminal. That cannot change, so the node
+    /// fails later terminal probes with `ENOTTY` itself.
     pub(super) no_terminal: bool,
     /// Number of open FUSE files in the sandbox that represent this socket, pipe or file at home.
     pub(super) opens: u32,
@@ -99,8 +100,9 @@ impl ObjectState {
         self.last_notifications[0] = (pid, sample.number);
     }
 
-    /// Returns whether the poll result `sample` has been superseded. It has if the deputy of `pid` has sent
-    /// an unsolicited report with the same or a later sequence number.
+    /// Returns whether a later report has superseded the poll result `sample`. The deputy of `pid` also
+    /// reports poll events without being asked. Such a report supersedes any result with the same or an
+    /// earlier sequence number.
     fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
@@ -280,7 +282,7 @@ impl Handles {
         self.get(handle).is_some_and(|known| known.pair)
     }
 
-    /// Marks an object as a netlink socket.
+    /// Records that `handle` identifies a netlink socket at home.
     pub fn mark_netlink(&self, handle: u64) {
         self.change(handle, |known| known.netlink = true);
     }
@@ -337,11 +339,11 @@ impl Handles {
             .remove(&handle);
     }
 
-    /// Records which files and sockets at home a new guest inherits. The node keeps their state even though
+    /// Records which files and sockets at home a new guest will inherit. The node keeps their state although
     /// the guest has no descriptors for them yet.
     ///
-    /// Only the newest guest's handles are protected in this way. Handles from the previous call are
-    /// forgotten if no guest has them open.
+    /// `handles` replaces the list from the previous call. Handles that were only on that list are forgotten,
+    /// unless a guest has them open.
     pub fn set_inherited(&self, handles: Vec<u64>) {
         let previous = std::mem::replace(&mut *lock(&self.inherited), handles);
         previous

@@ -12,7 +12,7 @@ use crate::fs::Request;
 use crate::leases::SharedBuffer;
 use crate::session::Shared;
 
-/// Replaces the pid in a request with the caller's home pid.
+/// Sets the pid in a FUSE request's header to the calling guest's pid at home. Uses 0 if `caller` is `None`.
 pub(super) fn set_caller(request: &mut Request<'_>, caller: Option<(i32, u32)>) {
     let pid = caller.map_or(0, |(_, pid)| pid);
     let at = std::mem::offset_of!(RequestHeader, pid);
@@ -35,7 +35,8 @@ pub(super) fn share_write(request: &mut Request<'_>) {
     }
 }
 
-/// Attaches a shared memory buffer to a read request, if one is available.
+/// Flags a FUSE read so that home returns the data in shared memory. Does nothing if no shared buffer is
+/// available.
 pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     let body = request.bytes.get_mut(size_of::<RequestHeader>()..);
     let Some(Ok((record, _))) = body.map(ReadRequest::mut_from_prefix) else {

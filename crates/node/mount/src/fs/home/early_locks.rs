@@ -46,11 +46,11 @@ const PERIOD: Duration = Duration::from_millis(10);
 /// table is cleared on overflow.
 const PREDICTIONS_MAX: usize = 1024;
 
-/// Which program creates a file, and with what access mode and permissions. Used to predict whether the
-/// program will `flock` the new file.
+/// The key for predicting whether a program will `flock` a file after creating it. The key consists of the
+/// executable, the access mode and the new file's permissions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct CreatePattern {
-    /// The inode of the program's executable.
+    /// The executable of the process that creates the file, identified by inode.
     program: u64,
     /// The access mode of the open (`O_ACCMODE`).
     access: u32,
@@ -77,11 +77,12 @@ impl CreatePattern {
     }
 }
 
-/// A pending create request for a file that the caller may lock next.
+/// A FUSE `CREATE` that awaits home's reply. The node tracks it because the guest may `flock` the new file
+/// next.
 #[derive(Debug, Clone, Copy)]
 pub struct PendingCreate {
     way: CreatePattern,
-    /// The request's header, with the caller's home pid.
+    /// The header of the FUSE `CREATE` request. Its pid has been replaced with the guest's pid at home.
     header: RequestHeader,
 }
 
@@ -107,8 +108,8 @@ struct UnclaimedLock {
 /// creates the file, if the guest is expected to request one.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// The request needs no special handling: home took no `flock` in advance on the file, or the request
-    /// itself converts or releases that lock.
+    /// The guest's first FUSE request on a new file needs no special handling. Either home took no `flock` on
+    /// the file in advance, or this request converts or releases that lock.
     Other,
     /// The guest's exclusive `flock` can be granted at once. Home predicted the call and took the lock when
     /// it created the file.
@@ -125,8 +126,8 @@ struct Table {
     /// Predictions of whether a program will `flock` a file right after creating it. Each records what
     /// happened last time with the same executable, access mode and permissions.
     predictions: HashMap<CreatePattern, bool>,
-    /// True while the thread that expires speculative locks is running. Home takes such an `flock` on a new
-    /// file when the guest is expected to request one.
+    /// True while the thread that releases unclaimed `flock` locks is running. Home locks a new file in
+    /// advance if the guest is expected to ask for that lock.
     watched: bool,
 }
 
@@ -135,8 +136,8 @@ impl Table {
         self.predictions.get(&way).copied().unwrap_or(way.is_likely())
     }
 
-    /// Returns how long home holds a speculative `flock` on a new file. The time is longer if the program
-    /// locked the last file that it created this way.
+    /// Returns the timeout for an `flock` that home takes in advance on a new file. The timeout is longer if
+    /// the program locked its previous new file with the same access mode and permissions.
     fn wait(&self, way: CreatePattern) -> Duration {
         match self.predictions.get(&way) {
             Some(true) => WAIT_KNOWN,
@@ -224,8 +225,9 @@ impl EarlyLocks {
         Some(PendingCreate { way, header })
     }
 
-    /// Records a newly created file. If home has taken a speculative `flock` on it, makes sure that the
-    /// thread that expires such locks is running.
+    /// Starts watching whether a guest calls `flock` on a file that it has just created. Home may have taken
+    /// the lock in advance. If so, a background thread releases the lock unless the guest requests it in
+    /// time.
     pub fn made(&self, shared: &Arc<Shared>, making: PendingCreate, node: u64, open: &OpenReply) {
         let is_locked = open.open_flags & open_reply_flag::LOCKED != 0;
         let begins = self.change(|table| {

@@ -57,7 +57,7 @@ pub fn forget(shared: &Shared, request: &Request<'_>) {
     send_forgets(shared, &forgets);
 }
 
-/// Sends home a batch of lookup count decrements.
+/// Sends home a FUSE `BATCH_FORGET`, which decreases the lookup counts of the given inodes.
 pub fn send_forgets(shared: &Shared, forgets: &[ForgetOne]) {
     if forgets.is_empty() {
         return;

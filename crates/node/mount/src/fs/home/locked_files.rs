@@ -23,7 +23,8 @@ pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 pub struct LockedFiles {
     files: Mutex<HashSet<u64>>,
     probe_next: AtomicU32,
-    /// The FUSE handle revealed by each probe (a dummy lock test on a guest's descriptor), by probe ID.
+    /// The FUSE file handles seen in dummy `GETLK` requests, by each request's probe ID. afield makes such a
+    /// request to learn which handle belongs to a guest's descriptor.
     probed: Mutex<HashMap<u32, u64>>,
 }
 
@@ -33,7 +34,8 @@ impl LockedFiles {
         lock(&self.files).is_empty()
     }
 
-    /// Records a guest's lock or unlock request.
+    /// Updates the set of locked files for a guest's FUSE lock or unlock request. Only `flock` and open file
+    /// description locks are tracked.
     pub(super) fn note(&self, request: &Request<'_>) {
         let Ok(record) = request.record::<LockRequest>() else {
             return;

@@ -57,7 +57,7 @@ pub struct Home {
     /// Translates the uids and gids of file owners between home and the sandbox. `None` if the sandbox's user
     /// namespace maps all of home's IDs.
     owners: Option<Owners>,
-    /// The home user is root.
+    /// True if the user who runs afield at home is root.
     privileged: bool,
     /// The kernel supports `mmap` on files opened for FUSE direct I/O.
     direct: AtomicBool,
@@ -67,7 +67,8 @@ pub struct Home {
     /// The kernel's FUSE poll handles for polled files in home's tree. Home does not report when these files
     /// become ready, so their pollers are woken periodically.
     polled: Mutex<HashSet<u64>>,
-    /// Inodes on which locks have been requested. Closing any descriptor for them may release a lock.
+    /// The inodes on which guests have requested file locks. Closing such a file may release a lock, so the
+    /// `close` must wait for home.
     locked: Mutex<HashSet<u64>>,
     /// Guests whose descriptors afield is replacing. The resulting closes must not release their record
     /// locks.
@@ -144,9 +145,10 @@ impl Home {
         }
     }
 
-    /// Updates the node's per-file state for a FUSE request. The content cache is told of every request. A
-    /// lock request marks the inode, so that closing it waits for home. A `RELEASE` drops the open file's
-    /// state.
+    /// Updates the node's per-file state for a FUSE request.
+    ///
+    /// Every request is shown to the cache of file contents. After a lock request, closing the file must wait
+    /// for home. A `RELEASE` drops the open file's state.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
             if request.opcode == Opcode::Write && self.retained.has(request.header.node) {
@@ -736,8 +738,8 @@ fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     caller.is_none_or(|(tid, _)| process::has_program(tid))
 }
 
-/// Answers a job's initial `chdir` locally, since the deputy is already in that directory. Home is notified
-/// but does not reply.
+/// Lets a new job's initial `chdir` succeed without waiting for home. The deputy is already in the requested
+/// directory. Home is notified but does not reply.
 fn initial_chdir(shared: &Shared, pid: u32, request: &mut Request<'_>) -> Result<Outcome, i32> {
     let unique = request.header.unique;
     if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)

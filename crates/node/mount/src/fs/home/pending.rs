@@ -19,11 +19,12 @@ use crate::session::{Correction, Shared, TracerCommand};
 /// A FUSE request that was forwarded to home, with the data that the node needs to process home's reply.
 #[derive(Debug)]
 pub enum PendingRequest {
-    /// A FUSE `LOOKUP`, whose reply must be adjusted if it finds a device, a FIFO or a guest's `/proc` entry.
+    /// A FUSE `LOOKUP`. The node must adjust home's reply for a device, a FIFO or a guest's `/proc` entry.
     Lookup {
         /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
-        /// The `/proc` entry being looked up, if it needs special handling.
+        /// The `/proc` file or directory being looked up, if the node must remember its inode. An example is
+        /// a guest's `/proc/PID`.
         proc: Option<proc::ProcLookup>,
         /// The parent directory's inode if the name being looked up is `tty`. Used to recognise later opens
         /// of `/dev/tty` without asking home.
@@ -34,15 +35,15 @@ pub enum PendingRequest {
         /// The request's opcode.
         opcode: Opcode,
     },
-    /// A `statfs`, whose reply includes the real file system type and mount flags, which FUSE does not pass
-    /// on.
+    /// A FUSE `STATFS`. Home's reply includes the real file system type and mount flags. FUSE cannot pass
+    /// these on, so the tracer writes them into the guest's result.
     FileSystem {
         /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
     },
     /// An open or create, whose reply determines how the kernel caches the file.
     Open(PendingOpen),
-    /// A synchronous write.
+    /// A FUSE `WRITE` for which the guest waits until home replies.
     Write {
         /// Identifies the asynchronous writes to the file that preceded this write. Home's reply confirms
         /// those too. `None` if the node does not track asynchronous writes for the file.
@@ -72,7 +73,8 @@ pub enum PendingRequest {
         inner: u32,
         /// A signal has interrupted the waiting thread.
         interrupted: bool,
-        /// The kernel issued the request as an ioctl on a directory, and expects an ioctl reply.
+        /// True if this lock request is an `flock` on a directory. The tracer rewrites that call into an
+        /// `ioctl`, so the kernel expects a FUSE ioctl reply.
         is_ioctl: bool,
     },
 }
@@ -82,7 +84,8 @@ pub enum PendingRequest {
 pub struct PendingOpen {
     /// The request's opcode.
     pub(super) opcode: Opcode,
-    /// The inode being opened; zero for a new file, whose inode is in the reply.
+    /// The inode being opened. Zero if the file is being created, because its inode is unknown until home
+    /// replies.
     pub(super) node: u64,
     /// The file is opened read-only.
     pub(super) read_only: bool,

@@ -36,8 +36,8 @@ use zerocopy::{FromBytes, IntoBytes};
 use crate::fs::{Request, TRANSFER_BYTES_MAX, data_reply, error_reply, lock};
 use crate::session::Shared;
 
-/// The divisor for the free space to reserve in the node's temporary file system. If less than
-/// 1/`RESERVED_SHARE` of that file system is free, guests' temporary files are stored at home instead.
+/// Determines how much of the node's temporary file system must stay free. If less than 1/`RESERVED_SHARE` of
+/// it is free, guests' temporary files are stored at home instead.
 const RESERVED_SHARE: u64 = 20;
 
 /// Maximum time to wait for home to confirm storing a temporary file from the node. The wait starts once all
@@ -50,7 +50,8 @@ struct Retained {
     /// True if this temporary file is a compiler's assembly output (`.s`). Writes to such a file are reported
     /// to home in batches, so its modification time there may lag.
     is_assembly: bool,
-    /// True once the node has begun copying this temporary file to home; later writes go to both copies.
+    /// True once the node has begun copying this temporary file to home. Later writes must update the file
+    /// both on the node and at home.
     ///
     /// The mutex is held while the file's data is sent, so that older data never follows newer. The thread
     /// that delivers home's replies does not take this mutex.
@@ -196,8 +197,8 @@ impl RetainedFiles {
         }
     }
 
-    /// Delays notifying home of a write whose data stays on the node. For each open file, home needs only the
-    /// write that ends at the highest offset.
+    /// Queues a report telling home about a write to a temporary file. The written data stays on the node.
+    /// For each open file, only the write that ends at the highest offset needs reporting.
     fn defer(&self, header: RequestHeader, record: WriteRequest) {
         let end = |record: &WriteRequest| record.offset.saturating_add(record.size.into());
         let mut deferred = lock(&self.deferred);
@@ -285,10 +286,10 @@ impl RetainedFiles {
         false
     }
 
-    /// Withholds a `FUSE_FORGET` from home if the file's data is stored on the node. Returns false for other
-    /// files.
+    /// Holds back the `FUSE_FORGET` for a temporary file whose data is stored on the node. Returns false for
+    /// any other file.
     ///
-    /// Also asks home for the file's link count, so that the node can free the data of a deleted file.
+    /// Also asks home for the file's link count, so that the node can free the data if the file was deleted.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {
         let mut state = lock(&self.state);
         let Some(file) = state.files.get(&forget.node) else {

@@ -81,11 +81,10 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The code that identifies the first of the [`NODE_ENTRIES`] in an inode ID. Later entries get consecutive
-/// codes.
+/// The number added to a [`NODE_ENTRIES`] index to encode it in an inode ID.
 ///
-/// The upper half of a `/proc` symlink's inode ID holds a code for the symlink's name. Codes 1 and 2 denote
-/// `/proc/self` and `/proc/thread-self`.
+/// The upper half of a `/proc` symlink's inode ID identifies the symlink's name. The values 1 and 2 are taken
+/// by `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
 /// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status` or `limits`. The node fetches the
@@ -240,7 +239,7 @@ impl Proc {
         }
     }
 
-    /// Stops tracking inodes that the kernel has forgotten.
+    /// Stops tracking the given `/proc` inodes. Called when the kernel sends `FUSE_FORGET` for them.
     pub fn forget(&self, nodes: impl Iterator<Item = u64>) {
         let mut known = lock(&self.known);
         if !known.is_empty() {
@@ -432,11 +431,11 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// If thread `tid` is in an `lstat`-like call, returns the path argument's address. Such calls do not follow
-/// a symlink in the last path component.
+/// Returns the address of the path argument if thread `tid` is in an `lstat`-like call. Such calls do not
+/// follow a symlink in the last path component.
 ///
-/// If `is_link` is true, returns `None` for `readlink`. Pass true for `/proc/PID/exe` and `/proc/PID/root`,
-/// because the node answers `readlink` on them without asking home.
+/// `readlink` counts as such a call unless `is_link` is true. Pass true for `/proc/PID/exe` and
+/// `/proc/PID/root`, because the node answers `readlink` on them without asking home.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;

@@ -215,8 +215,8 @@ pub enum Hazard {
     /// The target CPU lacks these essential features. Either nearly every program uses them, or their absence
     /// causes wrong results instead of `SIGILL`.
     Missing(Features),
-    /// Without `XSAVEC`, glibc's dynamic linker saves all enabled registers in a buffer that it sized at
-    /// startup. The target's additional registers would overflow it.
+    /// The target CPU has additional registers that would overflow a buffer in glibc. Without `XSAVEC`, the
+    /// dynamic linker saves all enabled registers in a buffer sized for the program's original CPU.
     LargerRegisters,
 }
 

@@ -1,11 +1,12 @@
 //! Environment variables that hide CPU features from common runtimes, for `afield run --portable`.
 //!
-//! Faulting on `CPUID` would cover every program, but most AMD CPUs and many hypervisors lack it.
+//! Trapping the `CPUID` instruction would hide the features from every program. But most AMD CPUs and many
+//! hypervisors do not support such traps.
 
 use super::cpu::Features;
 
-/// The environment variable that lists the CPU features hidden from a process's libraries. A later migration
-/// reads it to learn which features the target CPU may lack.
+/// The environment variable that lists the CPU features disabled in a process's libraries. Migration reads
+/// the variable because the target CPU need not support those features.
 const HIDDEN: &str = "AFIELD_HIDDEN_CPU_FEATURES";
 
 /// The names of each CPU feature in `/proc/cpuinfo`, `GLIBC_TUNABLES` and `GODEBUG`. A name is empty if glibc

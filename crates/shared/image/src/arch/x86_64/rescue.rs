@@ -8,8 +8,9 @@ use super::{RESTART, Registers};
 /// tracer dies during an injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Offset at which a temporary thread enters the code for injected system calls. The tracer creates such
-/// threads, so they have no program to resume. If the tracer dies, the thread exits after its system call.
+/// Entry offset in the injected machine code for a helper thread's system calls. The tracer creates such
+/// threads in the tracee, so they have no program to return to. If the tracer dies, this entry point makes
+/// the thread exit after its call.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [
@@ -32,10 +33,10 @@ const ENTRIES: [u8; 59] = [
     0x0f, 0x05, // syscall
 ];
 
-/// Returns the offset at which to enter [`rescue_code`] to inject system call `number`.
+/// Returns the entry offset in [`rescue_code`] for injecting system call `number`.
 ///
-/// Two calls have their own entry points, which clean up if the tracer dies. After `clone`, the new thread
-/// exits. After `userfaultfd`, the new descriptor is closed.
+/// `clone` and `userfaultfd` have their own entry points, because they need cleanup if the tracer dies. The
+/// code for `clone` makes the new thread exit, and the code for `userfaultfd` closes the new descriptor.
 pub fn rescue_entry(number: i64) -> u64 {
     match number {
         libc::SYS_clone => 9,

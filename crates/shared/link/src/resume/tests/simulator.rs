@@ -113,7 +113,7 @@ pub struct Sender {
     fences: u64,
 }
 
-/// Counts of the frames received.
+/// Counts the in-order and bulk data frames that one end of the simulated link has received.
 #[derive(Default)]
 pub struct Receiver {
     ordered: u64,
@@ -463,7 +463,7 @@ impl Simulator {
         }
     }
 
-    /// Runs one end's timers.
+    /// Handles the link's expired timers on the simulated home or node, as selected by `end`.
     fn tick(&mut self, end: usize) {
         let time = self.local(end);
         let Some(core) = &mut self.ends[end].core else {

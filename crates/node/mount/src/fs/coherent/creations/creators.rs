@@ -17,10 +17,11 @@ const SYNCHRONOUS_CREATIONS: u32 = 8;
 /// The minimum `Creator::score` at which a process counts as an archive extractor. Such a process need not
 /// wait for home in `mkdir`, `symlink` or an `O_EXCL` open.
 const UNPACKER_SCORE: u32 = 8;
-/// Maximum number of tracked processes. The table is cleared on overflow.
+/// Maximum number of processes whose history of file creation the node remembers. On overflow, all histories
+/// are discarded.
 const CREATORS_MAX: usize = 1024;
 
-/// A process's pid and the inode ID of its executable.
+/// Identifies a file-creating process by its pid and its executable's inode ID.
 pub type CreatorId = (u32, u64);
 
 /// The kinds of file creation that a process may perform without waiting for home. Each level allows
@@ -31,12 +32,12 @@ pub(super) enum Deferrable {
     /// The process may create files with `O_WRONLY | O_TRUNC` without waiting for home. Without `O_EXCL`,
     /// such an open succeeds even if the file already exists.
     Overwrites,
-    /// The process may make an archive extractor's typical calls without waiting for home. These are `mkdir`,
-    /// `symlink`, write-only `O_EXCL` opens, attribute changes and `copy_file_range`. Everything allowed by
-    /// `Overwrites` is allowed too.
+    /// The process is treated as an archive extractor, and may unpack without waiting for home. This covers
+    /// `mkdir`, `symlink`, write-only `O_EXCL` opens, attribute changes and `copy_file_range`. It also covers
+    /// everything that the `Overwrites` level allows.
     Unpacking,
-    /// The process may also create files with `O_RDWR | O_TRUNC` without waiting for home. Everything allowed
-    /// by `Unpacking` is allowed too.
+    /// The process may create files with `O_RDWR | O_TRUNC` without waiting for home. It may also do
+    /// everything that the `Unpacking` level allows.
     ///
     /// If the process maps such a file, `/proc/PID/maps` shows a placeholder instead of home's inode number.
     Everything,
@@ -44,7 +45,8 @@ pub(super) enum Deferrable {
 
 #[derive(Debug)]
 struct Creator {
-    /// The program is known to unpack or copy trees.
+    /// True if the process runs a well-known program that creates files in bulk. Examples are `tar`, `cp` and
+    /// `git`.
     is_known: bool,
     creations: u32,
     /// A score of how much the process behaves like an archive extractor. Setting a file's modification time
@@ -53,7 +55,8 @@ struct Creator {
     last_creation: Instant,
 }
 
-/// The processes that have recently created entries in new directories.
+/// The processes that have recently created files in new directories. A process's history determines whether
+/// it may create more files without waiting for home.
 #[derive(Debug, Default)]
 pub(super) struct Creators(HashMap<CreatorId, Creator>);
 

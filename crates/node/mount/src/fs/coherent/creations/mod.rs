@@ -61,8 +61,8 @@ pub(super) struct Creations {
 }
 
 impl Creations {
-    /// Updates the table of newly created files for a synchronous FUSE request to home. The request's outcome
-    /// is not known yet, so the node stops relying on the affected entries. `touched` lists the names and
+    /// Discards the node's knowledge of any newly created files that `request` may change. Called when a FUSE
+    /// request is sent to home and its outcome is not known yet. `touched` lists the directory entries and
     /// inodes that the request modifies.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
@@ -122,14 +122,15 @@ impl Creations {
     }
 }
 
-/// Returns whether a FUSE `SETATTR` keeps file creation in a directory predictable. This is true if the
-/// request does not set the mode. It is also true if the new mode gives the owner `rwx` and has no set-ID or
-/// sticky bit.
+/// Returns whether a FUSE `SETATTR` leaves a directory's owner able to create files as before. This is true
+/// if the request does not set the mode. It is also true if the new mode gives the owner `rwx` and has no
+/// set-ID or sticky bit.
 fn keeps_access(set: &SetAttributesRequest) -> bool {
     set.valid & set_flag::MODE == 0 || set.mode & 0o7700 == 0o700
 }
 
-/// Returns whether a name is certain to be valid and to have no special meaning at home.
+/// Returns whether home is certain to accept `name` for a new file. This excludes overlong names, `.`, `..`
+/// and the names that afield reserves for unlinked files.
 fn is_ordinary(name: &[u8]) -> bool {
     name.len() <= NAME_BYTES_MAX
         && !matches!(name, b"." | b"..")
@@ -138,12 +139,13 @@ fn is_ordinary(name: &[u8]) -> bool {
 
 impl State {
     /// Starts accepting prefetched FUSE replies about inode `node` again. They were rejected while a guest's
-    /// changes to the inode were on their way to home. Does nothing if the inode was modified again after
-    /// logical time `changes`.
+    /// changes to the inode were on their way to home.
     ///
-    /// Call only after home has answered a request sent at time `changes`, which proves that home has
-    /// executed all earlier changes. Do not call if that answer overtook a cache invalidation. Stale
-    /// prefetched replies may still be queued behind the invalidation.
+    /// Call only after home has answered a request sent at logical time `changes`. The answer proves that
+    /// home has executed all earlier changes. Does nothing if the inode was modified again after that time.
+    ///
+    /// Do not call if the answer arrived during a cache invalidation, because stale prefetched replies may
+    /// still be queued.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);

@@ -14,8 +14,8 @@ pub(in crate::fs::coherent) struct ProcPath {
 }
 
 impl ProcPath {
-    /// Caches home's reply to a FUSE lookup by process `pid`, if the lookup was for `/proc` or that process's
-    /// own `/proc/PID`.
+    /// Caches home's reply to a FUSE lookup by process `pid`. Only two lookups are cached: `/proc`, and the
+    /// process's own `/proc/PID`.
     pub(in crate::fs::coherent) fn learn(
         &mut self,
         pid: u32,

@@ -1,5 +1,6 @@
-//! Predicts home's replies to creations, attribute changes and copies in new directories, so that guests need
-//! not wait. Updates the node's caches as the real replies would.
+//! Predicts home's FUSE replies in newly created directories, so that guests need not wait. This covers
+//! creating files, changing attributes and `copy_file_range`. The node's caches are updated as if home had
+//! replied.
 
 use std::time::Instant;
 
@@ -38,7 +39,8 @@ struct Creation<'a> {
     /// The file type and permissions, after applying the umask.
     mode: u32,
     size: u64,
-    /// The lowest `Deferrable` level at which a process may create this file without waiting for home.
+    /// The permission level required to create this file without waiting for home. The node assigns each
+    /// process a level, based on its program and past behaviour.
     needs: Deferrable,
 }
 

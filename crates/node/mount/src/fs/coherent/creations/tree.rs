@@ -1,4 +1,5 @@
-//! The record of files and directories that guests have created and no other process has changed. Does no I/O.
+//! Tracks the files and directories that guests have recently created. The node can predict home's replies
+//! about such a file until another process changes it. Does no I/O.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -9,8 +10,8 @@ use afield_link::invalidation::Change;
 /// Duration of a lease to create files in a directory without waiting for home. The lease is renewed whenever
 /// home reports ample free space there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long the record of a newly created inode stays usable after `lease_until`. That is the time until
-/// which guests may create entries in a new directory without waiting for home.
+/// How long an inode still counts as newly created after its `lease_until` time. Until `lease_until`, guests
+/// may create entries in a new directory without waiting for home.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum total number of inodes and names in the table of newly created files and directories. The table is
 /// cleared on overflow.
@@ -100,7 +101,8 @@ impl NewTree {
         self.names -= self.inodes.remove(&node).map_or(0, |inode| inode.names.len());
     }
 
-    /// Drops the records of the inodes that another process has changed.
+    /// Stops treating the inodes affected by `change` as newly created. Home has reported that another
+    /// process changed them, so the node can no longer predict their state.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         match *change {
             Change::Everything => *self = Self::default(),

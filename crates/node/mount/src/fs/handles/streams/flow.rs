@@ -59,10 +59,10 @@ pub(super) struct State {
     /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
     /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of writes made synchronous since the last complete direct write to this socket.
+    /// Number of attempts to start writing this socket directly, since the last complete direct write.
     ///
-    /// A node on home's machine may write to the socket directly, but only after home has processed all
-    /// earlier messages. The reply to a synchronous write through home confirms that.
+    /// A node on home's machine may write to the socket itself, but only after home has processed all earlier
+    /// messages. To reach that state, each attempt sends one write through home and waits for the reply.
     pub(super) sync_writes: u32,
     /// The total flow-control credit consumed by asynchronous writes to this socket, pipe or file. Credit is
     /// measured in bytes of buffer space at home. A write that would take the total above `limit` must wait
@@ -107,7 +107,8 @@ pub(super) struct ReadaheadBuffer {
     /// Number of bytes at the start of the first buffer in `pieces` that guests have already read.
     pub(super) start: usize,
     pub(super) length: usize,
-    /// A shared counter of the bytes in the read-ahead buffers of all the sandbox's sockets and pipes.
+    /// The total number of bytes in all read-ahead buffers. The sandbox's sockets and pipes share this
+    /// counter to enforce a common limit.
     pub(super) all: Arc<AtomicUsize>,
 }
 
@@ -162,8 +163,9 @@ impl ReadaheadBuffer {
 }
 
 impl State {
-    /// Returns whether a read of `size` bytes should wait for read-ahead data from home. Always false above
-    /// `LOW_WATER_BYTES`, because home might not send that much until a guest has consumed some data.
+    /// Returns whether a read of `size` bytes should wait for data already coming from home. A read larger
+    /// than `LOW_WATER_BYTES` never waits. Home might not send that much until a guest has consumed some
+    /// data.
     pub(super) fn expects(&self, size: usize) -> bool {
         self.is_valid && self.more && !self.held && self.available() < size && size <= LOW_WATER_BYTES
     }
@@ -195,8 +197,8 @@ impl State {
         self.ahead.clear();
     }
 
-    /// Clears `POLLIN` in the cached poll events of a socket or pipe if guests have read all its data and
-    /// home has reported no more.
+    /// Clears the cached `POLLIN` event if this socket or pipe has nothing left to read. A socket at end of
+    /// file stays readable.
     pub(super) fn note_empty(&mut self) {
         // At end of file a socket stays readable, whereas a pipe reports only `POLLHUP`.
         if self.available() == 0 && !self.more && self.ready & ENDED == 0 {
