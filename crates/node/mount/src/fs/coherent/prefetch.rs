@@ -278,6 +278,12 @@ impl PrefetchCache {
         back
     }
 
+    /// Returns whether a negative lookup or an empty listing can be cached without evicting another entry.
+    pub fn has_capacity(&self) -> bool {
+        const ENTRY_BYTES_MAX: usize = 4096;
+        self.held.len() < ANSWERS_MAX && self.bytes + ENTRY_BYTES_MAX <= BYTES_MAX
+    }
+
     fn enter(&mut self, held: CacheEntry) -> Vec<HomeResource> {
         let is_own = |node: &u64| self.modified.contains(node);
         if is_own(&held.question.node()) || held.resource.node().as_ref().is_some_and(is_own) {

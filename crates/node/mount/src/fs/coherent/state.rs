@@ -173,7 +173,7 @@ impl State {
         self.settle(after.inode, &after.attributes, true, changes);
         self.kernel_cache.set_watched(after.inode, true);
         self.births.learn_after(after);
-        if after.flags & EMPTY != 0 {
+        if after.flags & EMPTY != 0 && self.prefetched.has_capacity() {
             // Nothing was cached for this directory before, so there is nothing to release.
             let _ = self.prefetched.hold_listing(after.inode, Listing::empty());
         }
@@ -210,8 +210,10 @@ impl State {
         };
         let question = prefetch::PrefetchKey::Name(directory, name);
         let answer = Ok(nothing.as_bytes().to_vec());
-        // The name has already been invalidated, so no entry is replaced.
-        let _ = self.prefetched.hold(question, answer, HomeResource::Nothing);
+        if self.prefetched.has_capacity() {
+            // The name has already been invalidated, so no entry is replaced.
+            let _ = self.prefetched.hold(question, answer, HomeResource::Nothing);
+        }
     }
 
     pub(super) fn forget_link(&mut self, node: u64) {
