@@ -1,7 +1,6 @@
 //! `afield changes`: lists, applies or discards the file changes that `--scratch` jobs have made in their
 //! copy-on-write overlay.
 
-use std::io::{self, Write};
 use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
@@ -47,7 +46,7 @@ pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
 /// Prints a summary for `afield changes` on standard error, so that standard output lists only the file
 /// changes. Returns exit code 0.
 fn report(text: &str) -> u8 {
-    let _ = writeln!(io::stderr(), "afield: {text}");
+    afield_proto::print_notice(text);
     0
 }
 

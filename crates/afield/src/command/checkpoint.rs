@@ -101,10 +101,7 @@ pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Fai
     );
     show("");
     let saved = saved.map_err(|error| failure(format!("cannot checkpoint process {shown}: {error}")))?;
-    saved
-        .losses
-        .iter()
-        .for_each(|loss| _ = writeln!(io::stderr(), "afield: {loss}"));
+    saved.losses.iter().for_each(afield_proto::print_notice);
     let others = match saved.pids.len() {
         0 | 1 => String::new(),
         2 => " and 1 other process".to_owned(),

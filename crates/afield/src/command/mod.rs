@@ -59,19 +59,19 @@ pub fn main() -> u8 {
     let first = words.next().unwrap_or_default();
     if first == stand_in::SUBCOMMAND {
         let Err(why) = stand_in::main(&words.collect::<Vec<_>>());
-        let _ = writeln!(io::stderr(), "afield: {why}");
+        afield_proto::print_notice(why);
         return EXIT_INTERNAL;
     }
     if first == order::SUBCOMMAND {
         // Executed in place of a program of a spread job. This can happen very often, so skip all other
         // parsing.
         let Err(why) = order::main(words.collect());
-        let _ = writeln!(io::stderr(), "afield: {why}");
+        afield_proto::print_notice(why);
         return EXIT_INTERNAL;
     }
     if first == returned::SUBCOMMAND {
         let Err(why) = returned::main(words.collect());
-        let _ = writeln!(io::stderr(), "afield: {why}");
+        afield_proto::print_notice(why);
         return EXIT_INTERNAL;
     }
     let cli = match Cli::try_parse() {
@@ -85,7 +85,7 @@ pub fn main() -> u8 {
     match execute(cli) {
         Ok(code) => code,
         Err(failure) => {
-            let _ = writeln!(io::stderr(), "afield: {failure}");
+            afield_proto::print_notice(&failure);
             failure.code
         }
     }

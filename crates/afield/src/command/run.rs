@@ -205,7 +205,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
 /// Executes `command` locally. On failure, prints the error and returns the exit code.
 fn execute(command: &[OsString]) -> u8 {
     let failure = natively(command);
-    let _ = writeln!(io::stderr(), "afield: {failure}");
+    afield_proto::print_notice(&failure);
     failure.code
 }
 

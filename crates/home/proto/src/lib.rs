@@ -19,3 +19,9 @@ pub mod runtime_lock;
 pub mod start;
 pub mod text;
 pub mod trips;
+
+/// Prints `afield: TEXT` to standard error. Uses a single write, so that the lines of parallel jobs do not mix.
+pub fn print_notice(text: impl std::fmt::Display) {
+    // Standard error may be closed.
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("afield: {text}\n").as_bytes());
+}

@@ -1,7 +1,7 @@
 //! Connects to home's afield daemon, starting it on demand.
 
 use std::ffi::{CString, OsString};
-use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::io::{self, Read, Seek, SeekFrom};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::OpenOptionsExt;
@@ -156,8 +156,7 @@ fn start_once(
         None => {
             if let Some(why) = runtime.fallback_reason() {
                 let path = runtime.path().display();
-                // Standard error may have no reader.
-                let _ = writeln!(io::stderr(), "afield: {why}; the agent uses {path}");
+                crate::print_notice(format_args!("{why}; the agent uses {path}"));
             }
             // Earlier messages are those of previous agents.
             let log_start = std::fs::metadata(runtime.log()).map_or(0, |log| log.len());

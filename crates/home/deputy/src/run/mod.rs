@@ -6,7 +6,7 @@ mod program;
 pub mod stand_in;
 
 use std::ffi::{CString, OsString};
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
@@ -447,8 +447,7 @@ impl Attempt<'_> {
                 ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
                 ToDeputy::Notice(text) => {
                     is_queued = true;
-                    // Standard error may be closed.
-                    let _ = writeln!(std::io::stderr(), "afield: {text}");
+                    afield_proto::print_notice(text);
                 }
                 answer => break answer,
             }
@@ -473,8 +472,7 @@ impl Attempt<'_> {
         let outcome = loop {
             break match next_unless_killed(&channel, &mut incoming, mask) {
                 Ok(ToDeputy::Notice(text) | ToDeputy::Outage(text)) => {
-                    // Standard error may have no reader.
-                    let _ = writeln!(std::io::stderr(), "afield: {text}");
+                    afield_proto::print_notice(text);
                     continue;
                 }
                 Ok(ToDeputy::TerminalNotice(text)) => {
