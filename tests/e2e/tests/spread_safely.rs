@@ -154,12 +154,17 @@ END
 fn a_build_server_serves_later_jobs() {
     let script = r#"export SCCACHE_DIR=$PWD/cache SCCACHE_CONF=$PWD/none SCCACHE_RECACHE=1
         echo 'int a;' > a.c
+        # The client of sccache 0.4 starts the server before it binds the socket that the server reports to,
+        # and times out if the server is faster. So start the server directly.
+        start() { SCCACHE_START_SERVER=1 sccache >&2; until ss -Hltn sport = 4226 | grep . >&2; do sleep 0.02; done; }
+        export -f start
+        AFIELD_STAY=ss,grep,sleep afield run --spread bash -ec start
         for build in 1 2 3; do
             spread cc1 'sent cc1 sccache gcc -c a.c' 2>&1; rm a.o
             sccache gcc -c a.c; rm a.o
         done
         stop() { sccache --stop-server >&2; while ss -Hltn sport = 4226 | grep -q .; do sleep 0.02; done; }
-        stop; sccache --start-server >&2
+        stop; start
         spread cc1 'sccache gcc -c a.c; sccache gcc -c a.c' 2>&1 | grep -c 'started outside.*sccache --stop-server'
         stop"#;
     check(&["sccache", "gcc", "ss"], script, "1\n");

@@ -21,9 +21,11 @@ static TOOLS: [Tool; 3] = [
         clients: &["sccache"],
         is_server: |pid| {
             let port = |pid| proc::variable(pid, "SCCACHE_SERVER_PORT");
+            let network = |pid| proc::link(&format!("{pid}/ns/net")).ok();
             proc::read(&format!("{pid}/comm")).is_ok_and(|name| name == "sccache\n")
                 && proc::variable(pid, "SCCACHE_START_SERVER").is_some()
                 && port(pid) == port(std::process::id())
+                && network(pid) == network(std::process::id())
         },
         stop_command: "sccache --stop-server",
     },
