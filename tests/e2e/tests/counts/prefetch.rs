@@ -35,6 +35,7 @@ fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
     if !mode.is_wanted(test) || !["gcc", "python3"].iter().all(|tool| need(test, tool)) {
         return;
     }
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     test_of(&mut arena);
     arena.expect_clean();

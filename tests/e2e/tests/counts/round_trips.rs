@@ -118,6 +118,7 @@ fn warm(mode: Mode) {
             return;
         }
     }
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare(TREE);
@@ -240,6 +241,7 @@ fn served(mode: Mode) {
     if !need("served", "python3") {
         return;
     }
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -303,6 +305,7 @@ const WAITS_MAX: u64 = 5000;
 
 /// Small reads and writes on pipes and files inherited from home mostly avoid round trips.
 fn printed(mode: Mode) {
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -352,6 +355,7 @@ fn sequential_read(mode: Mode) {
 /// Runs `script` on the node and passes the job's `afield explain` report to `inspect`. The script `setup`
 /// runs first, at home. The report is taken before the job's shell exits.
 fn with_trip_report(mode: Mode, setup: &str, script: &str, inspect: impl FnOnce(&Value)) {
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
@@ -398,6 +402,7 @@ const JOBS: usize = 6;
 /// With warm caches, running `true` on a node takes only one message from home. That message is the request
 /// to start the program. The node never waits for a reply from home.
 fn warm_start(mode: Mode) {
+    let _exclusive = crate::exclusive();
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.prepare("mkfifo go");

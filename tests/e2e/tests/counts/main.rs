@@ -1,0 +1,15 @@
+//! Tests that count a guest's round trips to home.
+//!
+//! These tests have their own program and run one at a time. A concurrent test would add round trips: by
+//! changing `/tmp` or opening the same system files, it invalidates what the node has cached.
+
+mod prefetch;
+mod round_trips;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Waits until no other test is running, and blocks other tests while the guard lives.
+fn exclusive() -> MutexGuard<'static, ()> {
+    static RUNNING: Mutex<()> = Mutex::new(());
+    RUNNING.lock().unwrap_or_else(PoisonError::into_inner)
+}
