@@ -31,6 +31,7 @@ mod nodes;
 mod orphans;
 mod other_cpus;
 mod outages;
+mod output_order;
 mod partitions;
 mod probes;
 mod programs;

@@ -49,26 +49,26 @@ mod passing;
 mod recovery;
 #[cfg(test)]
 mod tests;
+mod updates;
 
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::mem::MaybeUninit;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Condvar, Mutex, Weak};
+use std::time::Duration;
 
 use afield_home_sys::stream::{ConnectionSnapshot, snapshot_of};
 use afield_home_sys::thread::lock;
 use afield_link::fd_channel::FdChannel;
-use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams;
-use rustix::event::{EventfdFlags, Timespec, epoll, eventfd};
+use rustix::event::{EventfdFlags, epoll, eventfd};
 use tracing::{debug, warn};
 
 pub use self::passing::{Cancelled, Exit};
-use crate::flow::{CreditExceeded, Flow, Guests, UpdateBuffer, unknown};
+use crate::flow::{CreditExceeded, Flow};
 use crate::input::{self, Input};
-use crate::output::{self, Output};
+use crate::output::Output;
 use crate::readers::OtherReaders;
 
 /// The process at home that holds a guest's descriptors and receives its signals.
@@ -101,12 +101,8 @@ const DESCRIPTORS_PART: u64 = 4;
 const AHEAD_BYTES: usize = 60 << 10;
 const AHEAD_BYTES_NEAR: usize = 128 << 10;
 
-/// Maximum number of messages that one call to `send_updates` sends to a node. The messages carry the new
-/// state of guests' open files, such as read-ahead data and poll readiness. The event loop sends any that
-/// remain.
-const ROUNDS_MAX: usize = 16;
-
-const EVENTS: usize = 64;
+/// Maximum time for which one unresponsive deputy may hold up the other requests from its node.
+const CONFIRMATION_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// A process that keeps a socket, pipe, terminal or file open: a guest, a child that is being forked, or
 /// home's daemon.
@@ -194,6 +190,8 @@ struct StreamTable {
 #[derive(Debug)]
 pub struct Streams {
     table: Mutex<StreamTable>,
+    /// Notified when a deputy has executed the requests that were delaying its guest's output.
+    confirmed: Condvar,
     entries: AtomicUsize,
     flows: AtomicUsize,
     /// The epoll instance that watches guests' sockets, pipes and terminals at home, so that their data and
@@ -221,6 +219,7 @@ impl Streams {
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         Ok(Self {
             table: Mutex::default(),
+            confirmed: Condvar::new(),
             entries: AtomicUsize::new(0),
             flows: AtomicUsize::new(0),
             epoll,
@@ -375,6 +374,7 @@ impl Streams {
             if flow.awaited.len() == before {
                 continue;
             }
+            self.confirmed.notify_all();
             if flow.is_drained() {
                 known.free.push_back(handle);
             }
@@ -670,6 +670,20 @@ impl Streams {
         Some(order)
     }
 
+    /// Waits, with a timeout, until deputy `writer` has executed the requests that delay output to `handle`.
+    /// The node's next request, such as a `kill`, would otherwise take effect before that output.
+    pub fn wait_for_confirmation(&self, handle: u64, writer: u32) {
+        let is_delayed = |table: &mut StreamTable| {
+            let flow = table.entries.get(&handle).and_then(|entry| entry.flow.as_ref());
+            flow.is_some_and(|flow| flow.awaited.iter().any(|&(pid, _)| pid == writer))
+        };
+        // After a timeout, the output stays buffered until the confirmation arrives.
+        drop(
+            self.confirmed
+                .wait_timeout_while(lock(&self.table), CONFIRMATION_TIME_MAX, is_delayed),
+        );
+    }
+
     /// Records that `deputy` has executed its guest's requests up to sequence number `last`. Home delays a
     /// guest's output until the earlier requests have taken effect, so this may release some output.
     pub fn confirm(&self, deputy: u32, last: Option<u64>) {
@@ -745,137 +759,6 @@ impl Streams {
             self.unfinished.store(true, Ordering::Release);
         }
         tells
-    }
-
-    /// Appends an update to `payload` for each changed socket, pipe, terminal or file. An update gives the
-    /// node read-ahead data, poll readiness and write credit. Write credit is how much guests may write
-    /// without waiting for home; it is revoked for a closed file.
-    fn write_updates(&self, payload: &mut Vec<u8>) {
-        if self.flows.load(Ordering::Acquire) == 0 {
-            return;
-        }
-        let mut known = lock(&self.table);
-        let known = &mut *known;
-        for (handle, after) in known.withdrawn.drain(..) {
-            streams::encode(payload, unknown(handle, after), &[]);
-            self.flows.fetch_sub(1, Ordering::AcqRel);
-        }
-        self.poll_events(known);
-        let mut notes = UpdateBuffer {
-            payload,
-            budget: self.budget,
-            scratch: &mut known.scratch,
-            fd_channel: self.fd_channel.as_deref(),
-        };
-        let mut left = HashMap::new();
-        for (handle, happened) in known.dirty.drain() {
-            let Some(entry) = known.entries.get_mut(&handle) else {
-                continue;
-            };
-            let Some(flow) = &mut entry.flow else {
-                continue;
-            };
-            if !flow.is_drained() && flow.flush() {
-                known.free.push_back(handle);
-                // The event loop forwards the deferred requests.
-                self.wake_event_loop();
-            }
-            if entry.asked > 0 {
-                // A guest that polls the stream meanwhile must ask again.
-                if happened {
-                    streams::encode(notes.payload, unknown(handle, entry.after), &[]);
-                }
-                continue;
-            }
-            let holders = &entry.holders;
-            let has_news = || {
-                holders.iter().any(|holder| {
-                    let Holder::Guest(pid) = holder else { return false };
-                    let deputy = known.deputies.get(pid).and_then(Weak::upgrade);
-                    deputy.is_some_and(|deputy| deputy.has_pending_events())
-                })
-            };
-            let is_limited = || {
-                let limits =
-                    |holder: &Holder| matches!(holder, Holder::Guest(pid) if output::is_limited(*pid));
-                holders.iter().any(limits)
-            };
-            let guests = Guests {
-                has_pending_events: &has_news,
-                is_limited: &is_limited,
-            };
-            if !flow.write_update(handle, entry.after, happened, &guests, &mut notes) {
-                left.insert(handle, false);
-            }
-        }
-        self.unfinished.store(!left.is_empty(), Ordering::Release);
-        if !left.is_empty() && self.active_senders.load(Ordering::Acquire) == 0 {
-            self.wake_event_loop();
-        }
-        known.dirty = left;
-    }
-
-    /// Wakes the event loop at home that serves this node. The loop sends the node pending updates, such as
-    /// read-ahead data and how much guests may write. It also forwards the requests that were queued behind
-    /// buffered writes.
-    pub fn wake_event_loop(&self) {
-        let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
-    }
-
-    /// Sends the node pending updates about guests' sockets, pipes and other open files. An update carries
-    /// read-ahead data, poll readiness, and how much guests may write without waiting for home.
-    ///
-    /// `tell` sends one batch, or returns `false` if it cannot send now; it is called at most `ROUNDS_MAX`
-    /// times. Returns true if updates remain for the event loop to send.
-    pub fn send_updates<E>(&self, mut tell: impl FnMut() -> Result<bool, E>) -> Result<bool, E> {
-        self.active_senders.fetch_add(1, Ordering::AcqRel);
-        let mut result = Ok(true);
-        for _ in 0..ROUNDS_MAX {
-            result = tell();
-            if !matches!(result, Ok(true)) || !self.is_unfinished() {
-                break;
-            }
-        }
-        self.active_senders.fetch_sub(1, Ordering::AcqRel);
-        if !result? {
-            // Events are edge-triggered, so remember to retry.
-            self.unfinished.store(true, Ordering::Release);
-        }
-        Ok(self.is_unfinished())
-    }
-
-    /// Collects the epoll events of guests' sockets, pipes and terminals without blocking. Each affected file
-    /// is marked dirty, so that its new state is sent to the node.
-    fn poll_events(&self, known: &mut StreamTable) {
-        let mut events = [const { MaybeUninit::<epoll::Event>::uninit() }; EVENTS];
-        let now = Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        };
-        loop {
-            let Ok((events, rest)) = epoll::wait(&self.epoll, &mut events[..], Some(&now)) else {
-                return;
-            };
-            for event in events.iter() {
-                let handle = event.data.u64();
-                if known.entries.contains_key(&handle) {
-                    known.dirty.insert(handle, true);
-                }
-            }
-            if !rest.is_empty() {
-                return;
-            }
-        }
-    }
-
-    /// Collects the updates that home must send to the node before its next message.
-    ///
-    /// This function collects the data and readiness of sockets and pipes, and then calls `add_changes` to
-    /// collect file cache invalidations. The order matters: received data may prompt a guest to read a
-    /// changed file. The invalidations are therefore collected after the data, but sent before it.
-    pub fn piggyback(&self, news: &mut PiggybackFrames, add_changes: impl FnOnce(&mut PiggybackFrames)) {
-        self.write_updates(&mut news.streams);
-        add_changes(news);
     }
 }
 
