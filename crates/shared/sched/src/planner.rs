@@ -566,7 +566,7 @@ impl Planner {
             return (Site::Home, PlacementReason::Shares);
         }
         let is_sent = is_pinned(&self.pins.go);
-        let is_launcher = trees::is_build_tool(program.name())
+        let is_launcher = trees::is_known_launcher(program.name())
             || is_launcher(estimate.executes, estimate.cpu) && !program.is_driver;
         if is_launcher && !is_sent {
             return (Site::Home, PlacementReason::Executes);

@@ -97,6 +97,20 @@ fn only_small_sequential_trees_leave_home_as_a_whole() {
     }
 }
 
+/// Gradle starts its server through `jspawnhelper`. On a node, the server would keep all compilers there.
+#[test]
+fn a_wrapper_without_history_stays_at_a_busy_home() {
+    for (name, stays) in [("jspawnhelper", true), ("env", true), ("render", false)] {
+        let mut planner = cluster(1, Pins::default(), 1);
+        planner.record_load(Site::Home, Load { busy: 4.0, ..IDLE }, START);
+        assert_eq!(
+            planner.place(program(name), START).site == Site::Home,
+            stays,
+            "{name}"
+        );
+    }
+}
+
 #[test]
 fn a_driver_and_its_steps_occupy_one_cpu() {
     let mut planner = cluster(1, Pins::default(), 1);

@@ -35,6 +35,10 @@ const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld"
 /// would run on that node too.
 const BUILD_TOOLS: &str = "make gmake bmake ninja samu cmake ctest meson scons cargo go xargs parallel";
 
+/// Programs that only execute another one, as `jspawnhelper` does for every child of a JVM. They stay at home,
+/// so that the real program gets its own placement: it may be a build tool or a build server.
+const WRAPPERS: &str = "env nice ionice nohup setsid stdbuf time timeout jspawnhelper process-wrapper";
+
 /// Shells, interpreters and other programs that may execute anything. Their past runs do not predict which
 /// children they will start, even with similar arguments.
 const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl python ruby find";
@@ -197,11 +201,14 @@ impl Planner {
     }
 }
 
-pub(super) fn is_build_tool(name: &str) -> bool {
-    BUILD_TOOLS.split(' ').any(|known| known == name)
+pub(super) fn is_known_launcher(name: &str) -> bool {
+    BUILD_TOOLS
+        .split(' ')
+        .chain(WRAPPERS.split(' '))
+        .any(|known| known == name)
 }
 
 fn is_general_launcher(name: &str) -> bool {
     let name = name.trim_end_matches(|letter: char| letter.is_ascii_digit() || letter == '.');
-    is_build_tool(name) || GENERAL_LAUNCHERS.split(' ').any(|known| known == name)
+    is_known_launcher(name) || GENERAL_LAUNCHERS.split(' ').any(|known| known == name)
 }
