@@ -36,6 +36,8 @@ pub struct Exiting {
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
+    /// Held throughout `settle`, so that a concurrent caller waits for the same deputies. Taken before `pending`.
+    waiter: Mutex<()>,
 }
 
 #[derive(Debug, Default)]
@@ -112,6 +114,7 @@ impl Exiting {
     /// Waits, with a timeout, until deputies have caught up with their guests. When a guest starts, exits or
     /// is reaped on the node, the same happens to its deputy slightly later.
     pub fn settle(&self) {
+        let _waiter = lock(&self.waiter);
         if !self.any.swap(false, Ordering::Acquire) {
             return;
         }
