@@ -319,3 +319,15 @@ PROBE(NUMA) {
     print_policy(memory + PAGE);
     puts(memory);
 }
+
+PROBE(NO_VDSO) {
+    FILE *maps = fopen("/proc/self/maps", "r");
+    unsigned long start = 0, end = 0;
+    for (char line[512]; fgets(line, sizeof line, maps);)
+        if (strstr(line, "[vdso]"))
+            sscanf(line, "%lx-%lx", &start, &end);
+    fclose(maps);
+    OPTIONAL(munmap((void *)start, end - start));
+    move_here();
+    puts("continues");
+}

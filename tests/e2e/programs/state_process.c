@@ -445,36 +445,79 @@ PROBE(CPU_CLOCKS__busy) {
 }
 
 static greg_t vdso_entry;
+static void (*while_interrupted)(void);
 
-// Single-steps the thread until it is one instruction into the vDSO's clock_gettime, and stays there for a while.
+// Requests a move, and returns once afield has stopped the process to attempt it. A ptrace stop splits a sleep into
+// several context switches, which makes the attempt visible.
+static void await_attempt(void) {
+    printf("@move %d %d\n", getpid(), getpid());
+    for (sigset_t pending; sigpending(&pending), !sigismember(&pending, SIGPWR);) {
+        struct rusage before, after;
+        getrusage(RUSAGE_THREAD, &before);
+        usleep(20000);
+        getrusage(RUSAGE_THREAD, &after);
+        if (after.ru_nvcsw - before.ru_nvcsw > 8)
+            break;
+    }
+}
+
+// Single-steps the thread until it is one instruction into a vDSO function.
 static void step_into_vdso(int signal, siginfo_t *info, void *context) {
     static bool has_entered;
     greg_t *registers = ((ucontext_t *)context)->uc_mcontext.gregs;
     if (has_entered) {
         registers[REG_EFL] &= ~0x100;
-        printf("@move %d %d\n", getpid(), getpid());
-        usleep(300000);
+        while_interrupted();
     }
     has_entered = registers[REG_RIP] == vdso_entry;
 }
 
-PROBE(CLOCKS__interrupted) {
-    struct timespec time = {0};
-    vdso_entry = (greg_t)dlsym(dlopen("linux-vdso.so.1", RTLD_NOW | RTLD_NOLOAD), "__vdso_clock_gettime");
-    MUST(sigaction(SIGTRAP, &(struct sigaction){.sa_sigaction = step_into_vdso, .sa_flags = SA_SIGINFO}, NULL));
+static void interrupt_vdso(const char *function, int flags, void (*action)(void)) {
+    struct timespec now = {0};
+    bool is_time = !strcmp(function, "__vdso_time");
+    while_interrupted = action;
+    vdso_entry = (greg_t)dlsym(dlopen("linux-vdso.so.1", RTLD_NOW | RTLD_NOLOAD), function);
+    MUST(sigaction(SIGTRAP, &(struct sigaction){.sa_sigaction = step_into_vdso, .sa_flags = SA_SIGINFO | flags}, NULL));
     __asm__ volatile("pushf; orl $0x100, (%%rsp); popf" ::: "memory");
-    CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME, &time));
-    HOLDS(time.tv_sec > 0);
+    if (is_time)
+        ((time_t(*)(time_t *))vdso_entry)(&now.tv_sec);
+    else
+        CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME, &now));
+    HOLDS(now.tv_sec > 0);
     while (sigwaitinfo(&request_done, NULL) == -1) {
     }
 }
 
+static void inner_handler(int signal) { await_attempt(); }
+
+static void nest_on_alternate_stack(void) {
+    volatile char depth[100 << 10] = "";
+    MUST(sigaltstack(&(stack_t){.ss_sp = malloc(1 << 16), .ss_size = 1 << 16}, NULL));
+    MUST(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = inner_handler, .sa_flags = SA_ONSTACK}, NULL));
+    raise(SIGUSR1);
+    (void)depth[0];
+}
+
+PROBE(CLOCKS__interrupted) { interrupt_vdso("__vdso_clock_gettime", 0, await_attempt); }
+PROBE(CLOCKS__interrupted_without_mask) { interrupt_vdso("__vdso_time", SA_NODEFER, await_attempt); }
+PROBE(CLOCKS__interrupted_twice) { interrupt_vdso("__vdso_clock_gettime", 0, nest_on_alternate_stack); }
+
+static long statistic(const char *path, const char *key) {
+    char text[8192] = "";
+    int file = OPTIONAL(open(path, O_RDONLY));
+    MUST(read(file, text, sizeof text - 1));
+    close(file);
+    return atol(strstr(text, key) + strlen(key));
+}
+
 PROBE(KERNEL_STATISTICS) {
-    char text[6] = "";
-    close(OPTIONAL(open("/proc/self/io", O_RDONLY)));
+    char *memory = mmap(NULL, 32 << 20, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    MUST(read(MUST(open("/dev/zero", O_RDONLY)), memory, 32 << 20));
+    MUST(munmap(memory, 32 << 20));
+    long bytes = statistic("/proc/self/io", "rchar:");
     move_here();
-    MUST(read(MUST(open("/proc/self/io", O_RDONLY)), text, 5));
-    puts(text);
+    CALL((statistic("/proc/self/io", "rchar:") - bytes) >> 24);
+    HOLDS(statistic("/proc/self/status", "VmHWM:") > 30000);
 }
 
 PROBE(CORE_SCHEDULING) {
@@ -718,6 +761,16 @@ PROBE(DENY_WRITE_EXECUTE) {
     OPTIONAL(prctl(SET_MDWE, 1, 0, 0, 0));
     move_here();
     WORKS(mmap(NULL, 4096, PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
+}
+
+PROBE(EXITED_DIRECTORY) {
+    char path[32];
+    pid_t child = CHILD(pause());
+    snprintf(path, sizeof path, "/proc/%d", child);
+    MUST(chdir(path));
+    kill(child, SIGKILL);
+    wait_for("child", child);
+    move_here();
 }
 
 PROBE(DIRECTORY) {

@@ -240,3 +240,23 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     assert!(output(&arena, script).contains("has moved to home"));
     arena.expect_clean();
 }
+
+/// The deputy keeps the NUMA policy with which the process left home.
+#[test]
+fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
+    if !std::path::Path::new("/proc/self/numa_maps").exists() {
+        return afield_e2e::skip("limits", "the kernel lacks NUMA support");
+    }
+    let Some(mut arena) = arena(false) else { return };
+    let script = r#"mkfifo ready moved
+        /usr/bin/python3 -c 'if True:
+            import ctypes
+            SET_MEMPOLICY, MPOL_DEFAULT, MPOL_LOCAL = 238, 0, 4
+            for mode in MPOL_LOCAL, MPOL_DEFAULT:
+                ctypes.CDLL(None).syscall(SET_MEMPOLICY, mode, None, 0)
+                open("ready", "w").close(); open("moved").read()
+                print(open("/proc/self/numa_maps").read().split()[1])' &
+        for to in node home; do cat ready; afield move $! $to >&2 || echo refused; : > moved; done; wait $!"#;
+    assert_eq!(output(&arena, script), "local\ndefault\n");
+    arena.expect_clean();
+}

@@ -49,6 +49,8 @@ pub struct Process {
     pub timers: bool,
     /// The resources that the process used before it moved to this node.
     pub earlier_usage: afield_abi::usage::Usage,
+    /// The process's `/proc/PID` statistics when it moved to this node. `None` if it was started here.
+    pub earlier_statistics: Option<afield_abi::usage::Statistics>,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,
     /// Hash of the guest's command line as last reported to home. It is used to detect when the guest
@@ -212,6 +214,12 @@ impl Guests {
             .thread(tid)
             .and_then(|thread| registry.process(thread.pid));
         process.map(|process| process.earlier_usage).unwrap_or_default()
+    }
+
+    /// Returns the `/proc/PID` statistics that the process of thread `tid` had when it moved to this node.
+    pub fn earlier_statistics(&self, tid: i32) -> Option<afield_abi::usage::Statistics> {
+        let registry = self.lock();
+        registry.process(registry.thread(tid)?.pid)?.earlier_statistics
     }
 
     /// Returns the home pid and leader tid of every guest.
@@ -408,6 +416,7 @@ impl Registry {
                 executed,
                 timers: false,
                 earlier_usage: Default::default(),
+                earlier_statistics: None,
                 shares_descriptors: false,
                 duplicates: Duplicates::default(),
                 sigchld: SigchldDisposition::default(),

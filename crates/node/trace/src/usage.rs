@@ -38,6 +38,7 @@ impl Tracer {
         }
         if let Some(process) = self.mount.guests.lock().process_mut(pid) {
             process.earlier_usage = image.usage;
+            process.earlier_statistics = Some(image.statistics);
         }
         // Below this, the kernel's own enforcement is as accurate as polling.
         if cpu_time(&image.usage) >= CPU_LIMIT_INTERVAL {
@@ -51,6 +52,8 @@ impl Tracer {
     pub(super) fn add_earlier_usage(&self, ids: &[ThreadId], image: &mut Image) {
         if let Some(leader) = ids.first() {
             image.usage.add(&self.mount.guests.earlier_usage(leader.outer));
+            let earlier = self.mount.guests.earlier_statistics(leader.outer);
+            image.statistics.add(&earlier.unwrap_or_default());
         }
         for (saved, id) in image.threads.iter_mut().zip(ids) {
             if let Some(thread) = self.threads.get(&id.outer) {

@@ -1,4 +1,4 @@
-//! Resource usage, as reported by `getrusage` and `wait4`.
+//! Resource usage, as reported by `getrusage`, `wait4` and `/proc/PID`.
 
 use serde::{Deserialize, Serialize};
 
@@ -83,5 +83,93 @@ impl Usage {
             bytes[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
         }
         bytes
+    }
+}
+
+/// The fields of `/proc/PID/io` and `/proc/PID/status` that count events.
+const COUNTERS: [&str; 9] = [
+    "rchar",
+    "wchar",
+    "syscr",
+    "syscw",
+    "read_bytes",
+    "write_bytes",
+    "cancelled_write_bytes",
+    "voluntary_ctxt_switches",
+    "nonvoluntary_ctxt_switches",
+];
+/// The fields of `/proc/PID/status` that record a maximum.
+const PEAKS: [&str; 2] = ["VmPeak", "VmHWM"];
+
+/// A process's I/O counters, context switches and peak memory sizes, as `/proc/PID` reports them.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
+pub struct Statistics {
+    counters: [u64; COUNTERS.len()],
+    peaks_kib: [u64; PEAKS.len()],
+}
+
+impl Statistics {
+    /// Parses the lines of `/proc/PID/io` and `/proc/PID/status`. Missing fields are zero.
+    pub fn parse(text: &str) -> Self {
+        let field = |key: &str| {
+            let value = text
+                .lines()
+                .find_map(|line| line.strip_prefix(key)?.strip_prefix(':'));
+            value
+                .and_then(|value| value.split_whitespace().next()?.parse().ok())
+                .unwrap_or(0)
+        };
+        Self {
+            counters: COUNTERS.map(field),
+            peaks_kib: PEAKS.map(field),
+        }
+    }
+
+    /// Adds the counters of `other`, and keeps the larger of each peak memory size.
+    pub fn add(&mut self, other: &Self) {
+        for (sum, part) in self.counters.iter_mut().zip(other.counters) {
+            *sum = sum.saturating_add(part);
+        }
+        for (peak, other) in self.peaks_kib.iter_mut().zip(other.peaks_kib) {
+            *peak = other.max(*peak);
+        }
+    }
+
+    /// Resets the peak memory sizes, as `execve` does.
+    pub fn reset_peaks(&mut self) {
+        self.peaks_kib = Default::default();
+    }
+
+    /// Returns the text of a `/proc/PID/io` or `/proc/PID/status` file with these statistics added.
+    pub fn add_to_text(mut self, text: &str) -> String {
+        self.add(&Self::parse(text));
+        let update = |line: &str| {
+            let (key, value) = line.split_once(':')?;
+            let position = |keys: &[&str]| keys.iter().position(|known| *known == key);
+            let separator = value.get(..1)?;
+            Some(match position(&PEAKS) {
+                Some(index) => format!("{key}:{separator}{:8} kB\n", self.peaks_kib[index]),
+                None => format!("{key}:{separator}{}\n", self.counters[position(&COUNTERS)?]),
+            })
+        };
+        text.split_inclusive('\n')
+            .map(|line| update(line).unwrap_or_else(|| line.to_owned()))
+            .collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statistics_keep_the_kernels_format() {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap();
+        assert_eq!(Statistics::default().add_to_text(&status), status);
+        let earlier = Statistics::parse("write_bytes: 5\nVmHWM:\t 900 kB\nVmPeak:\t 1 kB\n");
+        assert_eq!(
+            earlier.add_to_text("write_bytes: 2\nVmHWM:\t 7 kB\nVmPeak:\t 8 kB\n"),
+            "write_bytes: 7\nVmHWM:\t     900 kB\nVmPeak:\t       8 kB\n"
+        );
     }
 }

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use afield_abi::state::process as rows;
-use afield_abi::usage::{RUSAGE_BYTES, Usage};
+use afield_abi::usage::{RUSAGE_BYTES, Statistics, Usage};
 use zerocopy::{FromBytes, IntoBytes};
 
 use crate::arch::{self, Call, ExtendedState, Registers};
@@ -309,12 +309,20 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.executable = executable;
             image.vdso = vdso;
             capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
-            if image.returns_into_patch(vdso_start) {
+            let mut return_addresses = Vec::new();
+            for thread in &image.threads {
+                let frames = arch::SignalFrames::find(leader.tid, thread, &image.mappings);
+                image
+                    .signal_frames
+                    .extend(frames.running(thread, &image.dispositions));
+                return_addresses.extend(frames.return_addresses());
+            }
+            if image.breaks_vdso_return(vdso_start, &return_addresses) {
                 return Err(Refusal::InVdso.into());
             }
             cpu_clocks::add_earlier_time(leader.tid, &mut image);
             capture_memory_policies(&mut injector, &leader, &scratch, &mut image.mappings)?;
-            origin::drop_retired_vdso(&mut image);
+            origin::drop_retired_vdso(&mut image, &return_addresses);
             image.keep_copies(leader.tid)?;
             Ok(image)
         });
@@ -503,6 +511,7 @@ fn capture_process_state(
         cpu_time_ns: answers.read_clock(cpu_clock)?,
         usage,
         local_usage: usage,
+        statistics: statistics(leader.tid),
         future_locks: future_locks(injector, &leader, scratch)?,
         keys: allocated_keys(injector, &leader)?,
         ids: Ids::read(injector, &leader, scratch.results)?,
@@ -562,6 +571,12 @@ fn allocated_keys(injector: &mut Injector, leader: &Caller) -> Result<u16, Error
         .zip(results)
         .filter(|(_, result)| *result == -i64::from(libc::ENOMEM));
     Ok(allocated.fold(0, |keys, (key, _)| keys | 1 << key))
+}
+
+fn statistics(tid: i32) -> Statistics {
+    // A kernel without I/O accounting has no `io` file.
+    let read = |name| std::fs::read(format!("/proc/{tid}/{name}")).unwrap_or_default();
+    Statistics::parse(&String::from_utf8_lossy(&["io", "status"].map(read).concat()))
 }
 
 /// Makes a stopped thread call `getrusage`, and returns the result.
@@ -651,11 +666,6 @@ fn capture_threads(
             usage: usage(injector, caller, libc::RUSAGE_THREAD, scratch)?,
             memory_policy: answers.read_policy(policy),
         });
-        let frame = image
-            .threads
-            .last()
-            .and_then(|thread| arch::signal_frame(tid, thread, &image.dispositions));
-        image.signal_frames.extend(frame);
     }
     Ok(())
 }

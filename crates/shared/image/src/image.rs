@@ -6,7 +6,7 @@
 //! Checkpoint files store these types as JSON, which later releases must read: a new field needs
 //! `#[serde(default)]`, and a renamed one `#[serde(alias)]`.
 
-use afield_abi::usage::Usage;
+use afield_abi::usage::{Statistics, Usage};
 use serde::{Deserialize, Serialize};
 
 use crate::arch::{ExtendedState, Registers, SignalFrame};
@@ -19,7 +19,7 @@ use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
 /// Image format version. Must change whenever the encoding does.
-const VERSION: u32 = 4;
+const VERSION: u32 = 5;
 
 /// Page size in bytes.
 pub const PAGE_BYTES: u64 = 4096;
@@ -89,6 +89,9 @@ pub struct Image {
     /// The resources that the process has used on the machine where it was captured.
     #[serde(default)]
     pub local_usage: Usage,
+    /// The process's I/O counters and peak memory sizes, as `/proc/PID` reports them.
+    #[serde(default)]
+    pub statistics: Statistics,
     /// The flags of `mlockall` that apply to future mappings.
     pub future_locks: u32,
     /// The allocated protection keys, one bit each.
@@ -270,7 +273,7 @@ pub struct Thread {
     /// The thread's resource usage, as `getrusage` reports it.
     #[serde(default)]
     pub usage: Usage,
-    /// The NUMA policy set with `set_mempolicy`.
+    /// The NUMA policy set with `set_mempolicy`. With `None`, the restored thread inherits a policy.
     #[serde(default)]
     pub memory_policy: Option<crate::MemoryPolicy>,
 }

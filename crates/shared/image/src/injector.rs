@@ -75,9 +75,7 @@ impl Injector {
     /// instruction in its vDSO.
     pub fn new(tid: i32) -> Result<Self, Error> {
         let code = maps::vdso_of(tid).step("the vDSO's address")?;
-        let code = code
-            .ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))
-            .step("the vDSO's address")?;
+        let code = code.ok_or_else(|| crate::Refusal::state(afield_abi::state::memory::NO_VDSO, ""))?;
         let mut bytes = vec![0; code.length() as usize];
         memory::read(tid, code.start, &mut bytes).step("reading the vDSO")?;
         let at = arch::find_call_instruction(&bytes);

@@ -14,8 +14,8 @@ const MPOL_MF_MOVE: u64 = 2;
 /// number of bits plus one.
 pub(crate) const MAX_NODE: u64 = 3 * 64 + 1;
 
-/// A NUMA memory policy other than the default.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+/// A NUMA memory policy.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryPolicy {
     /// The `MPOL_*` mode and its flags.
     mode: u32,

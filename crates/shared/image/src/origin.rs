@@ -91,12 +91,12 @@ pub(crate) fn vdso_entry(auxiliary: &mut [u8]) -> Option<&mut [u8; 8]> {
 
 /// Removes from a process image the vDSO copies left by earlier moves, so that they do not accumulate. A copy
 /// stays if a thread is running in it or will return to it from a signal handler.
-pub(crate) fn drop_retired_vdso(image: &mut Image) {
+pub(crate) fn drop_retired_vdso(image: &mut Image, return_addresses: &[u64]) {
     let current = image
         .threads
         .iter()
         .map(|thread| thread.registers.instruction_pointer());
-    let addresses = current.chain(image.signal_frames.iter().map(|frame| frame.interrupted_at));
+    let addresses = current.chain(return_addresses.iter().copied());
     let is_unused = |copy: &mut Span| {
         !addresses
             .clone()

@@ -193,7 +193,10 @@ pub struct NodePriorities {
 /// The original scheduling and OOM priorities of a guest's threads, by thread id. A node overrides these
 /// priorities while the guest runs there.
 #[derive(Debug, Default)]
-pub struct OwnPriorities(HashMap<(u32, Setting), i64>);
+pub struct OwnPriorities {
+    settings: HashMap<(u32, Setting), i64>,
+    memory_policies: HashMap<u32, MemoryPolicy>,
+}
 
 impl NodePriorities {
     /// Reads the scheduling and OOM priorities of the calling process, from which guests inherit theirs.
@@ -217,9 +220,15 @@ impl NodePriorities {
     pub fn impose(&self, image: &mut Image) -> OwnPriorities {
         let mut own = OwnPriorities::default();
         for thread in &mut image.threads {
+            // A thread without a NUMA policy of its own follows the node's.
+            thread
+                .memory_policy
+                .take_if(|policy| *policy == MemoryPolicy::default());
+            own.memory_policies
+                .extend(thread.memory_policy.map(|policy| (thread.id, policy)));
             for (setting, floor) in self.inherited {
                 if let Some(value) = thread.settings.get_mut(&setting) {
-                    own.0.insert((thread.id, setting), *value);
+                    own.settings.insert((thread.id, setting), *value);
                     *value = floor.max(*value);
                 }
             }
@@ -235,11 +244,13 @@ impl NodePriorities {
     /// itself are kept.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
-            thread
-                .memory_policy
-                .take_if(|policy| Some(*policy) == self.memory_policy);
+            let is_own = |policy: &MemoryPolicy| {
+                Some(*policy) != self.memory_policy || own.memory_policies.get(&thread.id) == Some(policy)
+            };
+            // The default is explicit, because the deputy still has the policy with which the process left home.
+            thread.memory_policy = Some(thread.memory_policy.filter(is_own).unwrap_or_default());
             for (setting, floor) in self.inherited {
-                let arrived = own.0.get(&(thread.id, setting)).copied();
+                let arrived = own.settings.get(&(thread.id, setting)).copied();
                 let imposed = arrived.map_or(floor, |value| floor.max(value));
                 let is_forced = self.is_idle && setting == Setting::Policy;
                 let current = thread.settings.remove(&setting);

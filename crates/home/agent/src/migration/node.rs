@@ -5,6 +5,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::Arc;
 
 use afield_abi::arch::native::cpu::Cpu;
+use afield_abi::state::process::EXITED_DIRECTORY;
 use afield_image::Privileges;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::plain_error;
@@ -98,7 +99,10 @@ impl Target for Node<'_> {
             let begun = session
                 .files
                 .begin_start(deputy.pid, directory, &guest.spawn.directory);
-            begun.map_err(|errno| format!("its working directory: {}", plain_error(errno)))?;
+            begun.map_err(|errno| match errno {
+                libc::ESRCH => EXITED_DIRECTORY.refusal(""),
+                _ => format!("its working directory: {}", plain_error(errno)),
+            })?;
         }
         Ok(flatten_reply(&session.name, session.node.arrive(guest))?)
     }

@@ -24,6 +24,7 @@ rows! {
         "raise `ulimit -l` for the process and for the node";
     SEALS: CARRIED, "sealed mappings (`mseal`)", "the target needs Linux 6.10";
     PROTECTION_KEYS: CARRIED, "protection keys", "the target's CPU must have them";
+    NO_VDSO: REFUSED, "no vDSO", "";
     USERFAULTFD: HOME_ONLY, "memory registered with `userfaultfd`", "";
     KERNEL_MEMORY: REFUSED, "a mapping of a device or kernel object, or with an unknown flag", "";
 }

@@ -30,7 +30,8 @@ rows! {
          and processes that may not create code (`PR_SET_MDWE`) use the current machine's count";
     USAGE: [Carried, Carried, Reset], "CPU time, peak memory and page faults in `getrusage`, `times` or `/proc/PID/stat`",
         "the CPU time also counts against `RLIMIT_CPU`";
-    KERNEL_STATISTICS: [Reset; 3], "other statistics, such as `/proc/PID/io` and `VmHWM`", "";
+    KERNEL_STATISTICS: [Carried, Carried, Reset], "counters and peak sizes in `/proc/PID/io` and `/proc/PID/status`",
+        "`sched`, `schedstat` and the files under `task` describe the current machine";
 
     IDS: CARRIED, "real, effective, saved and file-system ids, and supplementary groups",
         "more than one user or group needs a node that runs as root or has subordinate ids";
@@ -52,6 +53,7 @@ rows! {
 
     DIRECTORY: CARRIED, "a working directory and a umask", "";
     ROOT_DIRECTORY: REFUSED, "another root directory (chroot)", "";
+    EXITED_DIRECTORY: [Refused, Refused, Carried], "a working directory in the `/proc/PID` of a process that has exited", "";
     THREAD_DIRECTORY: REFUSED, "a thread with its own working directory", "";
     SHARED_DIRECTORY: REFUSED, "one working directory and umask with another process (`CLONE_FS`)", "";
 

@@ -220,7 +220,8 @@ pub(super) const ROWS: &[Row] = &[
             Home,
             "who is RUSAGE_CHILDREN",
         )])
-        .shaped([Value, Out(Fixed(RUSAGE_BYTES))]),
+        .shaped([Value, Out(Fixed(RUSAGE_BYTES))])
+        .note("after a move, the tracer adds the usage on earlier machines"),
     call(nr::TIMES, Home).shaped([Out(Fixed(32))]),
     call(nr::GETPRIORITY, Home)
         .handler(Handler::Priority)

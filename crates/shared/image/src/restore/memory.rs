@@ -164,11 +164,15 @@ impl Restore {
         Ok(())
     }
 
-    /// Restores huge page advice, guard regions and mapping names. This runs before the memory contents are
+    /// Restores huge page advice and mapping names. This runs before the memory contents are
     /// written. Other `madvise` settings are restored later, because the program may still revoke them during
     /// pre-copy.
     pub(super) fn advise(&mut self) -> Result<(), Error> {
         self.give_advice(flags::HUGE_PAGES | flags::NO_HUGE_PAGES)?;
+        self.name_mappings()
+    }
+
+    fn install_guards(&mut self) -> Result<(), Error> {
         let guards = self.image.mappings.iter().flat_map(|mapping| &mapping.guards);
         let guards: Vec<Call> = guards
             .map(|guard| Call::new(libc::SYS_madvise, [guard.start, guard.length(), GUARD_INSTALL]))
@@ -182,7 +186,7 @@ impl Restore {
         for result in self.injector.run(&self.caller, &protect)? {
             succeeded(result).step("guard pages")?;
         }
-        self.name_mappings()
+        Ok(())
     }
 
     fn name_mappings(&mut self) -> Result<(), Error> {
@@ -264,6 +268,8 @@ impl Restore {
             succeeded(result).step("protecting memory")?;
         }
         self.protect_by_keys()?;
+        // An earlier `PROT_NONE` guard would be undone by the two steps above.
+        self.install_guards()?;
         for mapping in &self.image.mappings {
             if let Some(policy) = mapping.memory_policy {
                 policy.apply(

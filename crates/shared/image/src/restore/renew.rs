@@ -14,9 +14,6 @@ use crate::restore::memory::first_protection;
 use crate::reuse;
 use crate::sys::memory::Span;
 
-/// `MADV_GUARD_REMOVE`
-const GUARD_REMOVE: u64 = 103;
-
 /// How the mapping of an address range has changed since pre-copying began.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Change {
@@ -61,7 +58,6 @@ impl Restore {
             return Err(Error::Malformed("the vDSO, which has moved"));
         }
         let former = std::mem::replace(&mut self.image, image);
-        self.forget_guards(&former)?;
         let unused = std::mem::replace(&mut self.files, files.to_vec());
         self.open_memory()?;
         self.extend_memory()?;
@@ -92,32 +88,6 @@ impl Restore {
             .collect();
         self.injector.run(&self.caller, &close)?;
         self.drop_absent()
-    }
-
-    /// Removes outdated guard regions (`MADV_GUARD_INSTALL`) from a partly restored process. They were
-    /// installed from the earlier snapshot `former`, and the source process has run since then. The current
-    /// guard regions are installed later.
-    fn forget_guards(&mut self, former: &Image) -> Result<(), Error> {
-        let (mut remove, mut unprotect) = (Vec::new(), Vec::new());
-        for mapping in &former.mappings {
-            let protection = first_protection(former, mapping).into();
-            for guard in &mapping.guards {
-                let (start, length) = (guard.start, guard.length());
-                remove.push(Call::new(libc::SYS_madvise, [start, length, GUARD_REMOVE]));
-                unprotect.push(Call::new(libc::SYS_mprotect, [start, length, protection]));
-            }
-        }
-        let results = self.injector.run(&self.caller, &remove)?;
-        // Where the kernel lacks guard regions, `advise` has used `PROT_NONE` instead.
-        let failed = unprotect
-            .into_iter()
-            .zip(results)
-            .filter(|(_, result)| *result < 0);
-        let unprotect: Vec<Call> = failed.map(|(call, _)| call).collect();
-        for result in self.injector.run(&self.caller, &unprotect)? {
-            succeeded(result).step("guard pages")?;
-        }
-        Ok(())
     }
 
     /// Returns the address ranges whose mappings have changed since the earlier image `former`, in ascending

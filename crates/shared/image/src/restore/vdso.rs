@@ -8,6 +8,8 @@
 //! Every move also copies the source machine's vDSO code, because a signal handler or system call may return
 //! into the middle of it. The copy's data pages hold zeros, which makes the code fall back to system calls.
 
+use std::ops::Range;
+
 use object::read::elf::{FileHeader, Sym};
 use object::{LittleEndian, elf};
 use zerocopy::IntoBytes;
@@ -26,8 +28,8 @@ const STEP: &str = "connecting the vDSO";
 /// vDSO has a few dozen.
 const SYMBOLS_MAX: usize = 1024;
 
-/// Names and offsets of the functions that a vDSO exports.
-fn functions(vdso: &[u8]) -> Option<impl Iterator<Item = (&str, u64)>> {
+/// Names and byte ranges of the functions that a vDSO exports.
+fn functions(vdso: &[u8]) -> Option<impl Iterator<Item = (&str, Range<u64>)>> {
     let header = elf::FileHeader64::<LittleEndian>::parse(vdso).ok()?;
     let endian = header.endian().ok()?;
     let sections = header.sections(endian, vdso).ok()?;
@@ -36,14 +38,15 @@ fn functions(vdso: &[u8]) -> Option<impl Iterator<Item = (&str, u64)>> {
     Some(symbols.filter_map(move |symbol| {
         let name = str::from_utf8(table.symbol_name(endian, symbol).ok()?).ok()?;
         let is_function = symbol.st_type() == elf::STT_FUNC && !symbol.is_undefined(endian);
-        is_function.then_some((name, symbol.st_value(endian)))
+        let start = symbol.st_value(endian);
+        is_function.then_some((name, start..start.saturating_add(symbol.st_size(endian))))
     }))
 }
 
-/// The offset of a function in a vDSO.
-fn function(vdso: &[u8], name: &str) -> Option<u64> {
+/// The byte range of a function in a vDSO.
+fn function(vdso: &[u8], name: &str) -> Option<Range<u64>> {
     let found = functions(vdso)?.find(|(other, _)| other.trim_start_matches("__vdso_") == name);
-    found.map(|(_, offset)| offset)
+    found.map(|(_, range)| range)
 }
 
 /// Patches `vdso`, a copy of another kernel's vDSO, so that its functions call this kernel's instead. Each
@@ -51,7 +54,7 @@ fn function(vdso: &[u8], name: &str) -> Option<u64> {
 fn redirect(vdso: &mut [u8]) -> Option<()> {
     functions(vdso)?.next()?;
     for (index, (name, _)) in VDSO_CALLS.iter().enumerate() {
-        let Some(offset) = function(vdso, name) else {
+        let Some(Range { start: offset, .. }) = function(vdso, name) else {
             continue;
         };
         let trampoline = match index {
@@ -67,22 +70,28 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
 }
 
 impl Image {
-    /// Returns whether a running signal handler would return into overwritten code after a migration. A
-    /// restore overwrites the start of some vDSO functions with a jump. If a handler interrupted those
-    /// instructions, the process cannot move until the handler returns.
-    pub(crate) fn returns_into_patch(&self, vdso_start: u64) -> bool {
-        let is_overwritten = |address: u64| {
-            let mut entries = VDSO_CALLS
+    /// Returns whether migrating now would break a vDSO call that a signal handler has interrupted.
+    /// `return_addresses` are the addresses at which the process's handlers may return.
+    pub(crate) fn breaks_vdso_return(&self, vdso_start: u64, return_addresses: &[u64]) -> bool {
+        VDSO_CALLS.iter().any(|&(name, _)| {
+            let Some(code) = function(&self.vdso, name) else {
+                return false;
+            };
+            let end = match name {
+                // It has no fallback to a system call, and would return 0 from the copy's empty data pages.
+                "time" => code.end,
+                // The first move overwrites these bytes.
+                _ if self.origin.page.is_none() => code.start.saturating_add(arch::jump(0, 0).len() as u64),
+                _ => return false,
+            };
+            let mut offsets = return_addresses
                 .iter()
-                .filter_map(|(name, _)| function(&self.vdso, name));
-            let offset = address.wrapping_sub(vdso_start);
-            entries.any(|entry| (1..arch::jump(0, 0).len() as u64).contains(&offset.wrapping_sub(entry)))
-        };
-        self.origin.page.is_none()
-            && self
-                .signal_frames
-                .iter()
-                .any(|frame| is_overwritten(frame.interrupted_at))
+                .map(|address| address.wrapping_sub(vdso_start));
+            // At the entry itself, the first move's jump is intact.
+            offsets.any(|offset| {
+                (code.start..end).contains(&offset) && (offset != code.start || self.origin.page.is_some())
+            })
+        })
     }
 }
 
@@ -152,7 +161,7 @@ impl Restore {
         let mut trampolines = Vec::new();
         for (name, number) in VDSO_CALLS {
             let address = start + origin::TRAMPOLINES + trampolines.len() as u64;
-            let target = function(&code, name).map(|offset| vdso.start + offset);
+            let target = function(&code, name).map(|range| vdso.start + range.start);
             trampolines.extend(arch::trampoline(address, target, number));
         }
         let leader = self.caller;

@@ -13,6 +13,8 @@ pub enum Merged {
     Status,
     /// `/proc/PID/limits`.
     Limits,
+    /// `/proc/PID/io` of a guest that has migrated to this node.
+    Io,
 }
 
 /// The fields of `stat` (numbered from 1) taken from the node: memory and CPU usage, signals, addresses and
@@ -39,12 +41,13 @@ const NODE_KEYS: [&str; 13] = [
 const NODE_PREFIXES: [&str; 6] = ["Vm", "Rss", "Speculation", "Cpus_", "Mems_", "x86_"];
 
 impl Merged {
-    /// Recognizes the `/proc/PID` file names `stat`, `status` and `limits`. Returns `None` for other names.
+    /// Recognizes the `/proc/PID` file names `stat`, `status`, `limits` and `io`.
     pub fn named(name: &[u8]) -> Option<Self> {
         match name {
             b"stat" => Some(Self::Stat),
             b"status" => Some(Self::Status),
             b"limits" => Some(Self::Limits),
+            b"io" => Some(Self::Io),
             _ => None,
         }
     }
@@ -56,11 +59,16 @@ impl Merged {
             Self::Stat => "stat",
             Self::Status => "status",
             Self::Limits => "limits",
+            Self::Io => "io",
         };
         let text = std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()?;
         match self {
             Self::Stat => add_usage(&text, &guests.earlier_usage(leader)),
-            _ => Some(text),
+            Self::Status | Self::Io => Some(match guests.earlier_statistics(leader) {
+                Some(earlier) => earlier.add_to_text(&text),
+                None => text,
+            }),
+            Self::Limits => Some(text),
         }
     }
 
@@ -74,6 +82,7 @@ impl Merged {
             Self::Stat => stat(home, node, own),
             Self::Status => Some(status(home, node, own)),
             Self::Limits => Some(limits(home, node)),
+            Self::Io => Some(node.into()),
         }
     }
 }

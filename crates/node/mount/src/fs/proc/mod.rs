@@ -344,6 +344,10 @@ impl Proc {
             };
         }
         let pid = self.process_of(shared, node)?;
+        // The node's own file lacks what a migrated guest did elsewhere.
+        if name == b"io" && shared.guests.lock().process(pid)?.earlier_statistics.is_some() {
+            return None;
+        }
         let index = NODE_ENTRIES.iter().position(|known| known.as_bytes() == name)?;
         Some(Link::Name(index, pid))
     }

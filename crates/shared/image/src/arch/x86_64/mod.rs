@@ -12,7 +12,8 @@ pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
 pub use cpu_clocks::{CPU_CLOCK_CODE, CPU_CLOCK_TABLE_DISTANCE};
 pub use rescue::{RESCUE_BYTES, TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
-pub use signal_frame::{SignalFrame, signal_frame};
+pub use signal_frame::SignalFrame;
+pub(crate) use signal_frame::SignalFrames;
 pub use state::{ExtendedState, query_permitted_components, request_components};
 pub use stub::{Call, RECORD_BYTES, STUB, STUB_END, records};
 

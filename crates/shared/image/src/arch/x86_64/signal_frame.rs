@@ -4,15 +4,19 @@
 //! signal was delivered. A kernel with another layout would restore them incompletely.
 
 use crate::image::{Disposition, Thread};
+use crate::maps::Mapping;
 use crate::sys::memory::{self, Span};
 
 /// How far above the stack pointer to search for a signal frame.
-const SEARCH_BYTES: u64 = 32 << 10;
+const SEARCH_BYTES: u64 = 256 << 10;
 /// Offset of the saved instruction pointer in `struct rt_sigframe`, counted from the signal handler's return
 /// address.
 const INSTRUCTION_POINTER: usize = 176;
+const STACK_POINTER: usize = 168;
 const STATE_POINTER: usize = 232;
 const SIGNAL_MASK: usize = 304;
+/// Bytes from the start of a signal frame to its FPU state: the size of `struct rt_sigframe`, plus alignment.
+const STATE_DISTANCE: std::ops::Range<u64> = 440..512;
 /// Offset of the `magic1` field in the FPU state saved in a signal frame.
 const MAGIC: usize = 464;
 const STATE_BYTES: usize = 480;
@@ -29,37 +33,79 @@ pub struct SignalFrame {
     pub(crate) interrupted_at: u64,
 }
 
-/// The thread's innermost signal frame, if it is in a handler.
-pub fn signal_frame(tid: i32, thread: &Thread, handlers: &[Disposition]) -> Option<SignalFrame> {
-    if thread.blocked == 0 {
-        return None;
+/// A signal frame found on a stack. Its handler may have returned long ago.
+struct FoundFrame {
+    frame: SignalFrame,
+    restorer: u64,
+    saved_mask: u64,
+    saved_stack_pointer: u64,
+}
+
+/// The signal frames above a thread's stack pointer, innermost first.
+pub(crate) struct SignalFrames(Vec<FoundFrame>);
+
+impl SignalFrames {
+    /// Searches a stopped thread's stack. If a handler runs on an alternate stack, also searches the stack
+    /// that it interrupted.
+    pub(crate) fn find(tid: i32, thread: &Thread, mappings: &[Mapping]) -> Self {
+        let mut frames = search(tid, thread.registers.rsp, mappings).unwrap_or_default();
+        let (base, _, size) = thread.alternate_stack;
+        let is_alternate = |address: u64| address.wrapping_sub(base) < size;
+        let mut interrupted = frames.iter().map(|found| found.saved_stack_pointer);
+        if is_alternate(thread.registers.rsp)
+            && let Some(address) = interrupted.find(|&address| !is_alternate(address))
+        {
+            frames.extend(search(tid, address, mappings).unwrap_or_default());
+        }
+        Self(frames)
     }
+
+    /// Returns every address at which the thread may resume when a signal handler returns.
+    pub(crate) fn return_addresses(&self) -> impl Iterator<Item = u64> {
+        self.0.iter().map(|found| found.frame.interrupted_at)
+    }
+
+    /// Returns the innermost frame whose handler is evidently still running: entering that handler would
+    /// produce the thread's current signal mask.
+    pub(crate) fn running(&self, thread: &Thread, handlers: &[Disposition]) -> Option<SignalFrame> {
+        let is_running = |found: &&FoundFrame| {
+            handlers.iter().any(|handler| {
+                let signal = 1 << (handler.signal - 1);
+                let unblockable = 1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1);
+                handler.restorer == found.restorer
+                    && found.saved_mask & signal == 0
+                    && (found.saved_mask | handler.mask | signal) & !unblockable == thread.blocked
+            })
+        };
+        self.0.iter().find(is_running).map(|found| found.frame)
+    }
+}
+
+/// Returns the signal frames above `stack_pointer`, or `None` if that memory is unreadable.
+fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<FoundFrame>> {
     // The return address has already been popped just before `rt_sigreturn`.
-    let start = thread.registers.rsp.checked_sub(8)? & !7;
+    let start = stack_pointer.checked_sub(8)? & !7;
+    let mapping = mappings.get(mappings.partition_point(|mapping| mapping.span.end <= stack_pointer))?;
     let span = Span {
         start,
-        end: start.checked_add(SEARCH_BYTES)?,
+        end: start.checked_add(SEARCH_BYTES)?.min(mapping.span.end),
     };
-    let mut stack = vec![0; SEARCH_BYTES as usize];
+    let mut stack = vec![0; span.length() as usize];
     let length = memory::read_spans(tid, &[span], &mut stack).ok()?;
     let word = |offset: usize| Some(u64::from_le_bytes(*stack.get(offset..length)?.first_chunk()?));
-    (0..length).step_by(8).find_map(|frame| {
-        let state = word(frame + STATE_POINTER)?
-            .checked_sub(start)
-            .filter(|&offset| offset < SEARCH_BYTES)? as usize;
-        let (restorer, mask) = (word(frame)?, word(frame + SIGNAL_MASK)?);
-        // A frame left by a handler that has returned does not explain the thread's current signal mask.
-        let is_running = |handler: &Disposition| {
-            let signal = 1 << (handler.signal - 1);
-            let unblockable = 1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1);
-            handler.restorer == restorer
-                && mask & signal == 0
-                && (mask | handler.mask | signal) & !unblockable == thread.blocked
-        };
-        let is_frame = word(state + MAGIC)? as u32 == MAGIC_VALUE && handlers.iter().any(is_running);
-        is_frame.then_some(SignalFrame {
-            state_bytes: word(state + STATE_BYTES)? as u32,
-            interrupted_at: word(frame + INSTRUCTION_POINTER)?,
+    let frames = (0..length).step_by(8).filter_map(|frame| {
+        // The kernel puts the FPU state directly above the frame.
+        let distance = word(frame + STATE_POINTER)?.checked_sub(start + frame as u64)?;
+        let state = frame + STATE_DISTANCE.contains(&distance).then_some(distance as usize)?;
+        (word(state + MAGIC)? as u32 == MAGIC_VALUE).then_some(FoundFrame {
+            frame: SignalFrame {
+                state_bytes: word(state + STATE_BYTES)? as u32,
+                interrupted_at: word(frame + INSTRUCTION_POINTER)?,
+            },
+            restorer: word(frame)?,
+            saved_mask: word(frame + SIGNAL_MASK)?,
+            saved_stack_pointer: word(frame + STACK_POINTER)?,
         })
-    })
+    });
+    Some(frames.collect())
 }
