@@ -184,8 +184,8 @@ pub struct RunRequest {
     /// Whether home's daemon may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,
-    /// Whether the client can restart the job as the child of an afield process that will trace it. Migrating
-    /// a job home requires ptrace, which some systems allow only to a process's ancestors.
+    /// Whether the client can restart the job as the child of an afield process that will trace it. Sending the
+    /// job's programs from home to the node requires ptrace, which some systems allow only to ancestors.
     pub may_have_parent: bool,
     /// The afield process that supervises the job as its parent, if any. Migrating the job home requires
     /// ptrace, which some systems allow only to ancestors.

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::os::fd::AsFd;
-use std::sync::{PoisonError, RwLock};
+use std::sync::{OnceLock, PoisonError, RwLock};
 
 use crate::coherence::FileSystem;
 
@@ -37,6 +37,8 @@ pub struct Devices {
     /// The device numbers of home's file systems that keep a device of their own on the node. Guests see the
     /// inode numbers on these file systems unchanged, as on the root file system.
     separate: RwLock<Vec<u64>>,
+    /// The device number of nsfs, once a guest has looked up a namespace file.
+    namespaces: OnceLock<u64>,
     table: RwLock<HashMap<u64, Device>>,
 }
 
@@ -52,6 +54,7 @@ impl Devices {
         Self {
             root_device: first,
             separate: RwLock::default(),
+            namespaces: OnceLock::new(),
             table: RwLock::new(HashMap::from([(first, device)])),
         }
     }
@@ -66,17 +69,15 @@ impl Devices {
     /// because programs identify a namespace by its inode number. The kernel allocates those numbers from the
     /// same range as for `/proc` files.
     pub fn preserve_inode_numbers(&self, device: u64) {
-        let mut separate = self.separate.write().unwrap_or_else(PoisonError::into_inner);
-        if !separate.contains(&device) {
-            separate.push(device);
-        }
+        self.namespaces.get_or_init(|| device);
     }
 
     /// Returns the inode number shown to guests. It is unique as long as home's numbers are below 2^48, which
     /// holds for every local file system.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
         let separate = self.separate.read().unwrap_or_else(PoisonError::into_inner);
-        if device == self.root_device || separate.contains(&device) {
+        if device == self.root_device || separate.contains(&device) || self.namespaces.get() == Some(&device)
+        {
             return inode;
         }
         drop(separate);
