@@ -447,16 +447,17 @@ PROBE(CPU_CLOCKS__busy) {
 static greg_t vdso_entry;
 static void (*while_interrupted)(void);
 
-// Requests a move, and returns once afield has stopped the process to attempt it. A ptrace stop splits a sleep into
-// several context switches, which makes the attempt visible.
+// Requests a move. Returns when it has happened, or when afield has stopped the process more often than one move
+// needs. Each such stop shows as a burst of context switches.
 static void await_attempt(void) {
     printf("@move %d %d\n", getpid(), getpid());
+    int stops = 0;
     for (sigset_t pending; sigpending(&pending), !sigismember(&pending, SIGPWR);) {
         struct rusage before, after;
         getrusage(RUSAGE_THREAD, &before);
         usleep(20000);
         getrusage(RUSAGE_THREAD, &after);
-        if (after.ru_nvcsw - before.ru_nvcsw > 8)
+        if (after.ru_nvcsw - before.ru_nvcsw > 8 && ++stops == 5)
             break;
     }
 }
