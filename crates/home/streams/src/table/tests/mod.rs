@@ -12,14 +12,17 @@ use std::os::fd::OwnedFd;
 use crate::backlog::Disposition;
 use afield_home_sys::stream::ready_for;
 use afield_link::fd_channel::DescriptorId;
+use afield_link::piggyback::PiggybackFrames;
 use afield_link::streams::{
     DIRECT, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, StreamUpdate, UNKNOWN, WINDOW_BYTES, cost, decode,
 };
 use afield_link::wire::{HandleHeader, HandleOp};
+use rustix::event::Timespec;
 use rustix::event::{PollFd, PollFlags, poll};
 use zerocopy::IntoBytes;
 
 use super::*;
+use crate::flow::{Guests, UpdateBuffer};
 
 const HANDLE: u64 = 7;
 const PID: u32 = 42;
