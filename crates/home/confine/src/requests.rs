@@ -187,11 +187,16 @@ impl Filter<'_> {
                 Recipients::Group(group) => header.arguments[0] = (-group as u64).into(),
                 Recipients::Some(members) if members.is_empty() => self.outsiders()?,
                 Recipients::Some(members) => {
-                    for pid in members {
+                    let caller = self.job.caller;
+                    for &pid in members.iter().filter(|&&pid| pid != caller) {
                         // A member may have exited since it was listed.
                         let _ = afield_home_sys::process::kill(pid, second);
                     }
-                    return Ok(Verdict::Done);
+                    if !members.contains(&caller) {
+                        return Ok(Verdict::Done);
+                    }
+                    // The deputy signals itself, so that the guest gets the signal before `kill` returns.
+                    header.arguments[0] = u64::from(caller).into();
                 }
                 Recipients::None => return Err(libc::ESRCH),
             },
