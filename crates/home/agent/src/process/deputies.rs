@@ -68,7 +68,7 @@ pub struct DeputyEntry {
     /// `/proc/PID/wchan`, which shows where the main thread sleeps. Kept open to guard against pid reuse.
     wchan: Option<File>,
     /// An eventfd that the deputy increments when it dequeues signals or readiness events for its guest.
-    /// Home's daemon resets the eventfd after forwarding them to the node.
+    /// Home's daemon decrements the eventfd after forwarding them to the node.
     announced: OnceLock<OwnedFd>,
     /// The epoll instance with which the deputy watches descriptors for its guest. It is readable while
     /// events are pending. Set only if the guest polls descriptors held at home.
@@ -311,6 +311,14 @@ impl DeputyEntry {
         is_new
     }
 
+    /// Returns whether the deputy should answer the latest confirmation request promptly: it is not stopped,
+    /// and has answered all earlier ones.
+    pub fn is_responsive(&self) -> bool {
+        let is_behind = lock(&self.pending_confirmations).len() > 1;
+        let status = lock(&self.status);
+        !is_behind && !status.stopping
+    }
+
     /// Records the deputy's confirmation that it has handled a one-way message and all earlier ones. Returns
     /// that message's sequence number. Confirmations arrive in the order in which home's daemon requested
     /// them.
@@ -359,7 +367,7 @@ impl DeputyEntry {
     }
 
     /// Stores the eventfd with which the deputy announces signals for its guest. The deputy increments the
-    /// eventfd before dequeuing a signal. Home's daemon resets it after forwarding the signal to the node.
+    /// eventfd before dequeuing a signal. Home's daemon decrements it after forwarding the signal.
     pub fn set_announced(&self, count: Option<OwnedFd>) {
         let _ = count.map(|count| self.announced.set(count));
     }
@@ -368,7 +376,7 @@ impl DeputyEntry {
         let _ = epoll.map(|epoll| self.watching.set(epoll));
     }
 
-    /// Resets the eventfd with which the deputy announces signals and readiness events for its guest. Call
+    /// Decrements the eventfd with which the deputy announces signals and readiness events for its guest. Call
     /// this after forwarding those events to the node.
     pub fn events_forwarded(&self) {
         if let Some(count) = self.announced.get() {

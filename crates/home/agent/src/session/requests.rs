@@ -330,7 +330,9 @@ impl Session {
                     && writer.request_confirmation(order)
                 {
                     self.send_message(writer, handle, &ToDeputy::Barrier, None)?;
-                    self.streams.wait_for_confirmation(handle, writer.pid);
+                    if writer.is_responsive() {
+                        self.streams.wait_for_confirmation(handle, writer.pid);
+                    }
                 }
                 let writer = writer.map(|writer| writer.pid);
                 let appended = self.streams.append(handle, writer, data);
