@@ -516,7 +516,11 @@ PROBE(KERNEL_STATISTICS) {
     MUST(read(MUST(open("/dev/zero", O_RDONLY)), memory, 32 << 20));
     MUST(munmap(memory, 32 << 20));
     long bytes = statistic("/proc/self/io", "rchar:");
+    FILE *kept = fopen("/proc/self/io", "r");
     move_here();
+    long through_kept = 0;
+    CALL(fscanf(kept, "rchar: %ld", &through_kept));
+    HOLDS(through_kept >= bytes);
     CALL((statistic("/proc/self/io", "rchar:") - bytes) >> 24);
     HOLDS(statistic("/proc/self/status", "VmHWM:") > 30000);
 }

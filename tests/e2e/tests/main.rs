@@ -1,5 +1,5 @@
-//! All end-to-end tests, one module per family. A single binary is linked only once and schedules all tests
-//! across the CPUs.
+//! The end-to-end tests that may run concurrently, one module per family. A single binary is linked only once
+//! and schedules all tests across the CPUs.
 
 mod bench;
 mod bootstrap;

@@ -10,7 +10,7 @@ use crate::Access;
 
 /// The space-separated names in home's `/proc/PID` and `/proc/PID/task/TID` that a job with limited file
 /// access may read.
-const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_map limits loginuid mountinfo mounts \
+const PROCESS_ENTRIES: &str = "cgroup children cmdline comm cpuset cwd exe gid_map io limits loginuid mountinfo mounts \
     oom_score oom_score_adj sessionid setgroups stat statm status uid_map wchan";
 
 /// The system-wide entries of home's `/proc` that a node with limited access may read. The `/proc/PID`

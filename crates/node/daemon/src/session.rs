@@ -158,7 +158,7 @@ impl SessionOptions {
 impl std::fmt::Debug for SessionOptions {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
-            .debug_struct("Terms")
+            .debug_struct("SessionOptions")
             .field("limits", &self.limits)
             .finish_non_exhaustive()
     }

@@ -49,7 +49,7 @@ pub struct Process {
     pub timers: bool,
     /// The resources that the process used before it moved to this node.
     pub earlier_usage: afield_abi::usage::Usage,
-    /// The process's `/proc/PID` statistics when it moved to this node. `None` if it was started here.
+    /// The process's `/proc/PID` statistics when it moved to this node. `None` if its program started here.
     pub earlier_statistics: Option<afield_abi::usage::Statistics>,
     /// Whether the process shares its descriptor table with another (`CLONE_FILES`).
     pub shares_descriptors: bool,

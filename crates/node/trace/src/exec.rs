@@ -89,9 +89,7 @@ impl Tracer {
             process.executed = true;
             process.sigchld.executed();
             process.program = program;
-            if let Some(statistics) = &mut process.earlier_statistics {
-                statistics.reset_peaks();
-            }
+            process.earlier_statistics = None;
             // The new program has not seen the numbers of a former node.
             process.devices.iter_mut().for_each(Vec::clear);
         }

@@ -135,11 +135,6 @@ impl Statistics {
         }
     }
 
-    /// Resets the peak memory sizes, as `execve` does.
-    pub fn reset_peaks(&mut self) {
-        self.peaks_kib = Default::default();
-    }
-
     /// Returns the text of a `/proc/PID/io` or `/proc/PID/status` file with these statistics added.
     pub fn add_to_text(mut self, text: &str) -> String {
         self.add(&Self::parse(text));

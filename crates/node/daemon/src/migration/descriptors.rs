@@ -325,7 +325,11 @@ fn kernel_file(
     // Some of these names are symbolic links on a node.
     let flags = file.flags as u32 & !(libc::O_NOFOLLOW as u32);
     let exists = !path.ends_with(" (deleted)");
-    match path.strip_prefix(&format!("/proc/{pid}/")) {
+    // After a move, `io` comes from the FUSE server, which adds the earlier counts.
+    match path
+        .strip_prefix(&format!("/proc/{pid}/"))
+        .filter(|name| *name != "io")
+    {
         Some(name) if exists && image.bind_proc_file(number, name, flags, file.offset as u64) => {
             Ok(Inherited::Proc)
         }

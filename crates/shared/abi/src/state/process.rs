@@ -31,7 +31,7 @@ rows! {
     USAGE: [Carried, Carried, Reset], "CPU time, peak memory and page faults in `getrusage`, `times` or `/proc/PID/stat`",
         "the CPU time also counts against `RLIMIT_CPU`";
     KERNEL_STATISTICS: [Carried, Carried, Reset], "counters and peak sizes in `/proc/PID/io` and `/proc/PID/status`",
-        "`sched`, `schedstat` and the files under `task` describe the current machine";
+        "until `execve`. `sched`, `schedstat` and the files under `task` describe the current machine";
 
     IDS: CARRIED, "real, effective, saved and file-system ids, and supplementary groups",
         "more than one user or group needs a node that runs as root or has subordinate ids";

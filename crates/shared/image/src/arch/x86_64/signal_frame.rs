@@ -85,11 +85,18 @@ impl SignalFrames {
 fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<FoundFrame>> {
     // The return address has already been popped just before `rt_sigreturn`.
     let start = stack_pointer.checked_sub(8)? & !7;
-    let mapping = mappings.get(mappings.partition_point(|mapping| mapping.span.end <= stack_pointer))?;
-    let span = Span {
+    let limit = start.checked_add(SEARCH_BYTES)?;
+    let mut span = Span {
         start,
-        end: start.checked_add(SEARCH_BYTES)?.min(mapping.span.end),
+        end: stack_pointer,
     };
+    // `mlock` or `madvise` may have split the stack into several mappings.
+    for mapping in &mappings[mappings.partition_point(|mapping| mapping.span.end <= stack_pointer)..] {
+        if mapping.span.start > span.end || mapping.protection & libc::PROT_WRITE as u32 == 0 {
+            break;
+        }
+        span.end = mapping.span.end.min(limit);
+    }
     let mut stack = vec![0; span.length() as usize];
     let length = memory::read_spans(tid, &[span], &mut stack).ok()?;
     let word = |offset: usize| Some(u64::from_le_bytes(*stack.get(offset..length)?.first_chunk()?));

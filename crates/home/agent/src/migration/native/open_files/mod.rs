@@ -49,7 +49,7 @@ const SPECIAL_FILE_SYSTEMS: [u32; 2] = [0x1980_0202, 0x5345_434d];
 
 /// Files in `/proc/PID` that a migrating process must reopen on the node. If they stayed open at home, they
 /// would describe the deputy.
-const PROCESS_FILES: [&str; 19] = [
+const PROCESS_FILES: [&str; 18] = [
     "auxv",
     "clear_refs",
     "cmdline",
@@ -57,7 +57,6 @@ const PROCESS_FILES: [&str; 19] = [
     "environ",
     "fd",
     "fdinfo",
-    "io",
     "map_files",
     "maps",
     "mem",
@@ -234,8 +233,8 @@ impl Entry {
             .ok()?
             .strip_prefix(&format!("/proc/{pid}/"))?;
         let (flags, offset) = (self.info.flags(), self.info.number("pos", 10)?);
-        // The node merges these two from its own kernel's text and home's.
-        if ["stat", "status"].contains(&name) {
+        // The node generates these files, instead of showing its own kernel's.
+        if ["io", "stat", "status"].contains(&name) {
             return Some(Inherited::Path {
                 path: self.link.clone(),
                 flags,
