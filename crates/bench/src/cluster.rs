@@ -97,9 +97,10 @@ impl Cluster {
         })
     }
 
-    /// Adds a node to the benchmark cluster. If `machine` is given, the node runs on that simulated machine,
-    /// and its guests get normal instead of low priority. Otherwise home reaches the node through a TCP relay
-    /// that adds latency.
+    /// Starts a node and adds it to the benchmark cluster.
+    ///
+    /// With `machine`, the node runs on that simulated machine, and its guests have normal priority. Without
+    /// it, the node runs on localhost behind a TCP relay that adds latency.
     pub fn add(&mut self, name: &str, machine: Option<&Machine>) -> Result<(), Failure> {
         let place = &self.directory;
         fs::create_dir_all(place.join(name)).map_err(Failure::workload_command)?;

@@ -1,8 +1,7 @@
-//! Benchmarks messages and locks against a ping-pong over the same socket type and against equivalent Redis
-//! commands.
+//! Benchmarks afield's message queues and locks. The baselines are a plain Unix socket round trip and the
+//! equivalent Redis commands.
 //!
-//! All clients run in this process, so `afield run --on NODE -- afield bench messages` measures the same
-//! operations from a node, with the sockets at home.
+//! To measure the same operations from a node, run `afield run --on NODE -- afield bench messages`.
 
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::OwnedFd;

@@ -1,8 +1,8 @@
-//! Benchmarks the downtime and total duration of a process move, against a plain copy of as many bytes over
-//! the same link.
+//! Benchmarks the downtime and total duration of process migration. The baseline is a plain copy of the same
+//! number of bytes over the same link.
 //!
-//! Processes move from a node behind a delaying relay to home, or to a node embedded there, so their memory
-//! crosses the link once. A drain moves many of them home at the same time.
+//! Processes migrate from a node to the home machine, so their memory crosses the link once. A relay adds
+//! latency to the link. The benchmark also measures migrating many processes at once.
 
 use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, Stdio};

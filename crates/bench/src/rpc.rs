@@ -98,9 +98,8 @@ fn lines(measured: &[Measured]) -> Vec<Line> {
     ]
 }
 
-/// Estimates an RPC's one-way network time: subtracts the processing times at home and on the node from the
-/// round-trip time, and halves the rest. The node's return from its send system call may overlap with the
-/// network time.
+/// Estimates an RPC's one-way network time as half of the round-trip time not spent on processing. The
+/// estimate may be low, because the reply can be in transit before the node's send call returns.
 fn transit_time(it: &Measured) -> u64 {
     let home = it.stub + it.envelope + it.encrypt + it.send + it.decrypt + it.dispatch + it.wake;
     it.whole.saturating_sub(home + it.served.total()) / 2

@@ -41,8 +41,9 @@ pub fn compute() -> f64 {
     }
 }
 
-/// Spawns the command `words`, then stops and continues it. Returns the nanoseconds from `SIGSTOP` to its
-/// last clock reading.
+/// Measures how long a process keeps running after it is sent `SIGSTOP`, in nanoseconds.
+///
+/// `words` is the command to spawn. The command must call `compute` and print the result.
 pub fn measure(words: &[OsString]) -> Result<f64, Failure> {
     let mut child = super::command(words)
         .stdout(Stdio::piped())

@@ -1,8 +1,11 @@
-//! Selects the directory that holds the agent's sockets.
+//! Selects the directory that holds the afield daemon's sockets.
 //!
-//! Locks exclude only programs that select the same directory. Login sessions have `XDG_RUNTIME_DIR`, but
-//! cron(8) and su(1) do not set it, and `/run/user/UID` exists only while the user is logged in. So both kinds
-//! of program use `/run/user/UID/afield` if possible, unless afield already runs in `/tmp/afield-UID`.
+//! A user's programs must agree on this directory. Otherwise they reach different daemons, and two programs
+//! can hold the same afield lock.
+//!
+//! The default is `/run/user/UID/afield`, even under cron(8) or su(1), which do not set `XDG_RUNTIME_DIR`.
+//! `/run/user/UID` exists only while the user is logged in, so `/tmp/afield-UID` is the fallback. The
+//! fallback is also selected if afield is already running only there.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;

@@ -25,8 +25,8 @@ const NUMBERS: u64 = 1 << 20;
 /// Idle time after which home returns a cached lock to the lock servers.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The two requests that a program sends to home's daemon about a cached distributed lock. `TURN` asks for a
-/// fencing token. `WATCH` asks to be notified if the lock is lost.
+/// The two requests that a program sends to home's daemon, which holds a distributed lock on the program's
+/// behalf. `TURN` asks for a fencing token. `WATCH` asks for a notification if the lock is lost.
 const TURN: &[u8] = b"turn";
 const WATCH: &[u8] = b"watch";
 
@@ -42,9 +42,10 @@ pub struct TokenLock {
 }
 
 impl TokenLock {
-    /// Acquires a distributed lock through home's daemon, which caches the lock between uses. `name` is the
-    /// lock's local name. `travel` is the protocol line that asks the daemon to obtain the lock from the lock
-    /// servers.
+    /// Acquires a distributed lock through home's daemon, which caches the lock between uses.
+    ///
+    /// This function first takes the lock `name` at home, to exclude home's other programs. It then sends the
+    /// command `travel`, which asks the daemon to obtain the distributed lock from the lock servers.
     pub fn take(
         (local, mut keeper): (Hub, Hub),
         name: &str,
@@ -162,13 +163,11 @@ struct Keeper<'a> {
     held: Option<AgreedLock>,
     /// The reserved fencing tokens that have not been handed out yet.
     numbers: Range<u64>,
-    /// The message id of a local program's unanswered request for the distributed lock. The reply will carry
-    /// a fencing token. The next field, `watch`, holds the id of the program's request to be notified if the
-    /// lock is lost.
+    /// The message id of a local program's unanswered request for the distributed lock.
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether home has begun to release the cached distributed lock. The release completes after the local
-    /// programs that were already waiting have used the lock.
+    /// Whether this home has begun to give up the distributed lock that it holds for its programs. Programs
+    /// that were already waiting still get their turn first.
     lets_go: bool,
 }
 
@@ -189,8 +188,8 @@ impl Keeper<'_> {
         self.watch.take().map_or(Ok(()), |watch| self.answer(watch, text))
     }
 
-    /// Starts giving up the distributed lock that this home holds for its programs. The calling thread joins
-    /// the local queue for the lock, so programs already waiting get their turn before the release.
+    /// Starts releasing the distributed lock. The release is queued behind the programs on this machine that
+    /// are already waiting for the lock, so they get their turn first.
     fn let_go(&mut self) -> Result<(), Error> {
         if std::mem::replace(&mut self.lets_go, true) {
             return Ok(());
@@ -199,8 +198,9 @@ impl Keeper<'_> {
             .send(&LineWriter::new("lock").word(self.local).finish(), &[])
     }
 
-    /// Handles one local message about the cached distributed lock, such as a program's request. Returns
-    /// `false` if the lock is no longer used and this thread should exit.
+    /// Handles one message to the thread that holds a distributed lock on behalf of home's programs. For
+    /// example, a program may ask to use the lock. Returns `false` if the lock is no longer used and the
+    /// thread should exit.
     fn hear(&mut self, reply: &Reply) -> Result<bool, Error> {
         match reply.line().verb() {
             "message" => {

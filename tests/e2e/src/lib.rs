@@ -155,9 +155,8 @@ macro_rules! user_cases {
     )* };
 }
 
-/// Generates four tests per case: with a local node and one over TCP, each as root and unprivileged. Unlike
-/// with [`user_cases!`], all four run by default. Use it for smoke tests and the few cases in which root
-/// behaves differently.
+/// Generates four tests per case: with a local node and one over TCP, each as root and unprivileged. All four
+/// run by default. Use this macro for smoke tests and the few cases in which root behaves differently.
 #[macro_export]
 macro_rules! every_place {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(

@@ -311,9 +311,9 @@ user_cases! {
     database: database("delete");
     /// Home and guests write to one SQLite database in WAL mode, whose index is a shared file mapping.
     database_with_shared_memory: database("wal");
-    /// A guest makes progress while a process at home keeps opening the guest's mapped files. afield must
-    /// treat each such open as a possible write. That could starve the guest, which needs pages of several
-    /// files at once.
+    /// A guest makes progress while a process at home keeps opening the guest's mapped files. Each open may
+    /// precede a write, so the node drops the file's cached pages. That could starve the guest, which needs
+    /// pages of several files in memory at once.
     opened_all_the_time: Case::home("python3 opener.py & until [ -e up ]; do sleep 0.01; done; for i in 1 2 3 4 5; do $AF ./compare a b c d || echo $?; done; kill $!; wait; rm up").setup(COMPARE).tools(&["cc", "python3"]).seconds(60);
 }
 

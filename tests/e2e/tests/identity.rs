@@ -49,8 +49,9 @@ fn held(script: &str) -> Case {
 const CHILD: &str =
     "sleep 100 & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ";
 
-/// Script in which a guest reads its child's `/proc` entry during the child's `execve`. The `execve` closes a
-/// descriptor inherited from home, and that close must reach home before the new program starts.
+/// Script that races a read of a child's `/proc/PID/stat` with the child's `execve`. The child holds a
+/// close-on-exec descriptor inherited from home, so the new program cannot start until the close has reached
+/// home.
 const CLOSED_BY_EXECUTING: &str = r#"printf text > file; $AF python3 -c '
 import mmap, os
 os.set_inheritable(3, False)

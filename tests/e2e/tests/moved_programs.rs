@@ -2,8 +2,11 @@
 
 use afield_e2e::{Case, Mode, Place, Random, check_with, rounds};
 
-/// `wander.py PID COUNT [--job]` moves a process `COUNT` times or until it exits, then creates the file
-/// `enough`. It waits up to `PAUSE` seconds between moves. The native run moves nothing.
+/// The script `wander.py PID COUNT [--job]`, which migrates a process to a random machine `COUNT` times or
+/// until the process exits. The script waits up to `$PAUSE` seconds before each migration, and finally
+/// creates the file `enough`.
+///
+/// When the test runs without afield, the script only creates the file.
 const WANDER: &str = r"
 import os, random, select, subprocess, sys, time
 afield, *rest = os.environ['AF'].split() or ['']
@@ -109,8 +112,8 @@ for each in clients: each.start()
 for each in clients: each.join()
 print('wrong:', wrong)";
 
-/// A program that waits on a socket with epoll while another thread forks. The children share the epoll
-/// instance, so a migration must transfer the socket from the node's kernel to home's.
+/// A Python program that waits on a socket with epoll while another thread forks. It tests migration while
+/// child processes share the epoll instance.
 const POLLING: &str = r"
 import select, socket, subprocess
 def others():

@@ -81,10 +81,8 @@ fn over_three_nodes(mode: Mode) {
     arena.expect_clean();
 }
 
-/// Home learns that a build tool running on a node executes other programs.
-///
-/// A fork without `execve` does not count. The test forces the tool onto a node with `AFIELD_GO`. In real
-/// use, a tool can be placed on a node if it has no recorded runs and home is busy.
+/// Tests that home records whether a program on a node executes other programs, as build tools do. A fork
+/// without `execve` must not count.
 fn build_tool_on_a_node(mode: Mode) {
     // `AFIELD_GO` applies only while the node has capacity. Start blocked copies until one runs there, and
     // release only that one.

@@ -7,12 +7,13 @@ use afield_e2e::{Arena, Job, Mode, Place, need};
 
 /// Script that compiles a file natively and on a node, and compares the results.
 ///
-/// It repeats the compilation under `--spread` until gcc runs on a node. Before starting the assembler, that
-/// gcc pauses until the file `go` exists.
+/// The gcc on the node stalls before assembling, until the file `go` exists. afield may react to the stall by
+/// starting a duplicate gcc on another machine. The duplicate does not stall.
 ///
-/// Each test supplies two shell functions. The script calls `at_home` with the pid of the gcc on the node. If
-/// afield starts a second copy of that gcc, the copy does not pause, but calls `in_copy` before each
-/// compilation step.
+/// Each test supplies two shell functions:
+///
+/// - `at_home` is called with the pid of the original gcc.
+/// - `in_copy` is called before each compilation step of the duplicate.
 const SCRIPT: &str = r#"
 cat > step <<'END'
 #!/bin/bash

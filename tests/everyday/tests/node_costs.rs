@@ -125,9 +125,9 @@ cmp native remote
 
 /// Tracing home's afield daemon must not make a guest's program run at home too.
 ///
-/// To write-protect a guest's executable, the daemon executes the file in a child that it keeps stopped with
-/// ptrace. If `strace -f` is already tracing that child, the ptrace call fails. The child must then not
-/// execute the file, because nothing would stop it.
+/// Writes to a running guest's executable must fail with `ETXTBSY`. The daemon therefore executes the file in
+/// a child that it keeps stopped with ptrace. Under `strace -f`, the child already has a tracer, so the
+/// daemon cannot stop it. The child must then not execute the file.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(

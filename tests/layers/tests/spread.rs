@@ -4,11 +4,10 @@
 
 use crate::restricted::{LOCAL_IPC, check, check_as};
 
-/// Defines the shell function `spread SCRIPT`, which runs a script as a `--spread` job.
+/// Defines the shell function `spread SCRIPT`, which runs a script at home as a `--spread` job.
 ///
-/// The script runs at home, but only once the node is ready. The job waits by running `./remote`, a copy of
-/// dash, until one run is placed on the node. That program recognizes the node by the absence of afield's
-/// runtime directory.
+/// The job first waits for the node to be ready, by repeating a probe command until afield runs it there. The
+/// probe checks for afield's runtime directory, which is visible only at home.
 const SPREAD: &str = r#"
 cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep
 spread() {

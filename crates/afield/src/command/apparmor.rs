@@ -1,8 +1,8 @@
 //! Exempts afield from Ubuntu's restriction of unprivileged user namespaces.
 //!
-//! AppArmor attaches profiles by path, and afield usually lives where its user could put any other program.
-//! So `afield setup --apparmor` copies it to a directory that only root can write, and the profile names that
-//! directory. Commands that create user namespaces execute the copy of their own build.
+//! AppArmor grants the exemption by path. If a user could write to that path, any program could gain the
+//! exemption. `afield setup --apparmor` therefore copies the afield binary to a directory that only root can
+//! write. When afield needs a user namespace, it re-executes itself from that directory.
 
 use std::fs::{self, Permissions};
 use std::hash::{DefaultHasher, Hasher};
@@ -38,8 +38,10 @@ fn profile() -> String {
     )
 }
 
-/// Returns the path of the copy of `program` that AppArmor allows to create user namespaces. The content hash
-/// in the path need not resist attacks, since only root creates copies.
+/// Returns the path at which to install the afield binary so that AppArmor lets it create user namespaces.
+///
+/// The path includes a hash of `program`, the binary's contents. The hash need not be cryptographic, since
+/// only root installs files there.
 fn copy_of(program: &[u8]) -> String {
     let mut hasher = DefaultHasher::new();
     hasher.write(program);

@@ -46,11 +46,12 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// Redirects a command to a process that was restored from a checkpoint. The user may name either that
-/// process or the `afield restore` that waits for it. Sets `pid` to the restored process's own pid, and makes
-/// `options` select the afield daemon for that process. Changes nothing for other processes.
+/// Resolves a pid given by the user, if it names a process restored from a checkpoint or the `afield restore`
+/// that waits for one. Sets `pid` to the restored process's own pid, and points `options` to the afield
+/// daemon that serves it.
 ///
-/// If the restored process has its own namespaces, this forks and returns only in a child inside them.
+/// If the restored process has its own namespaces, this function forks and returns only in a child inside
+/// them.
 pub fn follow(pid: &mut u32, options: &mut Options) -> Result<(), Failure> {
     let (inner, runtime) = restore::enter(*pid, &Settings::load(options)?.runtime()).map_err(failure)?;
     *pid = inner;

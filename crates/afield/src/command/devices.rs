@@ -56,8 +56,11 @@ pub fn place(
     choose(command, priority, &settings, &candidates, request)
 }
 
-/// Chooses one of `nodes` for a job that needs devices, such as GPUs. Unlike [`place`], requires that home's
-/// daemon is running and that none of `nodes` is launched by a command such as `srun`.
+/// Chooses one of `nodes` for a job that needs devices, such as GPUs. If `priority` is set, waits in the job
+/// queue for exclusive use of the devices.
+///
+/// Home's afield daemon must be running. `nodes` must not include a node that is launched by a command such
+/// as `srun`, because asking for its devices would launch it.
 pub fn choose(
     command: &[OsString],
     priority: Option<i32>,
@@ -186,8 +189,8 @@ pub fn extend_object((mut node, inventory): (serde_json::Value, &Inventory)) -> 
     node
 }
 
-/// Formats a node's devices as an indented table. Devices named by a path are listed only if the node allows
-/// this home to use them.
+/// Formats a node's devices as an indented table. A device whose name starts with `/` is omitted unless the
+/// node allows this home to use it.
 pub fn table(inventory: &Inventory) -> String {
     let mut rows = vec![["DEVICE", "STATE", "DESCRIPTION"].map(str::to_owned)];
     let is_listed = |device: &&Device| device.is_granted || !device.name.starts_with('/');

@@ -149,8 +149,11 @@ pub fn share_temporary<'a>(
     Ok(())
 }
 
-/// Returns the sandbox for a `--spread` job's processes at home. There is none unless one of `nodes` has only
-/// restricted access to home.
+/// Creates a sandbox for the processes that a `--spread` job runs at home. Returns `None` if all `nodes` have
+/// full access to home.
+///
+/// A node with restricted access can still change files that these processes execute. Without the sandbox,
+/// the node could use that to escape its restrictions.
 pub fn jail(settings: &Settings, nodes: &[(Place, String)]) -> Result<Option<Jail>, Failure> {
     let grants: Vec<_> = nodes
         .iter()

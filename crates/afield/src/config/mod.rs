@@ -524,8 +524,8 @@ impl Settings {
         })
     }
 
-    /// Resolves a configured node that is reached by ssh or by a launch command. `NAME.2` selects one
-    /// instance of a launch command.
+    /// Looks up the configured node `name`, which is started through ssh or a command such as `srun`. If one
+    /// configuration entry starts several nodes, a suffix selects one of them: `NAME.2` is the second.
     fn by_login(&self, name: &str) -> Option<Target> {
         if let Some(Setting { value: way, .. }) = self.nodes.get(name) {
             let place = way.place(1)?;

@@ -1,10 +1,10 @@
-//! Socket benchmarks: a server on a node, compared with the same server run natively, both directly and
-//! behind a plain relay.
+//! Socket benchmarks for a server that runs on a node.
 //!
-//! The relay ([`relay`]) represents the minimum cost of serving a socket from another location. This process
-//! generates the load, except in the ping-pong benchmarks, where the guest does. All traffic uses ephemeral
-//! ports on home's loopback interface. Each helper process exits with its parent, or after [`IDLE_SECONDS`]
-//! without activity.
+//! There are two baselines: the same server run natively, and that native server behind a plain [`relay`].
+//! The relay shows the minimum cost of forwarding a socket.
+//!
+//! All traffic uses ephemeral ports on home's loopback interface. Each helper process exits with its parent,
+//! or after [`IDLE_SECONDS`] without activity.
 
 mod load;
 mod relay;

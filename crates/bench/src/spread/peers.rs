@@ -1,5 +1,6 @@
-//! distcc and icecream on the same machines and links as afield. Each node runs a daemon, and home both
-//! preprocesses and compiles. The daemons end with their machines.
+//! Runs distcc and icecream on the benchmark's simulated machines, for comparison with afield.
+//!
+//! Home both preprocesses and compiles. Each node runs a compile daemon until the node is torn down.
 
 use std::fs;
 use std::io::{self, Write as _};

@@ -1,7 +1,8 @@
-//! The agent: one daemon per user at home.
+//! The agent: the per-user daemon at home that connects deputies to nodes.
 //!
-//! The main thread decides when the agent exits. It also starts embedded nodes, because a node dies with the
-//! thread that started it. One thread accepts clients, and each session has its own threads (`session`).
+//! The main thread decides when the agent exits. It also spawns nodes that run on the home machine, because
+//! such a node dies with the thread that spawned it. One thread accepts clients. Each connection to a node,
+//! called a session, has its own threads.
 //!
 //! # Lock order
 //!
@@ -9,16 +10,18 @@
 //!
 //! - A deputy's `incoming`, the session's deputy table, a job's totals, a deputy's `status`, its `tally`.
 //! - The deputy table, then any one of: the end state, the ended jobs, the stream table, the event journal.
-//! - The table of spare deputies, a deputy's `status`.
+//! - The table of pre-forked deputies, a deputy's `status`.
 //! - A deputy's `status`, then any one of: its `outgoing`, the pending unlocks, the killed deputies.
 //! - The `status` of a child that is not registered yet, its parent's `status`.
 //! - The pending requests, the id of a thread that waits for a file lock.
-//! - The instances that are starting, the idle instances, the table of session slots, one slot, that
+//! - The node instances that are starting, the idle instances, the table of session slots, one slot, that
 //!   session's deputy table. A slot's `connecting` lock is taken before all of these.
 //!
-//! The announced mounts, the load cache and the table of spare deputies stay locked during calls to the node.
-//! The link's writer locks the stream table, the watched processes and the file coherence state to collect
-//! updates, so nothing may be written to the link while one of those three is held.
+//! The announced mounts, the load cache and the table of pre-forked deputies stay locked during calls to the
+//! node.
+//!
+//! Sending to a node locks the stream table, the watched processes and the file coherence state. A thread
+//! that holds one of those three locks must not send, or it could deadlock.
 
 mod connect;
 mod coordination;
@@ -210,9 +213,8 @@ struct Agent {
     coordination_usage: Arc<CoordinationUsage>,
     /// The job queue and the frozen jobs.
     jobs: OnceLock<jobs::Jobs>,
-    /// The change count of the file access history when it was last saved to disk. An unchanged history is
-    /// not saved again. The history lists the files that each program used, so that home can prefetch them to
-    /// nodes.
+    /// The version of the prefetch history (the files that each program has used) that was last saved to
+    /// disk. An unchanged history is not saved again.
     saved_history_count: Mutex<u64>,
     /// Processes that have migrated home.
     returned: returned::Returned,
@@ -222,8 +224,7 @@ struct Agent {
     schedules: migration::checkpoint::periodic::Schedules,
 }
 
-/// The mutable state of home's daemon. It covers clients, starting jobs, the processes that schedule
-/// `--spread` jobs, and the time of last use.
+/// The mutable state of home's afield daemon, such as its client count and the time of its last use.
 #[derive(Default)]
 struct AgentState {
     /// Number of clients being served.

@@ -74,9 +74,8 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread to serve a local client of home's daemon. `jailer` is set if the client used the
-    /// private socket of a sandboxed `--spread` job. It is the connection to the process that schedules that
-    /// job.
+    /// Spawns a thread to serve a local client of home's daemon. If the client runs in a job's sandbox,
+    /// `jailer` identifies the process that schedules that job.
     pub(crate) fn start_client(self: &Arc<Self>, socket: UnixStream, jailer: Option<Arc<Supervisor>>) {
         // The supervisor of a spread job stays connected until the job ends, and must not lock others out.
         let is_full = || {

@@ -101,9 +101,8 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread that stops this daemon when the last node daemon using it exits. `afield node --share`
-    /// runs this daemon as a helper, to serve locks and mailboxes (message queues). Does nothing if this
-    /// daemon was started in any other way.
+    /// Spawns a thread that stops the agent once all `afield node --share` processes that use it have exited.
+    /// Does nothing unless that command started the agent.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

@@ -27,17 +27,18 @@ use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
 use crate::stats::explain::Job;
 
-/// How long a non-restartable `--spread` program waits for a silent node before failing. Without this limit a
-/// build would hang, since no user watches its individual programs.
+/// How long home waits for an unresponsive node before failing a program that cannot be restarted. Applies to
+/// programs that `afield run --spread` sent to the node, such as a build's compilers. No user watches them
+/// individually, so without this limit the build would hang.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Delay before home checks whether a guest still runs after closing an inherited descriptor. The close may
-/// just be part of the guest's exit. Meanwhile the deputy keeps the descriptor open, in case the job must be
-/// restarted.
+/// How long home waits, after a guest closes an inherited descriptor, before asking the node whether the
+/// guest still runs. The deputy closes its own copy only if the guest does. Otherwise the guest may have been
+/// killed, and restarting the job would need the descriptor.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
-/// Delay before home reports that a restartable program died of `SIGKILL` on a node. The whole node may be
-/// going down. The death is reported only if the node is still alive after this time.
+/// Delay before home reports that a restartable program died of `SIGKILL` on a node. The signal may mean that
+/// the node is shutting down, in which case the program should be restarted instead.
 const KILL_TIME: Duration = Duration::from_secs(1);
 
 /// The state needed to restart a job if its node fails.
@@ -54,8 +55,10 @@ pub struct JobRecovery {
     /// The time when home noticed that the job's first process had closed inherited descriptors. The deputy
     /// keeps them open for now, in case the job must be restarted.
     closed: Mutex<Option<Instant>>,
-    /// The withheld exit status of the job's first process, if it died of `SIGKILL`. The whole node may have
-    /// died with the process. The `Instant` is when home next checks whether the node is alive.
+    /// The unreported exit status of the job's first process, if it died of `SIGKILL`. The signal may mean
+    /// that the node is shutting down, in which case the job should restart instead of ending. Home therefore
+    /// reports the status only after checking that the node still answers. The `Instant` is the time of the
+    /// next check.
     killed: Mutex<Option<(Exit, Instant)>>,
 }
 
@@ -306,9 +309,10 @@ fn confirm_evictions(session: &Arc<Session>) {
     }
 }
 
-/// Tells a deputy to close the inherited descriptors that its guest has already closed. The deputy of a job's
-/// first process keeps these descriptors open in case the job must restart. Home sends the message only after
-/// the node confirms that the guest still runs.
+/// Tells the deputy of a job's first process to close the inherited descriptors that its guest has closed.
+///
+/// The node must first confirm that the guest still runs. If the guest has died instead, the deputy may need
+/// those descriptors to restart the job.
 fn confirm_closes(session: &Arc<Session>, job: &Job) {
     let (Some(journal), Some(first)) = (job.recovery.journal(), session.deputy(job.pid)) else {
         return;
@@ -414,8 +418,10 @@ pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
     is_evicted.then(|| format!("node {} has not ended the lost run yet", session.name))
 }
 
-/// Executes a node's FUSE request. A request to change a file fails with `EIO` if home considers the guest
-/// lost, or if the guest's distributed lock has expired.
+/// Executes a node's FUSE request at home.
+///
+/// A request to change a file fails with `EIO` if the guest is fenced. Home fences a guest that it presumes
+/// dead, or that held a distributed lock whose lease has expired.
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
     session
         .recovery

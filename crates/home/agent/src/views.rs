@@ -1,8 +1,10 @@
 //! Selects a job's connection to a node according to the job's isolation settings.
 //!
 //! A set of such settings, for example `--hide` and `--scratch`, is called a *view*. Each view has its own
-//! connection, and applies to all processes on that connection. An untrusted node may inject code into its
-//! guests, so they keep that node's access limits wherever they migrate.
+//! connection, and applies to all processes on that connection.
+//!
+//! A view also includes the access limits that home imposes on an untrusted node. A guest keeps those limits
+//! after migrating away, because the node may have injected code into it.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
@@ -19,8 +21,8 @@ use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
 use crate::Agent;
 use crate::session::SessionError;
 
-/// Idle timeout for the node connections of isolated jobs. Jobs with access limits or options such as
-/// `--scratch` get their own connection, and closing it revokes the node's access.
+/// Idle timeout for a node connection that was opened for jobs with isolation options, such as `--hide`.
+/// Closing the connection revokes the node's access to those jobs' files.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How often home checks for node connections whose job has ended. A connection that holds an encryption key,
@@ -171,9 +173,11 @@ impl Agent {
         }
     }
 
-    /// Closes idle connections to nodes when they have expired. Jobs with options such as `--hide` or
-    /// `--scratch` get separate connections, which expire after use. An unrestricted connection expires if
-    /// its node has since been configured with `restrict = true`.
+    /// Closes the idle connections to nodes that are no longer needed:
+    ///
+    /// - Expired connections that were opened for jobs with options such as `--hide` or `--scratch`.
+    /// - Connections that give a node full access to home, if the node is now configured with `restrict =
+    ///   true`.
     ///
     /// Returns the time until the next check, if one is needed soon.
     pub(crate) fn end_unused_views(&self) -> Option<Duration> {

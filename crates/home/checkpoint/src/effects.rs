@@ -52,8 +52,8 @@ pub struct ResumeFile {
 }
 
 impl ResumeFile {
-    /// Reads and deletes the file that holds a job's checkpoint schedule and append log. Home's daemon wrote
-    /// the file so that the job can resume after a failure.
+    /// Reads and deletes the file at `path`. Home's daemon wrote it so that a job can resume from a
+    /// checkpoint after a failure.
     pub fn take(path: &Path) -> io::Result<Self> {
         let text = fs::read_to_string(path)?;
         fs::remove_file(path)?;
@@ -116,9 +116,11 @@ impl EffectLog {
         log
     }
 
-    /// Makes the log record each file's length again at its next `O_APPEND` open. Only the first such open
-    /// after a checkpoint is logged; a restore truncates the file to that length. Call while the job is
-    /// stopped for a checkpoint.
+    /// Starts a new checkpoint interval in the log of the job's file appends. Call while the job is stopped
+    /// for a checkpoint.
+    ///
+    /// The log records a file's length at its first `O_APPEND` open in each interval, so that a restore can
+    /// truncate the file to that length.
     pub fn mark(&self) {
         lock(&self.state).recent.clear();
     }
@@ -140,9 +142,10 @@ impl EffectLog {
         Ok(())
     }
 
-    /// Deletes a finished job's periodic checkpoint and log of file appends.
+    /// Deletes a finished job's periodic checkpoint, and the log used to undo the job's file appends on a
+    /// restore.
     ///
-    /// The checkpoint is kept if the schedule says so, or if the log is already gone. A missing log means
+    /// The checkpoint is kept if `schedule.is_kept` is set, or if the log is missing. A missing log means
     /// that the job lost its node and did not resume, so the user may still need the checkpoint.
     pub fn finish(&self) {
         if fs::remove_file(&self.path).is_ok() && !self.schedule.is_kept {

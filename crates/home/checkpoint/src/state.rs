@@ -161,9 +161,9 @@ pub(crate) struct SavedFile {
     /// The number that tags the checkpoint records holding this file's contents. `None` if the contents were
     /// not saved.
     pub copy: Option<u64>,
-    /// The pid and start time of an outside process that shares this output file. That process is the job's
-    /// topmost ancestor with the file as standard output or error. Such a file may be a calling script's log,
-    /// which a restore must not truncate.
+    /// The pid and start time of the job's topmost ancestor that has this file as its standard output or
+    /// error. If there is such an ancestor, the file may be a calling script's log, which a restore must not
+    /// truncate.
     pub sharer: Option<(u32, u64)>,
 }
 

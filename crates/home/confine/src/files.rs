@@ -96,8 +96,9 @@ impl Files<'_> {
         self.guard.check(path, wanted).map_err(Errno::from_raw_os_error)
     }
 
-    /// Returns an `O_PATH` descriptor of a file, for the deputy to access directly. With `--scratch`, access
-    /// for writing creates a copy of the file; home's file server then watches that copy for changes.
+    /// Returns an `O_PATH` descriptor through which the deputy can access `file` directly. If the job has a
+    /// copy-on-write overlay (`--scratch`) and `intent` is to write, the descriptor refers to the overlay's
+    /// copy.
     fn expose(&self, file: &File, intent: Intent) -> Result<OwnedFd> {
         let layers = self.service.layers_for(self.pid);
         let inode = self.service.inode_id_of(layers.expose(file, Intent::Inspect)?);

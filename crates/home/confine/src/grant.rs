@@ -82,8 +82,8 @@ impl Origin {
         }
     }
 
-    /// Returns the job's `TMPDIR` if that path came from [`temporary_directory`]. Such a directory is meant
-    /// to be shared with untrusted nodes. Creates the directory if it is missing.
+    /// Returns the job's `TMPDIR` if afield chose that directory for sharing with untrusted nodes (see
+    /// [`temporary_directory`]). Creates the directory if it is missing.
     pub fn own_temporary(&self) -> Option<PathBuf> {
         create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
     }
@@ -94,8 +94,8 @@ impl Origin {
             .filter(|path| path.is_absolute())
     }
 
-    /// Returns `$HOME` and the system's temporary directories, such as `/tmp`. By default, an untrusted node
-    /// may access only parts of these directories and of their ancestors.
+    /// Returns the directories that hold many unrelated programs' files, such as `$HOME` and `/tmp`. By
+    /// default, an untrusted node is never given access to the whole of such a directory.
     fn shared_directories(&self) -> Vec<PathBuf> {
         let homes = self.path("HOME").into_iter().chain(std::env::home_dir());
         let others = TEMPORARY.into_iter().chain(["/run/user"]).map(PathBuf::from);

@@ -93,8 +93,8 @@ fn a_session_without_a_job_grants_no_files() {
     );
 }
 
-/// `a.includes(b)` holds only if `a` has the access limits of every node in `b`. This check is how afield
-/// refuses a migration that would drop a limit.
+/// Tests that one sandbox configuration `includes` another only if it has all of the other's per-node access
+/// limits. afield uses this check to refuse a migration that would drop a limit.
 #[test]
 fn a_view_includes_only_views_with_fewer_grants() {
     let restricted = |nodes: &[&str]| {

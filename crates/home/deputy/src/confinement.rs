@@ -73,8 +73,9 @@ impl ResolvedPaths {
     }
 }
 
-/// Returns whether this deputy has served a guest with access limits or other isolation settings. `--scratch`
-/// is one such setting. If true, the deputy must not execute the job's program natively.
+/// Returns whether this deputy has ever served a guest with isolation settings, such as file access limits.
+/// If so, the deputy must not `execve` the job's program at home, because the program would escape that
+/// isolation.
 pub fn is_confined() -> bool {
     IS_CONFINED.load(Ordering::Relaxed)
 }

@@ -113,8 +113,8 @@ impl Handles {
         self.open.get(&handle).cloned()
     }
 
-    /// Stores `file` in the deputy's table under the id `handle`. The file is treated as possibly shared with
-    /// processes that are not guests.
+    /// Stores `file` in the deputy's table of open files under the id `handle`. The open file may be shared
+    /// with processes that are not guests.
     pub fn insert(&mut self, handle: u64, file: OwnedFd) {
         self.open.insert(handle, Handle::new(file));
     }
@@ -156,8 +156,8 @@ impl Handles {
         regular.map(|object| &object.file).chain(&self.pinned)
     }
 
-    /// Replaces the deputy's descriptor for the open file with id `handle`. Returns the old descriptor, of
-    /// which `file` must be a duplicate.
+    /// Replaces the deputy's descriptor for the open file with id `handle`, and returns the old descriptor.
+    /// `file` must be a duplicate of the old descriptor.
     pub fn replace(&mut self, handle: u64, file: OwnedFd) -> Option<Arc<OwnedFd>> {
         let object = self.open.get_mut(&handle)?;
         Some(std::mem::replace(&mut object.file, Arc::new(file)))

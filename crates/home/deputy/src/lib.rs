@@ -1,10 +1,9 @@
 //! The deputy: the process that represents a guest at home. It executes the guest's system calls, holds its
 //! descriptors, receives its signals and exits with its status.
 //!
-//! The main thread waits for messages and signals and executes non-blocking requests inline. A request that
-//! may block is first attempted without blocking, then handed to a worker if necessary. The main thread never
-//! blocks on anything else, so cancellation, signals and forks are never delayed. It is also the thread that
-//! receives signals sent to this pid, and the one that forks, so that a child's main thread runs on a real
+//! The main thread waits for messages and signals. It tries each of the guest's requests without blocking,
+//! and hands those that would block to a worker thread. A blocked request therefore never delays
+//! cancellation, signals or forks. The main thread also performs the forks, so that each child runs on a real
 //! main-thread stack.
 //!
 //! | module | purpose |
@@ -18,25 +17,24 @@
 //! | `signals` | forwarding signals to the guest |
 //! | [`terminal`] | restoring the user's terminal |
 //! | `user` | messages to the job's user |
-//! | `confinement` | enforcing the job's view |
+//! | `confinement` | enforcing the job's access rules |
 //! | `locks` | record locks |
-//! | `loss`, [`rerun`] | surviving the loss of the node or the agent, and running the program again |
+//! | `loss`, [`rerun`] | surviving the loss of the node or home's daemon, and running the program again |
 //! | `mirror` | making the guest's open files visible at home |
 //! | `forks`, `spares` | child deputies, including pre-forked ones |
 //! | [`restore`] | turning into the program when the guest migrates home |
 //!
 //! # Lock order
 //!
-//! Where these locks are nested, they are taken from left to right:
+//! - Take `quiesce_lock` before the worker queue, and the worker queue before `send_lock`. Workers hold
+//!   `quiesce_lock` for reading. A fork that bypasses the C library takes all three locks, so that no worker
+//!   runs during the fork.
+//! - Lock the table of files with record locks before `send_lock`.
+//! - Take `send_lock` before locking any one of these: the handle table, the watched descriptors, the
+//!   pre-forked deputies or the children.
 //!
-//! - The `quiesce_lock` that workers hold for reading, the worker queue, `send_lock`. A fork that bypasses
-//!   the C library holds all three, so that no worker is running when the process is copied.
-//! - The table of files with record locks, `send_lock`.
-//! - `send_lock`, then any one of: the handle table, the watched descriptors, the pre-forked deputies, the
-//!   children.
-//!
-//! Sending to the agent first forwards pending signals and readiness events, so the caller must not hold the
-//! handle table or the watched descriptors.
+//! Do not send to home's daemon while the handle table or the watched descriptors are locked. A send first
+//! forwards pending signals and readiness events, which needs those locks.
 
 mod calls;
 mod confinement;
@@ -115,9 +113,8 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that tells home's daemon to expect signals or epoll events from this deputy. The deputy
-    /// increments the counter before dequeuing such events. The daemon then keeps newer events from reaching
-    /// the guest first.
+    /// An eventfd that the deputy increments before it reads signals or epoll events from the kernel. Home's
+    /// daemon then waits for the deputy to forward them, so that later events cannot reach the guest first.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,

@@ -1,14 +1,12 @@
-//! Mirrors the guest's descriptor table in the deputy, so that tools such as `lsof` and `fuser` see the
-//! guest's open files under the guest's numbers.
+//! Mirrors the guest's descriptor table in the deputy, so that tools such as `lsof` see the guest's open
+//! files.
 //!
-//! Home's daemon opens the files in home's file system; the deputy only holds `O_PATH` placeholders for them.
-//! A placeholder holds no lock, releases none when closed, does not block execution or writing, does not
-//! count as a reader or writer, and generates no events. Files whose I/O the deputy performs are really open
-//! in the deputy. They are moved to the guest's number rather than duplicated, so that no extra descriptor
-//! keeps them open. The guest's duplicates of them get placeholders.
+//! If the deputy already has a file open, it moves its descriptor to the guest's number. A duplicate would
+//! keep the file open after the guest closes it. The guest's other descriptors are shown by `O_PATH`
+//! placeholders, which do not affect locks or count as readers or writers.
 //!
-//! The mirror lags the guest by about a second and is purely informational. If a number is already in use,
-//! the file appears under a different one.
+//! The mirror is only informational, and lags by about a second. If a number is already in use, the file
+//! appears under a different one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -36,11 +34,11 @@ pub struct Mirror {
     /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`. The key is the guest's
     /// descriptor number. The deputy uses the same number if it is free.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
-    /// The guest's descriptor numbers that `lsof` does not show yet. To show each file, the deputy must ask
-    /// home's daemon for an `O_PATH` descriptor.
+    /// The guest's descriptor numbers that have no matching entry in the deputy's `/proc/PID/fd` yet. For
+    /// each one, the deputy must request an `O_PATH` descriptor from home's daemon.
     missing: BTreeSet<u32>,
-    /// The guest's descriptor, by number and file, that the deputy is about to show to `lsof`. To do so, the
-    /// deputy has asked home's daemon for an `O_PATH` descriptor of the file, and is waiting for the reply.
+    /// The guest's descriptor number and file for which the deputy awaits an `O_PATH` descriptor from home's
+    /// daemon. The deputy will keep it open so that `lsof` at home lists the file.
     requested: Option<(u32, DescriptorTarget)>,
 }
 
@@ -76,9 +74,10 @@ impl Mirror {
         self.request_next(deputy);
     }
 
-    /// Accepts `way`, an `O_PATH` descriptor that the deputy requested from home's daemon. The deputy keeps
-    /// it so that `lsof` shows the guest's file. `way` is dropped if no longer needed, as when the guest has
-    /// closed the file meanwhile. The next file is then requested.
+    /// Stores `way`, an `O_PATH` descriptor from home's daemon for a file that the guest has open. The deputy
+    /// holds such descriptors so that `lsof` at home lists the guest's files.
+    ///
+    /// Drops `way` if it is no longer needed. Then asks the daemon for the next missing descriptor, if any.
     pub fn handle_path_reply(&mut self, deputy: &Deputy, way: Option<OwnedFd>) {
         if let (Some((number, held)), Some(way)) = (self.requested.take(), way)
             && self.guest.get(&number) == Some(&held)

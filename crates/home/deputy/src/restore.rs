@@ -360,8 +360,8 @@ impl PreparedExec {
     /// Sets up the descriptors of a guest that is migrating home, and executes its program. Returns the errno
     /// on failure.
     ///
-    /// A trial process tests this step before the deputy runs it. The trial process sets `own` to its
-    /// connection to home's daemon, to keep that socket open until the exec. The deputy passes `None`.
+    /// The deputy first calls this function in a forked process, as a dry run. There, `own` is a socket
+    /// connected to home's daemon, which must stay open until the exec. In the real run, `own` is `None`.
     fn exec(&self, own: Option<&OwnedFd>) -> i32 {
         let restore_spec = &self.restore_spec;
         let opened = self.opened.iter().map(|(_, file)| file);

@@ -1,14 +1,15 @@
 //! Forwards signals from home's kernel to the guest.
 //!
-//! A deputy blocks every signal (except the two unblockable ones and one reserved for cancellation) and reads
-//! them from a `signalfd`. Each signal is sent to the node with its siginfo, ahead of any later reply. The
-//! `signalfd` is checked before replying to a call that might signal its caller, so a self-directed signal is
-//! delivered before the call returns, as it is natively.
+//! A deputy blocks all blockable signals, except one that it uses to cancel system calls. It reads them from
+//! a `signalfd` and sends each to the node with its siginfo, ahead of any later reply. If a system call
+//! signals its own caller, the signal arrives before the call returns, as it does natively.
 //!
-//! Handlers and masks live on the node. Home's kernel consults the deputy's disposition of only four signals.
-//! `SIGTSTP`, `SIGTTIN` and `SIGTTOU` matter only for the deputy's later actions, so the node reports changes
-//! asynchronously (`ignores`). `SIGCHLD` matters whenever a child's deputy exits or stops, so the node waits
-//! for home if a change affects that.
+//! Handlers and masks stay on the node. The deputy copies the guest's disposition of only four signals:
+//!
+//! - `SIGTSTP`, `SIGTTIN` and `SIGTTOU` affect job control. A change matters only to the deputy's later
+//!   calls, so the node reports it without waiting.
+//! - `SIGCHLD` determines what happens when a child exits or stops. A child can do so at any time, so the
+//!   node waits until home has applied a change such as `SA_NOCLDWAIT`.
 
 use std::collections::HashMap;
 use std::io;
@@ -121,8 +122,8 @@ impl SignalDescriptor {
         lock(&self.guest_fds).insert(file.as_raw_fd(), number);
     }
 
-    /// Returns whether `file` is registered as a source of `O_ASYNC` signals. The kernel keeps reporting its
-    /// original descriptor number in `si_fd`, even if the descriptor is moved.
+    /// Returns whether `file` is registered as a source of `O_ASYNC` signals. The deputy must not renumber
+    /// such a descriptor, because the kernel would still report the old number in `si_fd`.
     pub fn is_async_fd(&self, file: BorrowedFd<'_>) -> bool {
         lock(&self.guest_fds).contains_key(&file.as_raw_fd())
     }

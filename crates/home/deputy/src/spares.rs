@@ -1,18 +1,18 @@
-//! Spares: deputies that are pre-forked before their guests exist.
+//! Spares: deputies that are forked before their guests exist.
 //!
-//! Home's kernel chooses a child's pid, so a fork on a distant node would cost a round trip. For a guest that
-//! forks often, home's daemon asks the guest's deputy to create the next child's deputy in advance
-//! ([`ToDeputy::Prepare`]). A spare has a forked copy of its parent's memory, sockets to its parent and to
-//! the daemon, its own process group, and a command line that identifies it. It can create spares of its own
-//! for its future guest's children.
+//! Home's kernel chooses a child's pid, so a guest's fork normally costs a round trip. To avoid that, the
+//! deputy of a guest that forks often creates the next child's deputy in advance ([`ToDeputy::Prepare`]). A
+//! spare can have spares of its own.
 //!
-//! When the guest forks, the parent's deputy sends the spare the state that a child inherits at that moment,
-//! so earlier changes need no tracking. The ordering matches a real fork: the parent's deputy moves the child
-//! into its process group, forwards its own pending signals, and then notifies the daemon
-//! ([`FromDeputy::Activated`]). Every signal to the group thus reaches the child through either home's kernel
-//! or the node.
+//! When the guest forks, its deputy sends the spare the state that a child inherits. The deputy also takes
+//! these steps in order, so that the child misses no signal sent to the process group:
 //!
-//! A spare exits when its parent exits or closes the socket between them. The guest never sees it.
+//! 1. It moves the spare into the parent's process group. Later signals reach the spare directly.
+//! 2. It forwards its own pending signals to the node, which passes group signals on to the child.
+//! 3. It notifies home's daemon ([`FromDeputy::Activated`]).
+//!
+//! An unused spare is invisible to the guest. It exits when its parent exits or closes the socket between
+//! them.
 
 use std::collections::{HashMap, HashSet};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};

@@ -1,14 +1,10 @@
-//! The job's terminal.
+//! Prints messages on a job's terminal, and restores the terminal's modes if afield fails.
 //!
-//! Home's kernel implements all terminal behaviour: modes, line editing, sessions, foreground groups and
-//! hang-ups. The deputy is the session member or leader. Whether a background process may read, write or
-//! configure its terminal depends on whether it blocks or ignores `SIGTTIN` and `SIGTTOU`. A deputy blocks
-//! all signals, so each terminal operation states which of the two its caller blocks or ignores
-//! (`wire::deaf`), and the worker unblocks and catches the others during the call. If the kernel then signals
-//! the group, the operation returns `ERESTARTSYS` and the node decides whether to restart the call.
+//! `afield run` saves the modes at startup. After a failure, a deputy in the foreground process group
+//! restores them. Each deputy waits up to one second for its children before it exits. Otherwise, the shell
+//! could take the terminal back before the modes are restored.
 //!
-//! `afield run` saves the terminal's modes at startup. If afield itself fails after a program has changed
-//! them, the foreground deputy restores them. Each of its ancestors waits up to one second for that.
+//! Home's kernel implements all other terminal behaviour, including line editing and job control.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -82,9 +78,11 @@ impl Terminal {
         })
     }
 
-    /// Enables canonical mode and echo in these saved terminal settings. afield restores the saved settings
-    /// after a failure. A program that migrates from home may already have changed the terminal, so the
-    /// original settings must be guessed.
+    /// Enables canonical mode and echo in these saved terminal settings, which afield restores after a
+    /// failure.
+    ///
+    /// Use this if the settings were saved while the program was already running. The program may have put
+    /// the terminal in raw mode by then.
     pub fn with_canonical_mode(mut self) -> Self {
         let editing = libc::ICANON | libc::ECHO | libc::ECHOE | libc::ECHOK | libc::ECHOCTL | libc::ECHOKE;
         let input = libc::ICRNL | libc::IXON;

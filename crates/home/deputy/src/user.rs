@@ -27,8 +27,9 @@ impl Deputy {
         }
     }
 
-    /// Returns how much longer standard error stays open after the guest closed it. Closes it once the
-    /// deadline has passed.
+    /// Returns the time left until the deputy closes standard error, or closes it if the time is up. The
+    /// deputy keeps standard error open briefly after the guest closes it, so that it can still print why a
+    /// guest died.
     pub(crate) fn stderr_linger_remaining(&self) -> Option<Duration> {
         let mut closed = lock(&self.closed_stderr.0);
         let left = closed.as_ref()?.0.saturating_duration_since(Instant::now());

@@ -464,9 +464,9 @@ pub struct EmbeddedLink {
 
 /// Creates the socket pair between home's daemon and a node on the same machine.
 ///
-/// Also sends the node two descriptors, each attached to one byte: a memfd to share, then a socket for
-/// passing further descriptors. Creating the memfd fails under an `RLIMIT_FSIZE` that the daemon cannot
-/// raise. All data then goes through the socket pair.
+/// Also sends the node two descriptors, each attached to one byte: a memfd for shared I/O buffers, then a
+/// socket for passing further descriptors. The memfd is omitted if it cannot be created, for example under a
+/// low `RLIMIT_FSIZE`. All data then goes through the socket pair.
 pub fn embedded_link() -> io::Result<EmbeddedLink> {
     let (ours, theirs) = UnixStream::pair()?;
     let area = match Area::create() {

@@ -5,21 +5,21 @@
 //! * [`coherence`]: tracks what nodes cache and sends invalidations.
 //! * [`mounts`]: home's file systems and their mount points.
 //!
-//! This crate sees sessions only as clients, and does not depend on agents, deputies or jobs.
+//! This crate does not depend on the code for home's daemon, deputies or jobs.
 //!
 //! # Lock order
 //!
-//! Where these locks are nested, they are taken from left to right:
+//! - Lock an open directory's listing, or the table of cgroup placeholders, before the inode table.
+//! - Within the inode table, lock `by_identity`, then `by_id`, then an inode's parent and name, then
+//!   `by_directory`.
+//! - Lock `by_identity` and `by_id` before an inode's `descriptor`.
+//! - Lock `Coherence::state` before the mount change monitor.
+//! - To test whether a file has writers, take the read-write lock that suspends such tests before the mutex
+//!   that serializes them.
+//! - Lock a prefetcher's state before the global history of file accesses.
 //!
-//! - An open directory's listing, or the table of cgroup placeholders, then the inode table.
-//! - In the inode table: a shard of `by_identity`, a shard of `by_id`, an inode's parent and name, a shard of
-//!   `by_directory`. An inode's `descriptor` also comes after the first two.
-//! - The coherence state, the mount change monitor.
-//! - The read-write lock that suspends probes for writers, the mutex that serializes those probes.
-//! - A prefetch predictor's state, the process-wide access history.
-//!
-//! The link's writer locks the coherence state to collect invalidations, so nothing may be written to the
-//! link while that state is locked.
+//! Never send to a node while holding `Coherence::state`. Sending takes that lock to collect invalidations,
+//! and would deadlock.
 
 pub mod chain;
 pub mod coherence;

@@ -14,11 +14,11 @@ use afield_link::secure::{Fingerprint, Identity};
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// The distributed locks cached at this home. A cached lock stays acquired until another home wants it, and
-/// is managed by its own thread.
+/// The distributed locks cached at this home. One thread per lock keeps it acquired until another home wants
+/// it.
 ///
-/// Maps each lock's local name to a request counter. The thread does not exit if the counter has changed,
-/// because a new client then relies on the thread.
+/// Maps each lock's name at home to a count of client requests. The thread checks the count before exiting,
+/// so that it does not abandon a client that has just arrived.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 

@@ -1,22 +1,18 @@
 //! Lets the messages of a mailbox (a named message queue) temporarily bypass home. Such a direct path is
 //! called a *circuit* ([`afield_coordination::circuits`]).
 //!
-//! The mailbox must be used by exactly two guests, either on one node or on two nodes with a direct
-//! connection ([`routes`](super::peer_routes)). The *front* client writes messages and the *back* client
-//! reads them.
+//! The mailbox must be used by exactly two guests: a writer and a reader, called `front` and `back` in the
+//! code. They must share a node, or their nodes must be directly connected ([`routes`](super::peer_routes)).
 //!
-//! After a few messages, home delegates ("lends") both clients' connections to their nodes. The writer's is
-//! delegated first. The reader's follows once no message is in flight and the reader has acknowledged
-//! everything it has read. Meanwhile home's mailbox state machine sees an idle writer and a reader waiting
-//! for a message.
+//! After a few messages, home hands each guest's mailbox connection over to that guest's node. The writer's
+//! goes first. The reader's follows once no message is in flight or unacknowledged.
 //!
-//! Requests from a third client, and the disconnection of the writer or reader, are deferred until both nodes
-//! have returned the connections. Unread messages are then delivered as if they had arrived on the writer's
-//! connection.
+//! If a third client uses the mailbox, or either guest disconnects, home first takes both connections back.
+//! Home then delivers the unread messages itself.
 //!
-//! Home waits for an unreachable node until it abandons the connection to that node. For the reader's node,
-//! the wait is also limited to the duration of a receiver's lease. Home then closes the reader's connection,
-//! because it cannot know which messages were read.
+//! If a node is unreachable at that point, home waits until it considers the node lost. The wait for the
+//! reader's node is also limited to the timeout `LEASE`. Home then disconnects the reader, because it cannot
+//! know which messages were read.
 
 use std::cell::RefCell;
 use std::collections::HashSet;
@@ -62,11 +58,11 @@ const MARKS_MAX: usize = 4096;
 pub struct CircuitMessage {
     /// The ID of home's connection to the node that sent this report.
     pub session: u64,
-    /// The ID of the connection on which the node is reporting. Depending on `event`, this is a node-to-node
-    /// connection or a guest's connection to a mailbox (a named message queue).
+    /// The ID of the connection that `event` concerns. This is either a node-to-node connection or a guest's
+    /// connection to a mailbox (message queue).
     ///
-    /// For the `Circuit` with number `n`, the sending guest's connection has ID `2 * n` and the receiving
-    /// guest's has `2 * n + 1`.
+    /// Guests' connections are numbered in pairs. For direct guest-to-guest channel number `n`, the sender's
+    /// ID is `2 * n` and the receiver's is `2 * n + 1`.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -142,9 +138,9 @@ enum Stage {
     /// Home has asked the sending guest's node to take over that guest's message-queue connection. This is
     /// the first step in letting messages bypass home. The node has not confirmed yet.
     Beginning,
-    /// The sending guest's node has taken over that guest's mailbox connection, at the given time. For
-    /// messages to bypass home, the receiver's node must also take over the receiver's connection. Home
-    /// requests that once no message is in flight.
+    /// The sending guest's mailbox (message queue) socket has been served by its node since the given time.
+    /// Home still serves the receiving guest's socket. Once no message is in flight, home hands that socket
+    /// to the receiver's node, so that messages can bypass home.
     Front(Instant),
     /// Home is waiting for the receiving guest's node to take over that guest's mailbox connection. This is
     /// the last step in letting messages bypass home. Holds the time at which the wait began.
@@ -184,8 +180,8 @@ pub(super) struct Circuits {
     routes: PeerRoutes,
     all: Vec<Circuit>,
     last: u64,
-    /// IDs of the clients that are waiting for home to regain control of a mailbox (message queue). While
-    /// nodes deliver a queue's messages directly, home defers the requests and disconnects for that queue.
+    /// IDs of the clients that are waiting for nodes to hand a mailbox (message queue) back to home. While
+    /// nodes serve the mailbox, home cannot process these clients' requests or disconnections.
     waiting: HashSet<u64>,
     send_queues: RefCell<Vec<SendQueue>>,
 }
@@ -261,9 +257,11 @@ impl Circuits {
         is_any
     }
 
-    /// Returns true if the client's request `line` must wait. Home cannot handle a request for a mailbox (a
-    /// named message queue) while nodes deliver that queue's messages directly. In that case, this also asks
-    /// the nodes to stop.
+    /// Returns true if the client's request `line` must wait until home regains control of a mailbox (a named
+    /// message queue).
+    ///
+    /// Nodes can take over a mailbox to exchange its messages without going through home. If the request
+    /// needs such a mailbox, this function asks the nodes to hand it back.
     pub fn defer_request(&mut self, client: u64, mailbox: Option<&str>, line: &str) -> bool {
         if self.all.is_empty() {
             return false;
@@ -295,9 +293,11 @@ impl Circuits {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }
 
-    /// Returns `true` if home must wait before closing a disconnected client's connection. That is the case
-    /// while a node serves the connection, to deliver mailbox messages without passing through home. This
-    /// call also asks that node to hand the connection back.
+    /// Returns `true` if home cannot yet close the socket of a mailbox (message queue) client that has
+    /// disconnected.
+    ///
+    /// Home may have delegated the client's message delivery to a node, which may still hold unread messages.
+    /// In that case, this method asks the node to end the delegation.
     pub fn defer_close(&mut self, client: u64) -> bool {
         let is_lent = self.recall_of(client);
         if is_lent {
@@ -400,8 +400,8 @@ impl Service {
         });
     }
 
-    /// Handles a node's report about delivering guests' messages directly, bypassing home. The report
-    /// concerns either a guest's connection to a mailbox (message queue) or a node-to-node connection.
+    /// Handles an event from a node that delivers guests' messages directly, bypassing home. For example, the
+    /// node may report that a guest has read a message, or that the connection to another node was lost.
     pub(super) fn handle_node_message(&mut self, now: Now, message: CircuitMessage) {
         let ways = &mut self.circuits.routes;
         let text = match message.event {
@@ -462,10 +462,11 @@ impl Service {
         }
     }
 
-    /// Advances the mailboxes (message queues) whose messages are starting or ceasing to bypass home. To
-    /// start a bypass, home hands the receiver's connection to the receiver's node, or gives up after a
-    /// timeout. To end one, home resumes relaying once the nodes have returned the sender's and receiver's
-    /// connections.
+    /// Takes the next step in opening or closing each direct channel between guests. Such a channel lets the
+    /// messages of a mailbox (message queue) bypass home.
+    ///
+    /// Opening is abandoned after `SETUP_TIMEOUT`. Once a channel has closed, home resumes relaying its
+    /// messages.
     pub(super) fn advance_circuits(&mut self, now: Now) {
         for place in (0..self.circuits.all.len()).rev() {
             let circuit = &self.circuits.all[place];

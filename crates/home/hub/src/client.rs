@@ -68,8 +68,8 @@ pub(super) struct Client {
     pub mailbox: Option<Arc<str>>,
     /// Number of inter-process messages that home has relayed from or to this client.
     pub messages: u64,
-    /// The message count at which home next tries to let this client's messages bypass home. Home relays them
-    /// at least until `messages` reaches this value.
+    /// The number of messages that home must have relayed for this client before it next tries to switch the
+    /// client to direct node-to-node delivery.
     pub messages_min: u64,
     /// Home's connection to the node that most recently handled this client's mailbox messages in home's
     /// place.
@@ -133,8 +133,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this client has changed nodes since its messages last bypassed home. `session` is
-    /// home's connection to the client's current node.
+    /// Returns true if this client has left the node to which home last delegated its message delivery.
+    /// `session` is home's connection to the client's current node.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -231,8 +231,10 @@ impl Client {
         }
     }
 
-    /// Builds the `done` request that acknowledges the last message read by this disconnected client. Returns
-    /// `None` unless the client has role `Receiver` and has read a message that is still unacknowledged.
+    /// Builds a `done` request on behalf of a mailbox (message queue) client that has disconnected. The
+    /// request acknowledges the last message that the client read.
+    ///
+    /// Returns `None` if no acknowledgement is due, or if the client's role is not `Receiver`.
     pub fn last_request(&self) -> Option<String> {
         let number = self
             .unacknowledged

@@ -15,12 +15,10 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Queue length, per node, at which home starts dropping that node's read receipts. A receipt reports that
-/// one guest has read another's message. Receipts are only logged, and the limit keeps one node from crowding
-/// out others.
+/// Maximum backlog of reports from one node before home drops those that only log a guest's reading of a
+/// message. The limit keeps one node from crowding out others.
 ///
-/// A node's other reports are needed to deliver messages directly between nodes, so they have the higher
-/// limit `MESSAGES_MAX`.
+/// Reports that affect message delivery have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 

@@ -70,9 +70,7 @@ const REACHABILITY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of events per `epoll_wait` call.
 const EVENTS: usize = 64;
 
-/// The epoll token of the lock and message-queue service's main listening socket. The token `JOURNAL` stands
-/// for the service's input queue. All other tokens identify client connections or the listening sockets of
-/// individual mailboxes (message queues).
+/// The epoll token of the main listening socket, on which clients connect to use locks and message queues.
 const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;

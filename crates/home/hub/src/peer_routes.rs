@@ -86,11 +86,10 @@ impl PeerRoutes {
         None
     }
 
-    /// Looks up the direct node-to-node connection with ID `number`. `session` selects one of the two nodes,
-    /// by the ID of home's connection to that node.
+    /// Looks up the node-to-node route with ID `number`. `session` identifies the node at one end.
     ///
-    /// Returns the direct connection, the two nodes' names, and home's connection to the other node. Returns
-    /// `None` if `session` matches neither node.
+    /// Returns the route, both nodes' names, and home's connection to the node at the other end. Returns
+    /// `None` if `session` matches neither end.
     fn find(
         &mut self,
         number: u64,
@@ -131,8 +130,8 @@ impl PeerRoutes {
         is_first.then(|| format!("{one} and {other} lost their direct connection"))
     }
 
-    /// Given one of two directly connected nodes, returns home's connection to the other. `number` is the ID
-    /// of the node-to-node connection. `session` is the ID of home's connection to the given node.
+    /// Returns home's session with the node at the other end of the node-to-node connection `number`.
+    /// `session` is the ID of home's session with the node at this end.
     pub fn peer_session(&mut self, number: u64, session: u64) -> Option<Weak<dyn Session>> {
         self.find(number, session).map(|(_, _, beyond)| beyond)
     }

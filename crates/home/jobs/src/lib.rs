@@ -37,7 +37,10 @@ pub trait Cluster: Send + Sync {
     /// passed to ssh if home must first log in to a node.
     fn loads(&self, nodes: &[(Place, String)], environment: &[Vec<u8>]) -> Vec<Result<Load, String>>;
     /// Lists the devices, such as GPUs, that a node offers to jobs. Also includes each device file whose
-    /// absolute path is in `names`. Call right after querying the node's load.
+    /// absolute path is in `names`.
+    ///
+    /// Call `loads` just before, so that the node is connected. This method lacks the environment that ssh
+    /// may need to log in.
     fn devices(&self, node: &(Place, String), names: Vec<String>) -> Result<Inventory, String>;
     /// Lists the guests on all nodes, except those still starting or already exiting.
     fn guests(&self) -> Vec<Guest>;

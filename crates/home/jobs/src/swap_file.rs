@@ -23,7 +23,7 @@ pub struct SwapFile {
 
 impl SwapFile {
     /// Writes a frozen process's memory, which `read` supplies in chunks, to a new file in `directory`. The
-    /// file is then verified and unlinked.
+    /// file is kept open but unlinked, so that a later crash does not leave it behind.
     pub fn write(
         directory: &Path,
         pid: u32,

@@ -1,11 +1,10 @@
-//! Records the files that a job uses as JSON lines: `--audit`.
+//! Implements `--audit`, which logs the files that a job uses as JSON lines.
 //!
-//! An audited job has its own connections to nodes, which start with no cached names or open files and get no
-//! prefetched replies. The first lookup and the first open of each file therefore reach home, even if the
-//! data then comes from the node's content cache.
+//! Home must see the first lookup and open of each file. An audited job therefore has its own connections to
+//! nodes, which start with no cached names or open files and do not prefetch.
 //!
-//! Reads and writes are recorded before the guest gets its reply. Every open starts with a lookup, so lookups
-//! are held back until their process exits, and dropped if the file is used meanwhile.
+//! Reads and writes are logged before the guest gets its reply. Logging a lookup is deferred until the
+//! process exits. If the file has been used by then, the lookup is omitted as redundant.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};

@@ -1,9 +1,9 @@
-//! Makes files appear not to exist: `--hide`, `--allow`, and the readable paths of a restricted node.
+//! A file-system layer that hides the files that a job may not see. The rules come from `--hide`, `--allow`
+//! and the configuration of untrusted nodes.
 //!
-//! Every request is checked against the current path of its file, so a node gains nothing from an inode ID
-//! that it guesses or obtained before the file was moved. The node's kernel resolves symbolic links, with one
-//! checked lookup per component. Changes are checked by the read-only layer, which is always present below
-//! this one.
+//! Every request is checked against its file's current path, so a node gains nothing from a guessed or old
+//! inode ID. Symbolic links cannot bypass the check, because the node's kernel looks up each component of
+//! their targets. Write access is checked by a separate layer, which is always present below this one.
 
 use std::borrow::Cow;
 use std::ffi::{CStr, CString, OsStr};

@@ -58,8 +58,8 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     Ok(chain)
 }
 
-/// Fails unless the job's access rules allow `wanted` access to `path`. A denial is reported only for a
-/// guest's request; home's own operations, such as prefetching, fail silently.
+/// Fails unless the job's access rules allow `wanted` access to `path`. The user is not notified of a denial
+/// if home itself made the access, for example to prefetch a file.
 fn check(guard: &Guard, next: Next<'_>, path: &Path, wanted: Access) -> Result<()> {
     match next.pid() {
         0 if guard.access(path) >= wanted => Ok(()),

@@ -41,9 +41,10 @@ fn is_directory(stat: &Statx) -> bool {
 }
 
 impl ReadOnly {
-    /// Changes the mount ID in `stat` if `path` is a read-only hard link. The file's read-only and writable
-    /// names then count as two inodes. Otherwise, the first name looked up would decide whether all of them
-    /// are writable.
+    /// Gives a hard-linked file a different mount ID in `stat` if the job may not write to `path`.
+    ///
+    /// Home's file server then treats the file's read-only paths and its writable paths as two inodes. With a
+    /// single inode, the first path looked up would decide whether all of them are writable.
     fn separate(&self, mut stat: Statx, path: impl FnOnce() -> Result<PathBuf>) -> Result<Statx> {
         if stat.stx_nlink > 1 && !is_directory(&stat) && self.guard.access(&path()?) < Access::Write {
             stat.stx_mnt_id |= SEPARATE_MOUNT;

@@ -115,9 +115,10 @@ pub enum Reply {
     Failed(String),
     Saved(Saved),
     Restored,
-    /// The job's periodic checkpoints have been rescheduled or cancelled. `is_input_unread` is true if the
-    /// job has certainly not read its input pipe since the last checkpoint. Resuming from that checkpoint
-    /// then loses no input.
+    /// The job's periodic checkpoints have been rescheduled or cancelled.
+    ///
+    /// `is_input_unread` is true if resuming from the last checkpoint is known to lose no input: the job's
+    /// stdin is a pipe that has not been read since then.
     Scheduled {
         is_input_unread: bool,
     },

@@ -141,9 +141,9 @@ pub enum Request {
     Journal,
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
-    /// Terminate a slow program because a duplicate run has finished first. The program must belong to the
-    /// client's `--spread` job, and is treated as if its node were lost. Ignored unless all of its side
-    /// effects can be undone. No reply is sent.
+    /// Terminate a slow program because a duplicate of it has finished first on another machine. Ignored
+    /// unless the program belongs to the sender's `--spread` job and all its side effects can be undone. No
+    /// reply is sent.
     Supersede {
         /// The pid of the slow program to terminate. afield ran a second copy of the program on another
         /// machine, and that copy finished first.
@@ -165,8 +165,8 @@ pub struct RunRequest {
     /// True if the job's node was selected explicitly, for example with `--on` or `--queue`. False if the job
     /// uses the default node.
     pub is_named: bool,
-    /// Number of nodes to choose from, if `place` is a shell command. Such a command can provide several
-    /// nodes, and the job may run on any of them.
+    /// Maximum number of nodes to launch, if `place` is a command that launches a node, such as `srun`. The
+    /// job runs on the least loaded one.
     pub instances: u32,
     /// Index of the node's sandbox in which to run the job, normally 0. If the job's pid is already in use in
     /// one sandbox, home tries the next. Each sandbox has its own connection to home.
@@ -187,17 +187,17 @@ pub struct RunRequest {
     /// Whether the client can restart the job as the child of an afield process that will trace it. Sending the
     /// job's programs from home to the node requires ptrace, which some systems allow only to ancestors.
     pub may_have_parent: bool,
-    /// The afield process that supervises the job as its parent, if any. Migrating the job home requires
-    /// ptrace, which some systems allow only to ancestors.
+    /// The job's parent, if that is an afield process. If the job migrates home, this parent sends the job's
+    /// new CPU-bound programs back to the node.
     ///
-    /// If this is set, the client next sends an empty frame with a socket attached. Home's afield daemon uses
-    /// that socket to tell the job's parent which processes migrate home.
+    /// If this field is set, the client next sends an empty frame with a socket attached. Home's daemon uses
+    /// that socket to tell the parent which processes migrate home.
     pub parent: Option<ParentSupervisor>,
     /// True if a descriptor of the job's working directory is attached to this request. Home's afield daemon
     /// needs the descriptor when the directory cannot be reached by path.
     pub directory: bool,
-    /// The program to start. The client numbers the handles of its open files from 0, and home's daemon
-    /// shifts them into a newly allocated range. The daemon also replaces the pid with the client's.
+    /// The program to start. The sender numbers the program's file handles from 0, and home's daemon
+    /// renumbers them to avoid collisions with other jobs. The daemon also sets the pid to the sender's.
     pub spawn: Spawn,
 }
 
@@ -363,8 +363,8 @@ pub enum ToDeputy {
     /// The client is itself a guest on the requested node and should execute the program directly. No further
     /// messages follow.
     ExecDirectly,
-    /// Start the job at home instead of on the node: the last time the program ran there, it spent too long
-    /// waiting for replies from home. No further messages follow.
+    /// Start the job at home. The program's last run on the node spent too long waiting for replies from
+    /// home. No further messages follow.
     StartAtHome {
         /// How long the program waited for replies from home the last time it ran on the node.
         lost: Duration,
@@ -519,10 +519,11 @@ pub enum ToDeputy {
         /// The handle of the open file whose descriptor home's afield daemon needs.
         handle: u64,
     },
-    /// Asks the deputy to pass the descriptor of a guest's connection to home's daemon. With that descriptor,
-    /// the daemon can send incoming data and poll events to the node without involving the deputy. Answered
-    /// by [`FromDeputy::ReadAhead`], or by [`FromDeputy::Shared`] if the connection's descriptor is already
-    /// closed.
+    /// Asks the deputy to share a guest's socket or other stream with home's afield daemon. The daemon can
+    /// then forward incoming data and poll events to the node without involving the deputy.
+    ///
+    /// The reply is [`FromDeputy::ReadAhead`] with the descriptor attached, or an error in
+    /// [`FromDeputy::Shared`] if the descriptor is already closed.
     ReadAhead {
         /// The ID of the guest's connection in the deputy's table of open files.
         handle: u64,
@@ -632,9 +633,11 @@ pub enum FromDeputy {
         /// The pid of the guest's new child, which is also that of the child's deputy.
         pid: u32,
     },
-    /// The deputy's first message, with a semaphore `eventfd` attached. The `eventfd` tells home's daemon
-    /// that signals or readiness events are about to be forwarded. The deputy increments it before dequeuing
-    /// them.
+    /// The deputy's first message, with a semaphore `eventfd` attached.
+    ///
+    /// The deputy increments the `eventfd` before it dequeues signals or poll events for its guest. Home's
+    /// daemon can thus detect events that have left the kernel's queues but have not been forwarded to the
+    /// node yet.
     EventCounter,
     /// A signal arrived. Carries the kernel's `siginfo_t`.
     Signal(Vec<u8>),
@@ -726,9 +729,11 @@ impl FromDeputy {
 /// The process state that the deputy restores when its guest migrates home.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreSpec {
-    /// The guest's open descriptors, which the deputy must recreate. Each file was sent earlier as an
-    /// `O_PATH` descriptor in a `RestoreFile` message. Here, a file's `node` field holds the index of that
-    /// message instead of an inode ID.
+    /// The guest's open descriptors, which the deputy must recreate.
+    ///
+    /// The deputy has already received each file to reopen, as an `O_PATH` descriptor in a `RestoreFile`
+    /// message. The file's entry in this list stores that message's index in its `node` field, in place of an
+    /// inode ID.
     pub descriptors: Vec<Descriptor>,
     /// The files that the guest has mapped, encoded like `descriptors`. The deputy opens them at consecutive
     /// descriptor numbers above the guest's own. `afield_deputy::restore::first_mapped` gives the first
@@ -749,8 +754,9 @@ pub struct RestoreSpec {
     pub locked: Vec<u64>,
 }
 
-/// An afield process that supervises a job as its parent. Migrating the job home requires ptrace, which some
-/// systems allow only to a process's ancestors.
+/// An afield process that runs as a job's parent. If the job migrates home, the parent uses ptrace to send
+/// the job's new CPU-bound programs back to the node. It must be the parent because some systems let only
+/// ancestors trace a process.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct ParentSupervisor {
     /// The pid of the afield process that runs as the job's parent.

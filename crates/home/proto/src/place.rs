@@ -28,8 +28,8 @@ pub enum Place {
 pub struct Shell {
     /// The program and its arguments.
     pub words: Vec<String>,
-    /// The number of the node to reach, counting from 1. One shell command can provide several nodes; it
-    /// receives this number in `AFIELD_INSTANCE`.
+    /// The node's number, counting from 1. A command such as `srun` can be run several times to start several
+    /// nodes. Each run receives its number in the environment variable `AFIELD_INSTANCE`.
     pub instance: u32,
     /// Time without a job after which the node shuts down.
     pub idle_seconds: u32,
@@ -42,8 +42,10 @@ impl fmt::Display for Shell {
 }
 
 impl Place {
-    /// Returns the address of node number `instance` among those that one shell command provides. An address
-    /// other than `Shell` names a single node, and is returned unchanged.
+    /// Returns this node address with its instance number set to `instance`.
+    ///
+    /// Only a `Shell` address has such a number. That address is a login command, such as `srun`, which
+    /// afield may run several times to obtain several nodes. Other addresses are returned unchanged.
     pub fn instance(&self, instance: u32) -> Self {
         match self {
             Self::Shell(shell) => Self::Shell(Shell {

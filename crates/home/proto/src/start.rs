@@ -112,8 +112,9 @@ fn find(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartErro
     Ok(socket.map(|socket| (socket, runtime.clone())))
 }
 
-/// Connects to a running afield daemon at home, without starting one. Prefers the daemon that shares this
-/// process's mount namespace and root, and falls back to the one in `runtime` itself.
+/// Connects to a running afield daemon at home, without starting one. Prefers the daemon that shares the
+/// caller's mount namespace and root directory. Otherwise tries the daemon whose socket is directly in the
+/// directory `runtime`.
 pub fn find_any(runtime: &RuntimeDir) -> Result<Option<(OwnedFd, RuntimeDir)>, StartError> {
     match find(runtime)? {
         Some(found) => Ok(Some(found)),

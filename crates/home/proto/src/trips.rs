@@ -264,8 +264,8 @@ impl Tally {
         })
     }
 
-    /// Returns one round-trip count for each cause and operation. The counts are grouped by cause, with the
-    /// most frequent operation first in each group. Operations with the same display name are merged.
+    /// Returns the round-trip counts as report lines, grouped by cause, such as a cache miss. Each group has
+    /// one line per operation name, most frequent first.
     pub fn lines(&self) -> Vec<Line> {
         let mut named: BTreeMap<(Cause, String), Count> = BTreeMap::new();
         for ((cause, operation), count) in &self.0 {

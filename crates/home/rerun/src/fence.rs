@@ -1,11 +1,12 @@
-//! Refuses the late requests of guests that home has given up while their node was cut off.
+//! Stops guests from making changes at home after they have lost their deputy or a distributed lock.
 //!
-//! The session with such a node continues for its other guests, so the node delivers all that it has
-//! buffered when it comes back. Two kinds of guest are fenced:
+//! Either can happen while a node is unreachable. When the node reconnects, it still delivers those guests'
+//! buffered requests, so home must reject them.
 //!
-//! - An *evicted* guest has no deputy any more. Until the node confirms that all such guests are gone, every
-//!   pid without a deputy is refused, which includes children that home has not heard of.
-//! - A guest that has lost a lock stays fenced with its descendants, until it is granted a lock again.
+//! - After a guest loses its deputy, home rejects changes from every pid that has no deputy. This covers
+//!   children that home has not heard of. It lasts until the node confirms that all such guests are gone.
+//! - After a guest's lock expires, home rejects changes from the guest and its descendants. This lasts until
+//!   the guest acquires a lock again.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;
@@ -17,8 +18,10 @@ use afield_export::files::{FileService, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The guests on one node that are barred from changing home's files. A guest is barred when home has
-/// abandoned it, or when a lock that it held has expired.
+/// The guests on one node that are barred from changing home's files.
+///
+/// A guest may lose its deputy, or a lock from afield's lock service, while its node is unreachable. The
+/// guest's delayed writes must then not take effect when the node reconnects.
 #[derive(Debug, Default)]
 pub struct Fence(Mutex<State>);
 
@@ -62,8 +65,9 @@ impl Fence {
         }
     }
 
-    /// Bars a guest that is about to lose its deputy from changing home's files. Its files stay open, because
-    /// other guests may share them.
+    /// Bars guest `pid` from changing home's files. Call when home abandons a guest that may still be
+    /// running, for example on an unreachable node. The guest's files stay open, because other guests may
+    /// share them.
     pub fn exclude(&self, pid: u32) {
         lock(&self.0).evicted.insert(pid);
     }
@@ -74,8 +78,8 @@ impl Fence {
         lock(&self.0).evicted.clone()
     }
 
-    /// Stops barring `pids` from changing home's files. They belonged to guests that had lost their deputies.
-    /// Call once the node has confirmed that those guests are gone.
+    /// Removes `pids` from the set of guests that have lost their deputies. Guests in that set must not
+    /// change home's files, so call this only after the node confirms that they are gone.
     pub fn forget_evicted(&self, pids: &HashSet<u32>) {
         lock(&self.0).evicted.retain(|pid| !pids.contains(pid));
     }
@@ -88,14 +92,16 @@ impl Fence {
             .extend(pids.into_iter().map(|pid| (pid, holder)));
     }
 
-    /// Lets guest `holder` change home's files again. A guest is barred when its lock expires. Call when the
-    /// guest is granted a new lock, since it then knows that it lost the old one.
+    /// Lets guest `holder` change home's files again after it lost a lock from afield's lock service.
+    ///
+    /// The guest's changes were refused because it might have believed that it still held the lock. Call this
+    /// when the guest is granted a new lock, since it then knows about the loss.
     pub fn renew(&self, holder: u32) {
         lock(&self.0).expired.remove(&holder);
     }
 
-    /// Returns true if guest `pid` is barred from changing files because its own lock expired. The holder's
-    /// descendants are barred too, but for them this returns false.
+    /// Returns true if guest `pid` is barred from changing home's files because a distributed lock that it
+    /// held has expired. Returns false if `pid` is barred only because an ancestor's lock expired.
     pub fn has_lost_lock(&self, pid: u32) -> bool {
         lock(&self.0).expired.get(&pid) == Some(&pid)
     }
@@ -117,8 +123,8 @@ impl Fence {
         has_expired || is_evicting && pid != 0 && !has_deputy(pid)
     }
 
-    /// Passes a FUSE request to the file service, or fails it with `EIO` if it is a change by a guest that is
-    /// barred from making changes. `reply` must be empty.
+    /// Passes a guest's FUSE request to home's file server. If the guest has lost its deputy or a distributed
+    /// lock, requests that modify files fail with `EIO` instead. `reply` must be empty.
     pub fn serve(
         &self,
         files: &FileService,

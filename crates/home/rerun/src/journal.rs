@@ -142,8 +142,8 @@ impl Journal {
         self.word(word).store(value, SeqCst);
     }
 
-    /// Locates the shared-memory text that explains why the program cannot be restarted. There is one text
-    /// per severity. Returns the counter that holds the text's length, and the text's offset.
+    /// Returns where shared memory stores the reason not to restart the program, as (length field, text
+    /// offset). `severity` selects the reason against automatic restarts or the reason against all restarts.
     fn reason_slot(severity: Severity) -> (Word, usize) {
         match severity {
             Severity::Noticeable => (Word::NoticeableLength, WORDS_BYTES),

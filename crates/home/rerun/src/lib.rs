@@ -1,17 +1,16 @@
-//! Records what a program on a node has done at home, so that it can run again if the node is lost.
+//! Records a program's side effects at home, so that the program can be rerun if its node is lost.
 //!
-//! Home executes every effect of a guest. The process that executes one, a deputy or the agent, enters it in
-//! the program's [`Journal`]. That is shared memory owned by the program's first deputy, so it survives the
-//! agent.
+//! Deputies and home's daemon record the effects in the program's [`Journal`]. The journal is shared memory
+//! owned by the deputy of the program's first process, so it survives a crash of the daemon.
 //!
-//! | effect | before or during the next run | module |
+//! | side effect | handling for a rerun | module |
 //! |---|---|---|
 //! | files created, truncated, renamed or removed | undone | [`files`] |
 //! | output, and input from pipes | replayed | [`streams`] |
-//! | job-server tokens | returned | [`jobserver`] |
-//! | anything else | rules out an unnoticed rerun | [`calls`] |
+//! | tokens taken from make's job server | returned | [`jobserver`] |
+//! | anything else | prevents a transparent rerun | [`calls`] |
 //!
-//! A node that was only cut off may come back. [`fence`] keeps its late requests from home's files.
+//! A node that was presumed lost may reconnect. [`fence`] stops its late requests from reaching home's files.
 
 pub mod calls;
 pub mod fence;

@@ -23,11 +23,12 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Maximum number of reads or writes per inherited file that run in a `vfork` child.
+/// Maximum number of reads or writes per inherited file that are protected against the death of home's
+/// daemon.
 ///
-/// Home's afield daemon records a guest's I/O so that the program can be restarted. A child finishes that
-/// recording even if the daemon is killed. Creating one is affordable for a compiler's messages, but not for
-/// bulk data.
+/// The daemon performs a guest's I/O and records it, so that the guest can be restarted. If the daemon died
+/// between those two steps, the record would be incomplete. A protected transfer runs both steps in a `vfork`
+/// child, which would survive the daemon. That is too slow for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -57,8 +58,8 @@ pub enum Role {
 /// restarted, they are used to replay its input or skip repeated output.
 #[derive(Clone, Copy)]
 enum Field {
-    /// The program's use of the inherited file, as a `Role`: input, output data or diagnostics. 0 means that
-    /// these counters are not yet assigned to a file.
+    /// The field that stores how a program uses an inherited file: for input, output data or diagnostics. The
+    /// value is a `Role`, or 0 if the record is unused.
     Role,
     Device,
     Inode,

@@ -155,8 +155,8 @@ pub struct FileCopy {
     pub path: PathBuf,
     /// The attributes that home's original file had when it was copied into the copy-on-write store.
     pub original: Snapshot,
-    /// The copy's initial mode, owner and extended attributes. Comparing them with the current ones shows
-    /// whether a job has changed them.
+    /// The mode, owner and extended attributes that this copy-on-write copy had when it was created. They are
+    /// used to detect whether a job has changed the file's metadata.
     pub initial: Initial,
 }
 

@@ -207,8 +207,8 @@ impl Keeper<'_> {
         Ok(is_reused.then(|| (copy.path.clone(), now)))
     }
 
-    /// Returns true if applying a job's change keeps the inode that home already has at that path, rather
-    /// than replacing or removing it.
+    /// Returns true if applying `change` updates home's file in place, without replacing or removing its
+    /// inode.
     fn is_in_place(&self, change: &Change) -> bool {
         let placed = change.inode().and_then(|inode| self.placed.get(&inode));
         placed

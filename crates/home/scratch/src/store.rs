@@ -1,8 +1,11 @@
-//! The copy-on-write store: the directory that holds the file changes of `--scratch` jobs, and the operations
-//! that add to it.
+//! The copy-on-write store: a directory that holds the file changes of `--scratch` jobs.
 //!
-//! A copy is completed and logged before it is linked at its path, and only then is home's original hidden.
-//! The store is therefore consistent whenever the process is killed.
+//! A file enters the store in this order, so that the store stays consistent if afield is killed at any
+//! point:
+//!
+//! 1. The file is copied, and the copy is recorded in the store's log.
+//! 2. The copy is linked into the store's directory tree.
+//! 3. The original is hidden from jobs.
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, DirBuilder, File, TryLockError};

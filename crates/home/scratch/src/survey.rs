@@ -108,9 +108,8 @@ pub(crate) struct Survey {
     /// The directories whose mtime has changed in the copy-on-write layer but not at home, each with the
     /// attributes of its copy.
     pub directory_times: Vec<(PathBuf, Statx)>,
-    /// New log records for directories that exist both at home and in the copy-on-write store. The store logs
-    /// the attributes of home's originals. These records replace the old ones when that log is next
-    /// rewritten.
+    /// Updated records for the copy-on-write store's log. Each holds the attributes of a directory at home
+    /// that also has a copy in the store. They replace the old records when the log is next rewritten.
     pub merged: Vec<Entry>,
 }
 

@@ -43,8 +43,8 @@ pub enum Disposition {
     TooMuch,
     /// Fail the guest's I/O request with this errno, without forwarding it to the deputy.
     Failed(i32),
-    /// The guest called `shutdown`, which takes effect once home has written the socket's buffered data.
-    /// Holds the write requests that were still queued, which the caller must fail.
+    /// The guest called `shutdown` on a socket, but home must first send the data of writes that it has
+    /// already accepted. Holds the writes not yet accepted, which the caller must fail.
     Ended(Vec<DeferredFrame>),
 }
 

@@ -70,9 +70,9 @@ enum DirectRead {
     /// Home will pass the socket's descriptor to the node with the next state update. The node runs on home's
     /// machine, and will from then on read the socket directly.
     Soon,
-    /// The node reads the socket directly, through its own descriptor. Home tells the node how many bytes it
-    /// may read, counted from the stream position held here. This was the read position when home last sent
-    /// the socket's full state.
+    /// The node reads the socket directly, through its own descriptor. The field is a position in the
+    /// socket's incoming stream. Home counts from that position when it tells the node how many bytes may be
+    /// read.
     Since(u64),
 }
 
@@ -130,9 +130,9 @@ pub struct Flow {
     /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
     /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// True if home has told the node to discard its cached state for this file. The state consists of
-    /// read-ahead data and poll readiness. The node's next I/O request on the file clears this flag. Before
-    /// that request, reports of reads served from the cache may still arrive.
+    /// True if home has told the node to discard this file's read-ahead data and cached poll readiness. The
+    /// node's next I/O request on the file clears this flag. Until then, the node may still report that
+    /// guests have read some of that data.
     invalidated: bool,
     /// True if read-ahead and write-behind are disabled for this socket or pipe, for example because other
     /// processes may use it.
@@ -148,9 +148,9 @@ pub struct Flow {
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Pids of the guests whose exit must wait until `backlog` has been written. Initially these are the
-    /// guests that wrote the data. When one exits and its parent is a guest, the parent is added, so that the
-    /// job cannot end before its output is written.
+    /// Pids of the guests responsible for the unwritten data in `backlog`, initially those that wrote it.
+    /// When such a guest exits and its parent is a guest, the parent is added. If the parent is not a guest,
+    /// the exit is delayed, so that the job cannot end before its output is written.
     pub writers: HashSet<u32>,
     /// The requests that deputies must execute before home writes this file's buffered data. This keeps a
     /// guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and the sequence
@@ -250,7 +250,8 @@ impl Flow {
     }
 
     /// Disables read-ahead and write-behind on this socket or input pipe, because other processes may now use
-    /// it. Has no effect on write-only pipes, terminals and files, which are always treated as shared.
+    /// it. Does nothing for write-only pipes, terminals and files, whose buffering already allows for other
+    /// writers.
     pub fn disable(&mut self) {
         self.disabled = self.output.is_none();
     }
@@ -469,8 +470,7 @@ impl Flow {
         Err(libc::EAGAIN)
     }
 
-    /// Returns the total bytes received on this socket or pipe. For TCP, the kernel supplies the count.
-    /// Otherwise it is the unread bytes plus those that guests have consumed through read-ahead.
+    /// Returns the total bytes received on this socket or pipe, including those that are still unread.
     fn arrived(&self) -> Result<u64, i32> {
         match self.taken_locally {
             Some(taken) => stream::unread_bytes(self.file.as_fd()).map(|waiting| taken + waiting as u64),
@@ -478,11 +478,11 @@ impl Flow {
         }
     }
 
-    /// Returns the stream position from which the node's read limit on this socket is counted.
+    /// Returns the base position for the node's direct reads of this socket, or `None` if the node does not
+    /// read directly.
     ///
-    /// A node on home's machine may read the socket directly, up to a limit set by home. The position is the
-    /// number of bytes consumed when home last sent the socket's full state. Returns `None` if the node does
-    /// not read directly.
+    /// A node on home's machine can read the socket through its own descriptor. Home tells the node how many
+    /// bytes are available, counted from this position in the stream.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),
@@ -496,8 +496,8 @@ impl Flow {
         Ok(Some(taken))
     }
 
-    /// Records that the node no longer reads the socket directly, so home must send it the data. Returns
-    /// `false` if that was already so.
+    /// Records that home must send this socket's data to the node from now on. Returns `true` if the node had
+    /// been set to read the socket itself, which is possible when the node and home are the same machine.
     pub fn leave(&mut self) -> bool {
         let left = std::mem::replace(&mut self.here, DirectRead::No) != DirectRead::No;
         if left {

@@ -184,8 +184,10 @@ fn reopened(file: &OwnedFd, access: OFlags) -> Option<OwnedFd> {
     rustix::fs::openat(CWD, path, flags, Mode::empty()).ok()
 }
 
-/// Returns a descriptor and flags for non-blocking I/O on a pipe. Another user's pipe cannot be reopened, so
-/// `RWF_NOWAIT` is used instead if the kernel supports it.
+/// Returns a descriptor and flags for non-blocking I/O on a pipe.
+///
+/// Tries to reopen the pipe with `O_NONBLOCK`. If that fails, as it does for another user's pipe, returns the
+/// original descriptor with `RWF_NOWAIT`. Returns `None` if the kernel does not support that fallback.
 pub(crate) fn without_waiting(pipe: OwnedFd, access: OFlags) -> Option<(OwnedFd, ReadWriteFlags)> {
     match reopened(&pipe, access) {
         Some(own) => Some((own, ReadWriteFlags::empty())),

@@ -25,18 +25,19 @@ static SEARCHES: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
 pub struct OtherReaders(Vec<File>);
 
 impl OtherReaders {
-    /// Finds the processes at home that have `pipe` open for reading. Guests and afield's own processes are
-    /// left out.
+    /// Finds the processes at home that have `pipe` open for reading, other than guests and afield's own
+    /// processes.
     ///
-    /// Returns `None` if read-ahead is unsafe because another process may read the pipe now. Also returns
-    /// `None` if a process, even a guest, holds both ends. That is typical of a `make` jobserver, whose
-    /// tokens go to the first reader.
+    /// Returns `None` if reading ahead for a guest could take data meant for another process:
     ///
-    /// Other users' descriptors cannot be inspected. Such a process, for example `sudo`, is assumed to have
-    /// inherited the pipe from the same shell and to be waiting for the job.
+    /// * One of the processes found is doing anything other than waiting for a child.
+    /// * Any process, even a guest, holds both ends of the pipe, as with a `make` jobserver.
     ///
-    /// Must not run on a thread that serves guests. Reading `/proc` blocks for a process in `execve`, and
-    /// that process may be a guest waiting for this thread.
+    /// The search cannot inspect other users' processes, such as `sudo`. They are assumed not to read the
+    /// pipe while the job runs.
+    ///
+    /// Do not call this on a thread that serves guests. Reading a process's `/proc` files blocks during its
+    /// `execve`, and a guest's `execve` may be waiting for the calling thread.
     pub fn of(pipe: &OwnedFd, is_guest: impl Fn(u32) -> bool, is_own: impl Fn(u32) -> bool) -> Option<Self> {
         let name = name_of(pipe.as_fd())?;
         let search = Arc::clone(&*SEARCHES);

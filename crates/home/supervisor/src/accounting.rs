@@ -29,8 +29,8 @@ struct Account {
     started: u64,
     parent: u32,
     total: Usage,
-    /// The resources that this process's reaped children used on nodes. `total` includes them too. A child
-    /// counts here only after its own usage record has been deleted.
+    /// The part of `total` that the process's children used on nodes. A child is added here when afield
+    /// notices that it has been reaped.
     reaped: Usage,
 }
 
@@ -43,9 +43,10 @@ pub struct Accounting {
 }
 
 impl Accounting {
-    /// Adds resource usage on a node to the totals of a process and its ancestors. `lineage` holds their pids
-    /// and start times, beginning with the process itself. The last entry only names a parent, and its own
-    /// total is unchanged.
+    /// Adds resource usage on a node to the totals of a process and its ancestors.
+    ///
+    /// `lineage` holds the pid and start time of the process, then of its parent, and so on. Every entry
+    /// except the last is charged.
     pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
         for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
             if self
@@ -114,8 +115,9 @@ impl Accounting {
         self.callers.remove(&thread);
     }
 
-    /// Handles a ptrace stop of a thread in `wait4` or `getrusage`. Once the call returns, adds the usage on
-    /// nodes to its result. An error means that the thread has been killed.
+    /// Handles a ptrace stop of a thread in `wait4` or `getrusage`. Once the call returns, corrects its
+    /// `rusage` to include the resources that child processes used on nodes. An error means that the thread
+    /// has been killed.
     pub fn stopped(&mut self, thread: u32, status: i32) -> io::Result<()> {
         let (signal, is_event) = (libc::WSTOPSIG(status), status >> 16 != 0);
         let registers = sys::registers(thread)?;

@@ -16,14 +16,14 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Maximum number of seccomp listeners that a job requests from earlier jobs. The job needs them to intercept
-/// `execve` in build servers that outlived those jobs. This is also the maximum number of jobs waiting for
-/// one listener.
+/// Maximum number of seccomp listeners that a job borrows from earlier jobs. A build server can outlive the
+/// job that started it, and only that job's listener can intercept the server's `execve` calls.
+///
+/// This is also the `listen` backlog of the socket through which a listener is lent.
 const PEERS_MAX: usize = 128;
 
-/// Returns the name prefix of the abstract sockets for passing seccomp listeners to later jobs. A later job
-/// needs the listener to intercept `execve` in a surviving build server. The prefix depends on `runtime`, so
-/// only jobs with the same runtime directory find each other.
+/// Returns the name prefix of the abstract sockets over which one job passes its seccomp listener to another.
+/// The prefix depends on `runtime`, so only jobs with the same runtime directory find each other.
 fn prefix(runtime: &RuntimeDir) -> String {
     let mut hasher = DefaultHasher::new();
     runtime.path().hash(&mut hasher);
@@ -53,17 +53,16 @@ pub fn offer(runtime: &RuntimeDir) -> io::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Accepts a later job's connection on `offer`, and sends it the seccomp `listener`. That job answers the
-/// seccomp notifications until the returned connection closes.
+/// Lends a seccomp `listener` to another job, which connects to the socket `offer`. The borrowing job answers
+/// the listener's notifications until the returned connection closes.
 pub fn lend(offer: &OwnedFd, listener: BorrowedFd<'_>) -> Option<OwnedFd> {
     let connection = rustix::net::accept(offer).ok().filter(is_same_user)?;
     channel::send_control(connection.as_fd(), 0, &(), Some(listener)).ok()?;
     Some(connection)
 }
 
-/// A connection for borrowing an earlier job's seccomp listener. The listener intercepts `execve` in that
-/// job's surviving processes, such as build servers. The peer is the helper process that keeps the listener
-/// open.
+/// A connection over which a job borrows an earlier job's seccomp listener. A build server can outlive the
+/// job that started it, and only that job's listener can intercept the server's `execve` calls.
 #[derive(Debug)]
 pub struct Loan {
     pub connection: OwnedFd,
@@ -71,9 +70,12 @@ pub struct Loan {
 }
 
 impl Loan {
-    /// Asks to borrow the seccomp listeners of earlier jobs. A build server can outlive its job, and only
-    /// that job's listener intercepts the server's `execve` calls. Returns a connection to each process that
-    /// holds such a listener.
+    /// Asks to borrow the seccomp listeners of finished jobs. Returns a connection to each process that holds
+    /// one.
+    ///
+    /// A build server, such as Gradle's daemon, keeps the seccomp filter of the job that started it. A later
+    /// job needs that filter's listener to intercept the server's `execve` calls and run its compilers on
+    /// nodes.
     pub fn request_all(runtime: &RuntimeDir) -> Vec<Self> {
         let table = std::fs::read("/proc/net/unix").unwrap_or_default();
         let (table, prefix) = (String::from_utf8_lossy(&table), prefix(runtime));

@@ -101,8 +101,10 @@ pub struct Spread {
 pub struct HomeStart {
     /// The first program of the job. afield recognizes later runs of the same job by this program.
     pub program: Program,
-    /// The time that an earlier run on the node spent waiting for replies from home. If the current run at
-    /// home uses that much CPU time, the job's next run starts on the node again.
+    /// The time that the job's earlier run on a node spent waiting for replies from home.
+    ///
+    /// afield started the job at home to avoid that overhead. If the job turns out to use at least this much
+    /// CPU time, the overhead is considered acceptable, and the next run starts on the node again.
     pub lost: Duration,
 }
 
@@ -192,13 +194,14 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Starts a job on a node, with this process as the job's parent. `spread` must list only that node.
+/// Starts a job on a node, with the calling process as the job's parent. The job settings in `spread` must
+/// list only that node.
 ///
-/// If the job later migrates home, this process traces its programs in order to send them back to the node.
-/// Being the parent is necessary on systems where only ancestors may trace a process.
+/// If the job later migrates home, the caller traces the job's programs in order to send them back to the
+/// node. The caller has to be the parent because some systems let only ancestors trace a process.
 ///
 /// `execute` runs in a forked child. It turns the child into the job's first deputy, or returns an exit code.
-/// This process exits with the job's status, and the job is killed if this process dies. The preconditions of
+/// The caller exits with the job's status, and the job is killed if the caller dies. The preconditions of
 /// [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
     process::tune_allocator();

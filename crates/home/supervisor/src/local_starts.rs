@@ -10,8 +10,8 @@ use afield_sched::HomeStarts;
 use rustix::fs::FlockOperation;
 use rustix::io::Errno;
 
-/// Timeout for locking the `starts` file, which lists jobs to start at home. While this process waits for the
-/// lock, it cannot answer its job's intercepted `execve` calls.
+/// Timeout for locking the `starts` file, which lists jobs to start at home. The wait must be short because
+/// it blocks the current job's intercepted `execve` calls.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(1);
 
 /// Interval between attempts to lock the `starts` file. That file lists the jobs to start at home instead of

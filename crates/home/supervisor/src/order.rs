@@ -38,9 +38,9 @@ pub struct Dispatch {
     pub retries: u32,
     /// The runtime directory through which to reach home's afield daemon.
     pub runtime: Vec<u8>,
-    /// A token for reporting that the program could not start on its node. The program is then executed at
-    /// home, with this token as the unused fourth argument of `execve`. The afield process that chose the
-    /// node intercepts the call and sees the token.
+    /// A token that tells the job's scheduler that the program could not start on its node. The program then
+    /// runs at home, with this token as the unused fourth argument of `execve`. The scheduler intercepts that
+    /// call.
     pub fallback_token: u64,
     /// Set if the program is a second copy of a slow compiler. The two run on different machines, and the
     /// first result is used.
@@ -48,8 +48,8 @@ pub struct Dispatch {
 }
 
 impl Dispatch {
-    /// Creates the parameters for starting a `--spread` job's programs on the node `place`. The caller's pid
-    /// is recorded, so the caller must be the process that intercepts the job's `execve` calls.
+    /// Creates the parameters for starting one of a job's programs on the node `place`. They include the
+    /// caller's pid as that of the job's scheduler, so only the scheduler process may call this function.
     pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
         Self {
             place: place.clone(),

@@ -22,8 +22,8 @@ use home_load::{HomeLoad, spare_memory};
 /// user that a node would not have helped.
 const SHORT: Duration = Duration::from_millis(50);
 
-/// Maximum time to wait for nodes to connect, counted from the job's start. During this time, a new compiler
-/// is delayed if all CPUs are busy.
+/// How long after a job's start its compiler processes may be delayed while nodes are still connecting.
+/// Without the delay, a parallel build's first compilers would all run at home, even with no CPU free.
 const CONNECT_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Name of the file that records which of home's files each node has cached. It is stored next to the file

@@ -1,8 +1,7 @@
 //! Tracks a job's running programs and schedules the sampling of their resource usage.
 //!
-//! Most programs exit within milliseconds, so at first little more than a pidfd is kept for each. Sampling
-//! begins once a program has run for [`SAMPLE_INTERVAL_MIN`]. From then on, the program's exit also wakes
-//! this process's event loop.
+//! Most programs exit within milliseconds, so sampling begins only once a program has run for
+//! [`SAMPLE_INTERVAL_MIN`].
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -60,9 +59,9 @@ pub struct Running {
 pub struct Programs {
     running: HashMap<u32, Running>,
     schedule: BTreeSet<(Instant, u32)>,
-    /// An epoll instance that detects the exits of recently started programs. A program's pidfd stays here
-    /// until its resource usage is first sampled. The event loop normally only polls this instance, so short
-    /// programs cause no wakeup when they exit.
+    /// An epoll instance that holds each program's pidfd until the program's resource usage is first sampled.
+    /// The event loop normally does not block on this instance, so short programs cause no wakeup when they
+    /// exit.
     unsampled_epoll: OwnedFd,
 }
 

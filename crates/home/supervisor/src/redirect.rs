@@ -1,10 +1,9 @@
-//! Makes a process that has just executed a program execute afield instead, which starts the program on a
-//! node.
+//! Redirects a newly executed program to a node. The process is patched to execute afield, which then starts
+//! the program on the node.
 //!
-//! The process is stopped at its exec event, so its stack has the kernel's initial layout: `argc`, the
-//! argument pointers, then the environment pointers. Additional arguments are prepended, overwriting `argc`,
-//! and eight bytes of code at the entry point call `execve`. If that fails, everything is restored and the
-//! program runs at home.
+//! The process is stopped at its ptrace exec event, so its stack still has the kernel's initial layout. The
+//! patch prepends afield's arguments to `argv` and writes an `execve` call at the entry point. If that call
+//! fails, the patch is undone and the program runs at home.
 
 use std::ffi::CString;
 use std::io;
@@ -21,8 +20,8 @@ const CODE_SEGMENT: u64 = 0x33;
 /// stack and uses it to locate the environment.
 const ARGUMENTS_MAX: u64 = 1 << 20;
 
-/// Maximum size of the arguments added when patching a process to execute afield. They are written to the
-/// stack below the original arguments, where the kernel has already mapped this much.
+/// Maximum size of the extra `execve` arguments that afield writes to a traced process's stack. They go below
+/// the original arguments, where the kernel has already mapped this much.
 const STACK_BYTES: usize = 64 << 10;
 
 /// The registers and memory saved before patching a process to execute afield. If that `execve` fails, they
@@ -91,8 +90,8 @@ pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io
     }
 }
 
-/// Undoes the patch that was meant to make a stopped process execute afield. Called after that `execve` has
-/// failed; the process then runs its original program at home.
+/// Restores the code, stack and registers of a stopped process that was patched to execute afield. Call if
+/// that `execve` fails, so that the process can run its original program at home.
 pub fn restore(pid: u32, undo: &Undo) -> io::Result<()> {
     sys::write_memory(pid, undo.registers.rsp, &undo.arguments.to_ne_bytes())?;
     sys::poke(pid, undo.registers.rip, undo.code)?;

@@ -29,10 +29,10 @@ pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// A deputy's request for a new machine after losing its node.
+/// A deputy's request for a machine on which to restart its program after a node failure.
 ///
-/// The deputy makes a dummy `execve`, which is intercepted by the process that schedules the job's programs.
-/// The call's unused fourth argument is this value XORed with a token; the token distinguishes the request
+/// The job's scheduler intercepts `execve`, so the deputy sends the request as a dummy `execve`. The call's
+/// unused fourth argument holds this value XORed with a number known to both sides, which distinguishes it
 /// from a real `execve`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {

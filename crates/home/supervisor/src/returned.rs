@@ -1,15 +1,12 @@
-//! Supervises a job that has migrated home.
+//! Supervises a job that has migrated home because round trips made it slow on its node.
 //!
-//! A job migrates home when it spends most of its time on the node waiting for round trips. A supervisor
-//! process then [chooses a machine](super) for each of the job's programs: short ones run at home, and
-//! CPU-bound ones return to the node.
+//! A supervisor process intercepts the job's `execve` calls and [chooses a machine](super) for each new
+//! program. Short programs run at home, and CPU-bound ones on the node. To allow the interception, home's
+//! daemon sends the supervisor the seccomp listener of each process that migrates home ([`ReturnChannel`]).
 //!
-//! Whenever a process migrates home, the afield daemon there sends the supervisor a report and that process's
-//! seccomp listener ([`ReturnChannel`]). The supervisor may outlive the daemon.
-//!
-//! Normally the daemon starts the supervisor on demand ([`main`]), and the supervisor exits when no process
-//! uses the job's seccomp filters. Some systems let only ancestors trace a process. There the supervisor runs
-//! from the start, as the parent of the job's first process ([`supervise`](super::supervise)).
+//! Normally the daemon starts the supervisor on demand ([`main`]). The supervisor runs until no process uses
+//! the job's seccomp filters, and may outlive the daemon. On systems where only ancestors may trace a
+//! process, the supervisor is instead the job's parent from the start ([`supervise`](super::supervise)).
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};
@@ -36,8 +33,8 @@ use crate::{Spread, caller};
 /// [`SupervisorArgs`], and its standard input is a socket to home's afield daemon.
 pub const SUBCOMMAND: &str = "supervise-returned";
 
-/// The parameters for supervising a job that has migrated home. Home's afield daemon passes them to the
-/// supervisor process that it starts.
+/// The arguments with which home's daemon starts a supervisor process for a job that has migrated home. The
+/// supervisor chooses a machine for each program that the job executes.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct SupervisorArgs {
     /// The node on which the job ran before it migrated home. The job's CPU-bound programs are sent back

@@ -47,9 +47,9 @@ pub struct Invocation {
     path: CString,
     /// The compiler's command-line arguments, each terminated by NUL.
     arguments: Vec<u8>,
-    /// True if the compiler's standard error is a terminal, where messages are formatted differently. afield
-    /// may race a slow compiler against a duplicate that writes its messages to a file. If this flag is set,
-    /// a duplicate that printed any messages is discarded.
+    /// True if the compiler's standard error is a terminal. If so, a duplicate run on another machine can
+    /// replace this run only if it prints nothing. The duplicate prints to a file, so its messages would lack
+    /// terminal formatting such as color.
     has_terminal: bool,
 }
 
@@ -74,13 +74,13 @@ pub struct CopyOrder {
     umask: u32,
 }
 
-/// The second copies of a job's slow compilers. Each copy runs on an idle machine, and its result is used if
-/// it finishes before the original.
+/// A job's speculative compiler runs. Each repeats a slow compilation on an idle machine, and its result is
+/// used if it finishes first.
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines on which afield no longer starts duplicates of slow compilers. A machine is added when a
-    /// duplicate fails there because of an error in afield, not in the compiler.
+    /// The machines that may no longer run a second copy of a slow compilation to race the original. A
+    /// machine is added when afield itself fails to run such a copy there.
     unusable: Vec<Site>,
 }
 
@@ -93,12 +93,13 @@ struct Race {
     process: u32,
     /// The deputy of a slow compiler's second copy. It is a child of this process, and `None` once reaped.
     child: Option<Child>,
-    /// The output directory of a slow compiler's second copy. The subdirectory `layer` holds the copy's file
-    /// changes, and the files `stdout` and `stderr` hold its messages.
+    /// The output directory of a duplicate compiler run, started because the original run is slow. The
+    /// subdirectory `layer` holds the duplicate's file changes, and the files `stdout` and `stderr` hold its
+    /// messages.
     directory: PathBuf,
     has_terminal: bool,
-    /// True if a slow compiler's second copy has finished with usable output. Cleared when the original
-    /// compiler's deputy collects that output.
+    /// Whether the duplicate compiler run, started because the original was slow, has finished with usable
+    /// output. Cleared once that output has been collected.
     has_result: bool,
 }
 
@@ -204,8 +205,9 @@ impl Supervisor {
         Some(race)
     }
 
-    /// Handles the exit of child `pid` if it ran a slow compiler's second copy. If the copy's output is
-    /// usable, asks home's afield daemon to end the original compiler. Otherwise deletes that output.
+    /// Handles the exit of child `pid` if it was a duplicate compiler, started to race a slow one. If the
+    /// duplicate's output is usable, asks home's afield daemon to end the slow compiler. Otherwise deletes
+    /// that output.
     pub(crate) fn copy_exited(&mut self, pid: u32, status: i32) {
         let is_it = |race: &&mut Race| race.child.as_ref().is_some_and(|child| child.id() == pid);
         let Some(race) = self.copies.races.iter_mut().find(is_it) else {
@@ -254,8 +256,10 @@ impl Supervisor {
     }
 }
 
-/// Creates an output directory in `parent` for a second copy of the slow compiler `pid`. Also removes
-/// leftover directories whose compilers have exited.
+/// Creates a directory in `parent` for the output of a duplicate compiler run. afield starts the duplicate on
+/// an idle machine when the original, `pid`, is slow.
+///
+/// Also removes earlier such directories whose original compilers have exited.
 fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     // Machines and pid namespaces may share the cache directory.
     let boot = proc::read("sys/kernel/random/boot_id")?;
@@ -278,9 +282,10 @@ fn create_directory(parent: &Path, pid: u32) -> io::Result<PathBuf> {
     fs::create_dir(&directory).map(|()| directory)
 }
 
-/// Runs `job`, a second copy of a slow compiler. The original is still running, so the copy's file changes go
-/// to a copy-on-write overlay. The calling process becomes the copy's deputy and exits with the copy's
-/// status.
+/// Runs `job`, a duplicate of a slow compilation, in the hope that it finishes first. The original is still
+/// running, so the duplicate writes its files to a copy-on-write overlay.
+///
+/// The calling process becomes the deputy of `job` and exits with its status.
 pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     process::end_with_parent(libc::SIGKILL);
     process::new_session();

@@ -124,9 +124,8 @@ impl Signals {
         Set::from_str_radix(mask.trim(), 16).ok()
     }
 
-    /// Makes the signal helper process discard one pending `signal`, and waits for confirmation. The helper
-    /// blocks all signals and is in this process group, so a signal pending there was sent to the whole
-    /// group.
+    /// Discards one pending `signal` in the helper process that detects signals sent to the whole process
+    /// group. Waits for the helper to confirm.
     fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number, signal as u8])?;

@@ -44,9 +44,9 @@ impl Standby {
         }
     }
 
-    /// Kills the standby process if no process uses the job's seccomp filter any more. The standby process
-    /// exists to answer the notifications on `listener` in place of this process. Call when this process
-    /// stops answering them.
+    /// Kills the standby process if the job's seccomp filter has no users left. Otherwise the standby process
+    /// stays to answer the filter's notifications after the caller exits. Call this once the caller has
+    /// stopped serving `listener`.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

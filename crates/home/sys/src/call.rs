@@ -59,11 +59,10 @@ impl CallError {
     }
 }
 
-/// System calls that the node intercepts and may forward to home as an exception.
+/// System calls that home agrees to execute although they are normally handled on the node.
 ///
-/// afield's syscall table classes them as `Event`, and home executes no other calls of that class. Some
-/// signal other processes' threads. The rest are file operations that never reach the FUSE server (ACLs and
-/// privileged operations).
+/// The node forwards them only in special cases: signals to another process's thread, and file operations
+/// that never reach the FUSE server (ACLs and privileged operations).
 const FORWARDED_EVENTS: [u32; 11] = [
     nr::TKILL,
     nr::TGKILL,

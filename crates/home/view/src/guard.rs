@@ -1,5 +1,5 @@
-//! Checks file requests against a job's access rules. A request denied by the limits configured for a node is
-//! also reported.
+//! Checks a job's file requests against the access rules of both the job and its node. If only the node's
+//! rules forbid a request, the denial is reported to the user.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
-//! Finds this machine's node daemons and drains them.
+//! Asks this machine's node daemons to refuse new programs and to exit once their guests are gone.
 //!
-//! Each daemon creates `node-PID` in its runtime directory and keeps it locked while the daemon or any of its
-//! per-home server processes is alive. An unlocked file is stale; a locked one names a daemon.
+//! Daemons are found by their `node-PID` files in the runtime directory. Such a file stays locked until the
+//! daemon and its server processes have exited, so an unlocked file is stale.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

@@ -333,14 +333,12 @@ impl Journal {
         Ok(ended)
     }
 
-    /// Records the calling process on disk, for cleanup after a crash.
-    ///
-    /// `owner` is the home being served. If that home's afield daemon has restarted, the processes that
-    /// served its earlier runs are killed first.
+    /// Records on disk that the calling process serves the home daemon `owner`, for cleanup after a crash.
+    /// First kills any processes that still serve an older instance of that daemon.
     ///
     /// # Errors
     ///
-    /// Fails if a newer run of that daemon is already recorded, or if the records cannot be updated.
+    /// Fails if a newer instance of that daemon is already recorded, or if the records cannot be updated.
     pub fn enter(&self, owner: Owner) -> Result<Registration, JournalError> {
         let _turn = self.lock()?;
         self.note_epoch(&owner)?;
@@ -448,8 +446,11 @@ impl Journal {
     }
 }
 
-/// The file that lists this process and its sandbox's init for cleanup after a crash. The file is not removed
-/// on drop: another afield process removes it later, after checking that the listed processes are gone.
+/// A file that lists the node's processes to kill after a crash. It names the process that serves one home,
+/// and the init of that home's sandbox.
+///
+/// Dropping this value does not remove the file. Another afield process removes it once the serving process
+/// is gone.
 #[derive(Debug)]
 pub struct Registration {
     path: PathBuf,

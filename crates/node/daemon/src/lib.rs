@@ -10,7 +10,7 @@
 //! * `delivery`: dispatches frames from home in order.
 //! * `sandbox`: the sandbox (namespaces, mounts and init) in which a session's guests run.
 //! * [`journal`]: records sessions for cleanup after a crash.
-//! * `moving`: moves guests to and from other nodes.
+//! * `migration`: moves guests to and from other nodes.
 //!
 //! # Lock order
 //!

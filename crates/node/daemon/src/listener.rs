@@ -61,8 +61,8 @@ const DRAIN_PERIOD_NS: i64 = 100_000_000;
 /// seconds.
 pub const DRAIN_TIME_DEFAULT: Duration = Duration::from_secs(20);
 
-/// Time that a per-home server process gets to notify its home and exit. After that, the node daemon kills
-/// the process.
+/// How long the node daemon waits after asking a child process to disconnect from its home and exit. After
+/// this time, the daemon kills the child.
 const FAREWELL_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// How long a refused connection stays open, so that the home can read the reason for the refusal.

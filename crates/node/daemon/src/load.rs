@@ -20,8 +20,8 @@ const SPAN_MAX: Duration = Duration::from_secs(5);
 /// Minimum interval between CPU time samples. The kernel counts in 10 ms ticks.
 const SPAN_MIN: Duration = Duration::from_millis(100);
 
-/// Minimum number of spare CPUs for the node to report itself as available. CPU time is spare if the node's
-/// own programs do not use it. This does not apply if guests run at normal rather than idle priority.
+/// Minimum CPU capacity, in CPUs, that non-guest processes must leave free for the node to report itself as
+/// available. The minimum applies only if guests run at idle priority.
 const CPU_PART_MIN: f64 = 0.5;
 
 /// A request from home for CPU and memory usage, either of the whole node or of each guest.

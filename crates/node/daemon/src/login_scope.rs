@@ -1,10 +1,10 @@
-//! Lets a daemon outlive the login that started it, so that a home can log in again after an outage.
+//! Lets the node daemon outlive the login that started it, so that home can reconnect after a network outage.
 //!
-//! | logind | where the daemon runs | it survives an outage |
+//! | logind setting | the daemon's systemd scope | does the daemon survive logout? |
 //! |---|---|---|
-//! | default | in the login's scope, which remains while it has processes | yes |
-//! | the user lingers | in a scope of the user's service manager | yes |
-//! | `KillUserProcesses=yes` | the same | until that manager stops, 10 s after the last login |
+//! | default | the login's scope | yes |
+//! | lingering enabled | under `systemd --user` | yes |
+//! | `KillUserProcesses=yes` | under `systemd --user` | until 10 s after the user's last logout |
 
 use std::io;
 use std::time::{Duration, Instant};

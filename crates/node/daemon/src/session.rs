@@ -129,8 +129,8 @@ pub struct SessionOptions {
     pub limits: Limits,
     /// The home's quota of guests.
     pub quota: Quota,
-    /// The socket on which the node daemon controls this process. To make the process disconnect its home,
-    /// the daemon sends the reason as text, followed by EOF.
+    /// The control socket from the node daemon to the process that serves this home. To have the home
+    /// disconnected, the daemon sends the reason as text, followed by EOF.
     pub control: Option<UnixStream>,
     /// The fingerprint of the home's key, or `None` if the connection is not authenticated.
     pub key: Option<Fingerprint>,
@@ -432,8 +432,9 @@ fn open_store(terms: &SessionOptions) -> Option<Store> {
     }
 }
 
-/// The byte with which the node daemon asks a child process to evacuate its guests. It is sent on the child's
-/// control socket. Any other data on that socket is text that says why the child must exit.
+/// The control-socket byte that requests the migration of guests off this node. The node daemon sends it to
+/// the child process that serves a home. Any other data on that socket is text that says why the child must
+/// exit.
 pub const VACATE: u8 = 0;
 
 /// Handles the node daemon's requests to evacuate guests or to disconnect from home.

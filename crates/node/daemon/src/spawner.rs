@@ -181,9 +181,8 @@ impl Spawner {
         seat.map_err(|most| failure(&admission::limit_message(most), libc::EAGAIN))
     }
 
-    /// Creates a guest process and waits until it has executed its program. The sandbox's init forks the
-    /// guest, and this process attaches with ptrace. In a pre-copy migration, the guest later receives its
-    /// descriptors on `channel`.
+    /// Creates a guest process under ptrace, and waits until it has executed its program. In a pre-copy
+    /// migration, the guest later receives its descriptors on `channel`.
     fn start(
         &self,
         (spawn, seekable): (&Spawn, &[u32]),

@@ -1,8 +1,10 @@
-//! Adds devices and their drivers to a sandbox whose root is home's file tree.
+//! Adds a node's devices and their drivers to a sandbox whose root is home's file tree.
 //!
-//! The sandbox's init takes detached copies of the node's files before it changes its root, and attaches them
-//! afterwards. It creates nothing in home's tree: mount points, links and missing directories exist only in the FUSE
-//! server ([`afield_fuse::grafts`]). Parent directories are resolved through home's symbolic links.
+//! The sandbox's init process bind-mounts the node's files. It opens them with `open_tree` before changing
+//! its root, and attaches them afterwards. Parent directories are resolved through home's symbolic links.
+//!
+//! Nothing is created at home. Mount points, links and missing directories exist only in the node's FUSE
+//! server ([`afield_fuse::grafts`]).
 
 use std::collections::{HashMap, HashSet};
 use std::fs;

@@ -39,9 +39,10 @@ pub struct Loan {
     pub(crate) edits: Edits,
     pub(crate) libraries: Vec<Library>,
     pub(crate) overrides: Overrides,
-    /// Copies of the reserved device files with mode 0666, keyed by path in the sandbox. Each is a detached
-    /// mount. They replace the originals if the node runs as root, because its guests then have no rights to
-    /// those.
+    /// Copies of the guests' device files with mode 0666, as detached mounts keyed by path in the sandbox.
+    ///
+    /// Used only if the node daemon runs as root. Its guests then run under other user IDs, which have no
+    /// access to the original files.
     pub(crate) copies: HashMap<PathBuf, OwnedFd>,
     /// The paths of the drivers' executables in the sandbox.
     tools: Vec<PathBuf>,
@@ -126,8 +127,8 @@ impl Loan {
         self.edits == Edits::default()
     }
 
-    /// Returns true if this process has taken on supplementary groups to open the reserved devices. Guests
-    /// must then inherit these groups.
+    /// Returns true if the calling process has joined supplementary groups to open a job's devices, such as
+    /// GPUs. Guests must then inherit these groups.
     pub fn has_groups(&self) -> bool {
         self.has_groups
     }

@@ -1,19 +1,16 @@
-//! The sandbox's FUSE connections.
+//! The FUSE connections through which guests access home's file systems.
 //!
-//! A FUSE mount has a single device number (`st_dev`). For guests to tell home's file systems apart, each
-//! needs its own connection. One server handles them all. The kernel numbers requests per connection, so this
-//! module stores the connection index in unused high bits of request IDs and poll handles. Inode IDs are
-//! assigned by home and are the same on all connections.
+//! A FUSE connection has a single device number (`st_dev`). Each of home's file systems therefore gets its
+//! own connection, so that guests can tell them apart. Connection 0 serves the root file system. Some
+//! connections are reserved for file systems that home mounts later. Only the sandbox's init process, which
+//! sets up the mounts, can reach a connection's root directory.
 //!
-//! Connection 0 holds the root file system. Home sends its mount table in its first message, and again at the
-//! start of a job if the table has changed. Spare connections serve the file systems added in this way.
-//!
-//! Only the sandbox's init can reach a connection's root directory. There it looks up one of home's mount
-//! points by inode ID, and then mounts the result.
+//! One server handles all connections. The kernel numbers requests per connection, so this module stores the
+//! connection index in unused high bits of request IDs and poll handles. Inode IDs are the same on all
+//! connections.
 //!
 //! Invalidating a directory entry would detach the mounts below it. Entries on the path to a mount are
-//! therefore only marked as expired (Linux 6.2). The kernel looks them up again, and drops the mount only if
-//! home has unmounted it.
+//! therefore only marked as expired (Linux 6.2), which makes the kernel look them up again.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

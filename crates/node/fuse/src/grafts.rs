@@ -140,8 +140,9 @@ impl Grafts {
         grafts.push((graft, false));
     }
 
-    /// Records that the node has added all its device and driver entries to the sandbox. The kernel may now
-    /// cache lookups again, since no more of home's files will be replaced.
+    /// Records that the node has finished overlaying its device and driver files on home's file tree. The
+    /// kernel may cache lookups again from now on. Until now, a cached lookup of home's file could have
+    /// hidden a later overlay.
     pub fn finish(&self) {
         lock(&self.table).is_growing = false;
     }
@@ -374,9 +375,9 @@ impl Table {
         entries
     }
 
-    /// Rewrites a `readdir` reply from home to show the node's device and driver entries. Where both have the
-    /// same name, the node's entry replaces home's. Otherwise the kernel would cache home's inode under that
-    /// name and detach the file mounted there.
+    /// Rewrites a `readdir` reply from home, so that the node's device and driver files replace home's
+    /// entries of the same name. If the kernel saw home's inode under such a name, it would detach the node's
+    /// file that is mounted there.
     fn substitute(&mut self, listing: Listing, mut rest: &[u8]) -> Option<Vec<u8>> {
         let record_bytes_max =
             entry_bytes(listing.prefix_bytes + size_of::<DirectoryEntry>(), NAME_BYTES_MAX);

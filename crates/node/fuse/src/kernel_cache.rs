@@ -214,8 +214,8 @@ impl KernelCache {
         self.anchored.contains(&(directory, name.into()))
     }
 
-    /// Builds the invalidation for the kernel's cached entry `name` in `directory`. Dropping an entry
-    /// detaches any mounts on or below it, so such an entry is only marked for revalidation.
+    /// Builds the invalidation for the kernel's cached entry `name` in `directory`. An entry with a mount on
+    /// or below it is only marked for revalidation, because dropping the entry would detach the mount.
     fn notice(&self, directory: u64, name: Box<[u8]>) -> Invalidation {
         match self.is_anchored(directory, &name) {
             true => Invalidation::Anchor { directory, name },
@@ -438,16 +438,15 @@ impl KernelCache {
         });
     }
 
-    /// Plans how to refresh the kernel's cached sizes of files that changed at home. Call once all of home's
-    /// changes have been passed to [`Self::changed`]. `now` holds current attributes from home; only the
-    /// files listed there are refreshed.
+    /// Plans updates of the kernel's cached file sizes after changes at home. Call after passing all changes
+    /// to [`Self::changed`]. Only files whose current attributes are in `now` are updated.
     ///
-    /// Returns two lists of refreshes. Run the first before the cache invalidations. It covers sizes still
-    /// stale from an earlier change. The kernel could fall back on such a size, because an invalidation makes
-    /// it discard attribute replies in flight.
+    /// Returns two lists of updates, to run before and after invalidating the kernel's caches:
     ///
-    /// Run the second list after the invalidations. It gives the kernel each new size before any guest can
-    /// learn of the change.
+    /// - The first corrects sizes left stale by an earlier change. A guest could otherwise see such a size,
+    ///   because an invalidation makes the kernel ignore attribute replies in flight and keep its cached
+    ///   size.
+    /// - The second sets each new size before any guest can learn of the change.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes {

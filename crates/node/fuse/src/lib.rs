@@ -1,11 +1,12 @@
 //! The interface between the FUSE server and the node's kernel.
 //!
-//! * [`connections`], [`request_buffers`]: reading requests from the FUSE devices, and writing replies.
-//! * [`leases`], [`write_coalescing`]: passing a request's data on with few copies and frames.
-//! * [`owners`]: file owners that the sandbox's user namespace cannot represent.
-//! * [`grafts`]: entries for the node's devices and drivers.
-//! * [`kernel_cache`]: the record of what the kernel caches.
-//! * [`notifier`], [`revalidator`]: invalidating and refreshing those caches.
+//! * [`connections`], [`request_buffers`]: read requests from the FUSE devices and write replies.
+//! * [`leases`]: allocates shared memory buffers for large reads and writes.
+//! * [`write_coalescing`]: merges small consecutive writes.
+//! * [`owners`]: handles file owners that the guests' user namespace cannot represent.
+//! * [`grafts`]: adds the node's device and driver files to the tree that guests see.
+//! * [`kernel_cache`]: records what the kernel has cached.
+//! * [`notifier`], [`revalidator`]: invalidate and refresh the kernel's caches.
 
 pub mod connections;
 pub mod grafts;

@@ -92,8 +92,8 @@ impl Owners {
         self.shown
     }
 
-    /// Replaces an unmapped uid or gid in a file's `attributes`. The sandbox's user namespace may not map all
-    /// of home's IDs.
+    /// Replaces the uid and gid in a file's `attributes` if the sandbox's user namespace does not map them.
+    /// The substitute is `nobody` if that ID is mapped, and otherwise the ID of home's user or group.
     pub fn hide_in(&self, attributes: &mut Attributes) {
         (attributes.uid, attributes.gid) = self.hide(attributes.inode, (attributes.uid, attributes.gid));
     }

@@ -5,11 +5,11 @@
 //! reply and uses the old size (`attr_version` in Linux's FUSE). The guest would then miss the first change
 //! too.
 //!
-//! The node cannot simply push the size, because the kernel accepts attributes only in replies. The helper
-//! therefore looks the file up from inside the sandbox. It does so while no other invalidation is in
-//! progress, and before any guest can have learned of the change.
+//! The kernel accepts a new size only in a reply, so the helper prompts a request by looking the file up. It
+//! does so while no other invalidation is in progress, and before any guest can have learned of the change.
 //!
-//! The sandbox's init cannot do the lookup, because init may be blocked on a later frame from home.
+//! Using the sandbox's init process as the helper could deadlock. Init may be waiting for a message from home
+//! that is queued behind the invalidation.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};

@@ -1,16 +1,18 @@
-//! Tracks a session's guests and accesses them through the node's kernel.
+//! Tracks the guests started over one connection from home, and accesses them through the node's kernel.
 //!
-//! * [`Guests`]: the registry of guest processes and threads.
+//! * [`Guests`]: the table of guest processes and threads.
 //! * [`descriptors`]: descriptor information and a thread's current system call.
 //! * [`status`]: command names, arguments and resource limits.
-//! * [`quota`]: the limit on a home's guests across all its sessions.
+//! * [`quota`]: the limit on a home's guests across all its connections.
 //! * [`sys`]: memory, signals, threads and other kernel interfaces that no library wraps.
 //!
 //! # Lock order
 //!
-//! This crate does not nest its two kinds of lock, the guest table and a seccomp listener's gate. Neither is
-//! reentrant: a thread that has locked the table must use its guard instead of the methods that lock it
-//! again, and a thread that holds a gate must not answer a notification of that listener.
+//! This crate has two kinds of lock and never nests them. Neither is reentrant.
+//!
+//! * The guest table has a lock. Its holder must access the table through the lock guard only.
+//! * Each seccomp listener has a lock that delays answers to its notifications. The holder must not answer
+//!   one itself.
 
 pub mod descriptors;
 pub mod pid_max;

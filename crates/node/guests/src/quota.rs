@@ -19,8 +19,8 @@ pub struct Slot {
     key: AtomicU64,
     /// Number of guests that the home runs over this connection.
     guests: AtomicU32,
-    /// Index of the next CPU to assign to a home with a CPU limit. CPUs are assigned round-robin across all
-    /// homes, so this field is used only in slot 0 of the shared table.
+    /// Index of the next CPU to assign, round-robin, to a home that may use only some of the node's CPUs. All
+    /// homes share one index, so only the first `Slot` of the `QuotaTable` uses this field.
     cpu_next: AtomicU32,
     /// Non-zero if the node accepts no new programs. This applies to all homes, so the field is used only in
     /// slot 0 of the shared table.
@@ -44,8 +44,8 @@ impl QuotaTable {
         shared_slots(SESSIONS_MAX).map(|slots| Self { slots })
     }
 
-    /// Assigns slot `place` to a home's new connection, with a guest count of zero. `key` identifies the
-    /// home, and `most` is that home's maximum number of guests.
+    /// Starts counting the guests of a new connection from a home, in entry `place` of this table. `key`
+    /// identifies the home, and `most` is that home's maximum number of guests.
     pub fn open(self, place: usize, key: Fingerprint, most: Option<u32>) -> Quota {
         let mut first = [0; 8];
         first.copy_from_slice(&key.bytes()[..8]);

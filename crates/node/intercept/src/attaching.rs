@@ -1,6 +1,8 @@
-//! `ptrace` calls made by guests. Leak checkers attach to threads of their own program, which the tracer
-//! emulates ([`Tracer::attach`](afield_trace::Tracer::attach)). For any other use, the tracing process and
-//! its tracee migrate home.
+//! Handles `ptrace` calls made by guests.
+//!
+//! The node emulates the calls of a program that attaches to its own threads, as leak checkers do
+//! ([`Tracer::attach`](afield_trace::Tracer::attach)). For any other use, both the tracing and the traced
+//! process migrate home.
 
 use std::sync::Arc;
 

@@ -1,10 +1,8 @@
-//! User and group ids of guests.
+//! Handles system calls that set a guest's user and group ids.
 //!
-//! Many calls set a process's ids to their current values; every child of `make` makes two such calls. The
-//! node executes these itself.
-//!
-//! Forwarding would cost a round trip each. After the first, home would also have to treat guests as
-//! different users, who cannot share all cached path lookups.
+//! Many such calls set the ids to their current values; every child of `make` does so twice. The node
+//! executes those calls itself, which saves a round trip. Forwarding one would also make home assume that
+//! guests now run as different users, who cannot share all cached path lookups.
 
 use std::fs;
 use std::sync::Arc;
@@ -160,8 +158,8 @@ pub(super) fn ids_of(status: &str, kind: &str) -> Option<[u32; 4]> {
     ids.try_into().ok()
 }
 
-/// Translates a uid or gid from this process's user namespace into the sandbox's. `map` is the text of a
-/// guest's `uid_map` or `gid_map`.
+/// Translates a uid or gid from outside the sandbox's user namespace to its value inside. `map` is the text
+/// of a guest's `uid_map` or `gid_map`.
 fn map_id(map: &str, id: u32) -> Option<u32> {
     map.lines().find_map(|line| {
         let mut numbers = line.split_whitespace().map(|number| number.parse::<u32>().ok());

@@ -1,13 +1,11 @@
 //! Forwards system calls to home.
 //!
-//! A forwarded call is sent as its number, its argument registers and the buffers that the syscall table
-//! describes ([`CallHeader`]). The deputy validates it against the same table,
-//! so a node can make a deputy execute only `Home` rows. The deputy never uses a pointer argument as
-//! received; it substitutes its own buffers.
+//! The node sends a call's number, argument registers and buffers ([`CallHeader`]). The deputy executes the
+//! call only if afield's syscall table says that it runs at home. The deputy replaces all pointer arguments
+//! with pointers to its own buffers.
 //!
-//! A call on a home object carries the object's handle in place of the descriptor. A call that returns a
-//! descriptor (`socket`, `accept`, `inotify_init`, `pidfd_open`) carries a preallocated handle for the new
-//! object, so the reply is a single message.
+//! A descriptor that the deputy holds is identified by a numeric handle. For a call that creates a
+//! descriptor, such as `socket`, the node chooses the new handle in advance, so that one reply is enough.
 
 use std::sync::Arc;
 

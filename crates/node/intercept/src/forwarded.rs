@@ -1,8 +1,8 @@
-//! Tracks forwarded calls from request to reply.
+//! Tracks the system calls that have been forwarded to home and await a reply.
 //!
-//! A guest's signals must interrupt calls that are blocked at home. Signals from the guest's own timers are
-//! raised by the node's kernel, which does not wake a thread waiting on a seccomp notification. The tracer
-//! therefore polls blocked threads whose process has a timer.
+//! A signal must interrupt such a call. However, a signal from a guest's own timer does not wake a thread
+//! that is blocked on a seccomp notification. So if a guest has a timer, the node periodically checks its
+//! blocked threads for pending signals.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -63,8 +63,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether this call is a `sendmsg` or `sendmmsg` on a node-local socket. The node's kernel may
-    /// still execute such a call after home has replied.
+    /// Returns whether this call is a `sendmsg` or `sendmmsg` on a socket that exists only on the node. Even
+    /// if such a call is waiting for home, the node's kernel may still perform the send afterwards.
     fn sends_locally(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
@@ -188,8 +188,10 @@ impl SupervisorState {
         Some((call.tid, Arc::clone(&call.listener), call.notification))
     }
 
-    /// Returns true if thread `tid` is blocked in a system call that awaits home's reply. A send on a
-    /// node-local socket does not count, because the node's kernel may still execute it afterwards.
+    /// Returns true if thread `tid` is blocked in a system call that was forwarded to home.
+    ///
+    /// Returns false for `sendmsg` and `sendmmsg` on a node-local socket. These calls may consult home first,
+    /// but the node's kernel executes them.
     pub fn awaits_home(&self, tid: i32) -> bool {
         let waits = |call: &Call| call.tid == tid && !call.sends_locally();
         self.calls().values().any(waits)

@@ -1,7 +1,8 @@
 //! Dispatches intercepted system calls to their handlers.
 //!
-//! The syscall table names a handler for each call that needs more than the default treatment of its class.
-//! The handler either answers the call, or adjusts its arguments and falls back to that default.
+//! The syscall table gives each call a default action, such as forwarding it to home. Some calls also have a
+//! handler, which runs first. The handler may answer the call itself, or adjust the arguments for the default
+//! action.
 
 use std::sync::Arc;
 

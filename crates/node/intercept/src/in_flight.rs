@@ -1,17 +1,14 @@
-//! Descriptors passed between guests over a socket at home. The receiver gets the same open file description.
+//! Passes descriptors between guests (`SCM_RIGHTS`) over a socket at home.
 //!
-//! A placeholder travels through home's socket, while the real descriptor is held on the node for the guest
-//! that receives the placeholder. The placeholder is useless to any other process, so it is sent only to
-//! peers that are guests in the same sandbox.
+//! The real descriptor stays on the node, and only a placeholder travels through the socket. The guest that
+//! receives the placeholder gets the sender's open file description.
 //!
-//! The node's FUSE server process holds node-local objects (pipes, eventfds, memfds). The sandbox's init
-//! holds files of home's tree, because the server must never hold those (see [`crate::installer`]).
+//! Until then, the node's FUSE server process holds the descriptor. If the file is on the FUSE mount, the
+//! sandbox's init holds it instead, because the server could deadlock closing it (see [`crate::installer`]).
 //!
-//! For each message that carries such descriptors, `SO_PEERCRED` at home determines whether the peer is a
-//! guest. For any other peer, the deputy reopens files of home's tree at the guest's offset, and node-local
-//! objects are moved to home ([`promotion`](super::sockets::promotion)). Directories and `O_PATH` descriptors
-//! received from a process at home are reopened by init in the sandbox, provided that the path leads to the
-//! same file there.
+//! A placeholder works only for guests in the same sandbox, so home checks the socket's peer with
+//! `SO_PEERCRED`. Any other peer gets a file that is reopened or recreated at home (see
+//! [`promotion`](super::sockets::promotion)).
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -39,7 +36,7 @@ struct HeldDescriptors {
 }
 
 /// The process that keeps an `SCM_RIGHTS` descriptor open until a guest receives it. This is either the
-/// current process or the sandbox's init.
+/// node's FUSE server or the sandbox's init.
 #[derive(Debug)]
 enum Holder {
     Here(OwnedFd),
@@ -83,10 +80,11 @@ impl DescriptorsInFlight {
         self.enter(Holder::Here(descriptor))
     }
 
-    /// Asks the sandbox's init to hold a guest's descriptor until another guest receives it. Unlike this
-    /// process, init may hold files from home's file tree.
+    /// Asks the sandbox's init to hold a guest's descriptor until another guest receives it. Blocks until
+    /// init has responded. Returns the id to send through home in place of the descriptor.
     ///
-    /// Blocks until init has responded. Returns the id to send through home in place of the descriptor.
+    /// Use this for FUSE files, which the FUSE server's process must not hold. Closing one sends a FUSE
+    /// request, which that process could not answer while exiting.
     ///
     /// # Errors
     ///
@@ -107,9 +105,11 @@ impl DescriptorsInFlight {
         }
     }
 
-    /// Gives a guest the `SCM_RIGHTS` descriptor that another guest sent under the id `promise`. The receiver
-    /// must be blocked on a seccomp notification. Unless `peek` is set, the node's copy is closed even on
-    /// failure.
+    /// Installs in a guest a descriptor that another guest sent with `SCM_RIGHTS`. The receiver must be
+    /// blocked on a seccomp notification.
+    ///
+    /// The node holds the in-flight descriptor under the id `promise`. Unless `peek` is set, this call
+    /// consumes that descriptor, even on failure.
     pub fn install(
         &self,
         installer: &Installer,

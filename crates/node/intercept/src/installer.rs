@@ -1,10 +1,12 @@
-//! Installs descriptors in guests for sockets and other objects newly opened at home.
+//! Gives guests descriptors for sockets and other objects newly opened at home.
 //!
-//! Such a descriptor is an open file on the sandbox's FUSE root, which only a process in the sandbox may
-//! open. The FUSE server's own process must also never hold the file: closing it is a FUSE request, which
-//! that process cannot answer while it exits. So the sandbox's init opens the file, named after the object's
-//! handle in the hidden directory, and installs it in the process that is blocked on the seccomp
-//! notification. For the same reason, init changes the flags of such files.
+//! On the node, a FUSE file represents each such object. The init process of the guests' sandbox opens that
+//! file, installs it in the guest through seccomp, and changes its flags when needed. The FUSE server's
+//! process cannot do this, for two reasons:
+//!
+//! - Only a process inside the sandbox may open the file.
+//! - Closing the file sends a FUSE request. If the server exited with the file open, it would wait forever
+//!   for its own reply.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher, RandomState};
@@ -39,8 +41,8 @@ struct InitRequest {
     /// For `INSTALL`, the id of the file or socket at home for which the guest gets a descriptor. Other
     /// opcodes may use this field differently.
     handle: u64,
-    /// The initial file offset of the guest's new descriptor. It is negative if the file is not seekable.
-    /// `OPEN` and `INSTALL_HELD` use this field differently.
+    /// An argument that depends on the opcode. For `INSTALL`, it is the initial file offset of the guest's
+    /// new descriptor, or negative if the file is not seekable.
     offset: i64,
     /// The `O_*` flags for the descriptor that the guest is to receive.
     flags: u32,
@@ -56,21 +58,28 @@ const INSTALL: u32 = 1;
 /// listener's descriptor is attached with `SCM_RIGHTS`.
 const ADD_LISTENER: u32 = 2;
 const REMOVE_LISTENER: u32 = 3;
-/// Asks the sandbox's init to set `O_DIRECT` on a guest's descriptor. The `listener` field carries the
-/// descriptor number, and `notification` the guest's pid in the sandbox. Like [`INSTALL`], returns a negated
-/// errno on failure.
+/// The opcode that asks the sandbox's init to set `O_DIRECT` on a guest's descriptor. In the `InitRequest`,
+/// `listener` holds the descriptor number and `notification` holds the guest's pid in the sandbox. Init
+/// replies with 0 or a negated errno.
 const SET_DIRECT: u32 = 4;
 /// Asks the sandbox's init to write back the dirty pages of memory-mapped files. The `handle` field is a bit
 /// mask of the FUSE connections to sync. Init replies with a four-byte result, in the format of the
 /// [`INSTALL`] reply.
 const WRITE_OUT: u32 = 5;
 
-/// Asks the sandbox's init to keep a duplicate of a guest's descriptor under the id in `handle`. The
-/// `listener` field carries the descriptor number, and `notification` the guest's pid in the sandbox. Like
+/// The opcode that asks the sandbox's init process to keep a duplicate of a guest's descriptor. Like
 /// [`INSTALL`], returns a negated errno on failure.
+///
+/// The fields of `InitRequest` are used as follows:
+///
+/// - `notification`: the guest's pid in the sandbox.
+/// - `listener`: the descriptor number.
+/// - `handle`: the id under which to store the duplicate.
 const HOLD: u32 = 6;
-/// Asks the sandbox's init to give a blocked guest the descriptor stored under the id `handle`. If `offset`
-/// is 1, init keeps its own copy. Like [`INSTALL`], returns the new descriptor number or a negated errno.
+/// Asks the sandbox's init process to give a blocked guest the descriptor that init holds under the id
+/// `handle`. Like [`INSTALL`], returns the new descriptor number or a negated errno.
+///
+/// The `offset` field is used as a flag: 1 makes init keep its own descriptor, as `MSG_PEEK` requires.
 const INSTALL_HELD: u32 = 7;
 /// Asks the sandbox's init to close the descriptor stored under the id `handle`. Init stores `SCM_RIGHTS`
 /// descriptors while they are in transit between guests.
@@ -79,8 +88,11 @@ const DROP_HELD: u32 = 8;
 /// Asks the sandbox's init to open a path with `flags` and give the descriptor to a blocked guest. Like
 /// [`INSTALL`], returns the new descriptor number or a negated errno.
 ///
-/// The path follows the request, and the `answers` field carries the path's length. The file must have inode
-/// number `handle` and, unless `offset` is negative, device number `offset`.
+/// The path follows the request header. This request reuses three header fields:
+///
+/// * `answers` is the path's length.
+/// * `handle` is the inode number that the file must have.
+/// * `offset` is the device number that the file must have, or negative to accept any.
 const OPEN: u32 = 9;
 
 /// Asks the sandbox's init to redirect existing guest descriptors to home's open file `handle`, at file
@@ -93,12 +105,15 @@ const REPLACE: u32 = 10;
 /// [`INSTALL`] reply, and carries the socket in `SCM_RIGHTS`.
 const OPEN_SOCK_DIAG: u32 = 11;
 
-/// Asks the sandbox's init to [test for a lock](PROBE_OFFSET) on a guest's descriptor. The test causes a FUSE
-/// request, which shows the FUSE server the descriptor's file handle. Like [`INSTALL`], returns a negated
-/// errno on failure.
+/// Asks the sandbox's init process to reveal the FUSE file handle behind a guest's descriptor. Init [tests
+/// for a lock](PROBE_OFFSET) on the descriptor, which makes the kernel send the file handle to the FUSE
+/// server. On failure, init replies with a negated errno, as for [`INSTALL`].
 ///
-/// The `listener` field carries the descriptor number, and `notification` the guest's pid in the sandbox.
-/// `handle` identifies the test, and is added to the lock's offset.
+/// The message to init uses these fields:
+///
+/// * `listener`: the descriptor number.
+/// * `notification`: the guest's pid in the sandbox.
+/// * `handle`: an id for this test, which is added to the lock's offset.
 const IDENTIFY_FILE: u32 = 12;
 
 /// A guest's descriptor to replace, with the seccomp notification in which that guest is blocked.
@@ -235,8 +250,8 @@ impl Installer {
     /// Gives a guest a descriptor for a file or socket open at home. The guest must be blocked on the seccomp
     /// notification `notification`. Returns the new descriptor number.
     ///
-    /// Blocks until the sandbox's init and the FUSE server have responded. Both can respond without waiting
-    /// for anything else.
+    /// Blocks until the sandbox's init and the FUSE server have responded. The wait is short, because neither
+    /// has to wait for anything else.
     ///
     /// # Errors
     ///
@@ -281,8 +296,9 @@ impl Installer {
         .map(drop)
     }
 
-    /// Makes the kernel write back dirty mapped pages on the given FUSE connections. Blocks on init and the
-    /// FUSE server.
+    /// Makes the kernel write back the dirty pages of memory-mapped files on the given FUSE connections.
+    /// Blocks until the sandbox's init process has synced those files, which requires the FUSE server to
+    /// respond.
     pub fn write_out(&self, connections: ConnectionSet) -> io::Result<()> {
         self.ask(InitRequest {
             opcode: WRITE_OUT,
@@ -467,15 +483,15 @@ impl Helper {
         }
     }
 
-    /// Reads and executes one request from outside the sandbox, such as installing a descriptor in a guest.
-    /// Runs in the sandbox's init.
+    /// Reads and executes one request to the sandbox's init process, such as installing a descriptor in a
+    /// guest.
     ///
-    /// `hidden` is the FUSE directory of proxy files for descriptors held at home, and `roots` has a
-    /// directory on each FUSE connection.
+    /// `hidden` is a FUSE directory whose entries represent the files that deputies hold open. `roots` holds
+    /// one directory per FUSE connection, for calling `syncfs`.
     ///
     /// # Errors
     ///
-    /// The process that sends the requests is gone.
+    /// Fails if the process that sends the requests is gone.
     pub fn serve(&mut self, hidden: &OwnedFd, roots: &[OwnedFd]) -> io::Result<()> {
         let mut request = InitRequest::default();
         let received = sockets::receive_with(&self.channel, request.as_mut_bytes())?;

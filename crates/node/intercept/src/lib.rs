@@ -1,27 +1,27 @@
-//! The syscall supervisor: handles the system calls that the seccomp filter redirects to the session.
+//! The syscall supervisor: handles the guests' system calls that seccomp intercepts on a node.
 //!
-//! * [`notify`]: receives the calls of a job's processes; `handlers` dispatches them.
+//! * [`notify`]: receives the calls; `handlers` dispatches them.
 //! * [`calls`], `forward` and `forwarded`: calls executed at home, and their replies.
 //! * [`waits`] and [`process_tree`]: the process tree, and waiting for children.
-//! * [`sockets`]: socket messages, descriptor passing, and moving passed objects to home.
-//! * [`installer`]: installs descriptors of home objects in guests.
-//! * [`circuits`]: mailbox messages that bypass home.
+//! * [`sockets`]: socket messages, descriptor passing, and moving pipes and sockets to home ("promotion").
+//! * [`installer`]: gives guests descriptors for files and sockets that are open at home.
+//! * [`circuits`]: delivers message-queue traffic directly between guests, bypassing home.
 //! * [`segments`]: System V shared memory ids.
-//! * [`SupervisorState`]: the shared state. `mounted` and `traced` expose it to the FUSE server ([`afield_mount`]) and
-//!   the tracer ([`afield_trace`]).
+//! * [`SupervisorState`]: the shared state. `mounted` and `traced` expose it to the FUSE server
+//!   ([`afield_mount`]) and the tracer ([`afield_trace`]).
 //!
 //! # Lock order
 //!
 //! Where these locks are nested, they are taken from left to right:
 //!
 //! - The lock that orders reports of exits and waits, then any one of: the table of parents and children, the
-//!   forwarded calls, the mount's coherence state, the link's writer.
+//!   forwarded calls, the FUSE server's cache coherence state, the writer of the connection to home.
 //! - The guest table, the table of parents and children.
-//! - The socket promotion queue, the memory thread's task queue.
-//! - A peer channel's send lock, its output buffer.
+//! - The queue of promotions, the task queue of the thread that accesses guest memory.
+//! - A node-to-node connection's `flush_lock`, its `outbox`.
 //!
-//! Work that results from a change to the circuits is queued under their lock and runs after it is released.
-//! Socket promotion holds the gates of several seccomp listeners; only one promotion runs at a time.
+//! The `circuits` module queues follow-up work while it holds its lock, and runs that work after unlocking. A
+//! promotion locks several seccomp listeners at once; only one promotion runs at a time.
 
 mod affinity;
 mod attaching;

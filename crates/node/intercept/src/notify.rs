@@ -1,15 +1,16 @@
 //! The loop that receives guests' system calls as seccomp notifications.
 //!
-//! The filter returns `SECCOMP_RET_USER_NOTIF` (with `WAIT_KILLABLE_RECV`) for calls of class `Home` and of
-//! class `Never`. The latter fail with the errno from the syscall table and are reported to the user once
-//! (`afield run -v`).
+//! The seccomp filter intercepts three kinds of calls:
 //!
-//! Some file calls are intercepted too, because inside the sandbox the node's kernel rejects them or answers
-//! them incorrectly without asking the FUSE server: `trusted.*` attributes and ACLs, setting `security.*`,
-//! creating devices, and setting file flags (`chattr +i`). The deputy executes these on the path that the
-//! guest passed or that its descriptor refers to, and home's kernel checks permissions. File capabilities are
-//! also read this way if the sandbox does not map home's root user, because the node's kernel would hide
-//! them.
+//! * Calls that must run at home.
+//! * Unsupported calls. These fail with the errno listed in afield's syscall table, and `afield run -v`
+//!   reports each once.
+//! * File calls that the node's kernel would reject or answer wrongly without asking afield's FUSE server.
+//!   The deputy executes these, so home's kernel checks the permissions.
+//!
+//! The file calls are those that access ACLs or `trusted.*` attributes, set `security.*` attributes, create
+//! devices or set file flags (`chattr +i`). Reads of file capabilities are included if the guest's user
+//! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
 use std::collections::HashSet;
 use std::io;

@@ -104,8 +104,8 @@ impl SyscallSupervisor {
     /// Handles a guest's `readlink` in `/proc/PID/fd`. A file or socket that is open at home must show the
     /// same link target as it does there.
     ///
-    /// `found` is true if the node's kernel gave a wrong result and the tracer has reissued the call. A
-    /// reissued call has a fake system call number, so the kernel cannot execute it.
+    /// `found` is true if the node's kernel has already executed the call and returned the wrong target. The
+    /// call then cannot be passed to that kernel again.
     pub(super) fn read_link(
         &mut self,
         notification: &Notification,
@@ -477,9 +477,11 @@ impl SyscallSupervisor {
         leads_there.then(|| [path, b"\0"].concat())
     }
 
-    /// Translates the sandbox pid `pid` into the guest's thread id and home pid. Returns `None` if thread
-    /// `tid` may not inspect that guest's descriptors. The thread must belong to the same process or the same
-    /// user.
+    /// Looks up the guest whose pid in the sandbox is `pid`. Returns the ID of its main thread on the node,
+    /// and its pid at home.
+    ///
+    /// `tid` is a thread that wants to inspect that guest's descriptors. Returns `None` unless `tid` belongs
+    /// to that guest or runs as the same user.
     pub(super) fn readable_guest(&self, tid: i32, pid: u32) -> Option<(i32, u32)> {
         let (leader, owner) = self.supervisor.mount.guests.find_inner(pid)?;
         let user = |tid: i32| {

@@ -1,16 +1,18 @@
 //! Tracks parent-child relationships among guests, so that the node can answer wait calls without home.
 //!
-//! Home's kernel owns the process tree, but the node learns of a guest's exit first. A guest's wait calls are
-//! therefore *answered locally* as long as home's answer is certain: all its children are guests in the same
-//! sandbox, they remain zombies until reaped, and the call asks only for exits. The node then also sends the
-//! `SIGCHLD` for each child, and notifies home of reaped children.
+//! Home's kernel owns the process tree, but the node learns of a guest's exit first. The node answers a
+//! guest's wait calls while these conditions hold:
 //!
-//! Once any of these conditions fails, the guest's wait calls are forwarded permanently. The same happens for
-//! all guests as soon as a signal arrives from home. That signal may target a process group, whose members
-//! natively receive it at once, so no member may observe another's exit before its own signal.
+//! - All the guest's children are guests in the same sandbox.
+//! - The children remain zombies until reaped.
+//! - The calls ask only for exits.
 //!
-//! Home also delays everything that arrives after a child's exit until the child's deputy has exited
-//! (`agent::exiting` at home).
+//! The node then also sends `SIGCHLD`, and notifies home of reaped children. Home delays later requests until
+//! the child's deputy has exited, so that those requests see the exit too.
+//!
+//! Once a condition fails, the guest's wait calls go to home permanently. Once a signal arrives from home, so
+//! do the wait calls of all guests. Otherwise, if the signal targets a process group, a parent could see its
+//! child die before receiving the signal itself.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -252,8 +254,9 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of guest `pid` as orphans. This is normally called once that guest has exited. It
-    /// may be called earlier, provided that no other guest receives a message from home in between.
+    /// Marks the children of guest `pid` as orphans. Called when that guest has exited, or just before the
+    /// node kills it. In the latter case, no other guest may receive a message from home between this call
+    /// and the kill.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -301,9 +304,11 @@ impl ProcessTree {
             .collect()
     }
 
-    /// Records that the uid of guest `pid` may change, after which only home knows it. From now on, home
-    /// answers the `wait4` and `waitid` calls of the guest and its parent. Returns those currently blocked on
-    /// the node, which the caller must forward.
+    /// Records that the uid of guest `pid` may change.
+    ///
+    /// A wait result includes the child's uid, and only home will know the new uid. From now on, home
+    /// therefore answers the `wait4` and `waitid` calls of the guest and its parent. Returns their calls that
+    /// are blocked on the node, which the caller must forward to home.
     pub fn change_user(&mut self, pid: u32) -> Vec<PendingWait> {
         let Some(family) = self.families.get_mut(&pid) else {
             return Vec::new();

@@ -1,6 +1,8 @@
-//! `mq_notify` with `SIGEV_THREAD`. The C library receives notifications on a netlink socket, which must
-//! belong to the same kernel as the queue. The guest's socket lives at home, so it is replaced with a
-//! node-local socket.
+//! Makes `mq_notify` with `SIGEV_THREAD` work for guests.
+//!
+//! The C library receives these notifications on a netlink socket, which must belong to the same kernel as
+//! the message queue. A guest's queues are on the node, but its netlink socket is created at home. This
+//! module replaces that socket with one on the node.
 
 use std::os::fd::AsFd;
 

@@ -1,9 +1,8 @@
-//! System V shared memory ids.
+//! Gives guests' System V shared memory segments random ids, so that they are unlikely to match ids at home.
 //!
-//! An X11 client sends its server the id of a segment. A guest's segments are on the node, so a server at
-//! home must fail to find the id; the client then sends image data instead, as it does to a remote server.
-//! But kernels allocate ids from 0, so the server could find another program's segment. Guests therefore get
-//! random ids, from a range large enough to avoid collisions with home.
+//! For example, an X11 client on a node sends a segment's id to its server at home. Both kernels normally
+//! allocate ids from 0, so the server could attach another program's segment. With a random id the server
+//! finds no segment, and the client sends its images over the socket instead.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -22,12 +21,13 @@ const NONE: &[u8] = b"-1\n";
 /// Lowest System V shared memory id given to guests, which use the upper half of the id space.
 const FIRST: u32 = 1 << 30;
 
-/// The bit cleared in guests' System V shared memory ids. An id's low 15 bits index the kernel's table of
-/// segments, so this keeps guests' segments in the lower half of that table.
+/// The bit that is cleared in the random ids chosen for guests' System V shared memory segments. An id's low
+/// 15 bits select a slot in the kernel's segment table. Clearing the highest of them leaves room above that
+/// slot, where the kernel searches if the slot is taken.
 const SLOTS: u32 = 1 << 14;
 
-/// Maximum time to wait for a guest's `shmget` to create a segment. The new segment consumes the id written
-/// to `shm_next_id`. The limit is needed because `shmget` may find an existing segment instead.
+/// Maximum time to wait for a guest's `shmget` to use the segment id that the node wrote to the `shm_next_id`
+/// sysctl. A `shmget` that finds an existing segment never uses the id, so the wait needs a limit.
 const CALL_LIMIT: Duration = Duration::from_millis(2);
 
 /// Polling interval while waiting for a guest's `shmget` to use the id written to `shm_next_id`.

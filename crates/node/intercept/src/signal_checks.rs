@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use crate::SupervisorState;
 
-/// How long a forwarded call blocks before its thread is checked for pending signals. A signal that arrived
-/// just before the call was registered interrupts it only after this delay.
+/// How long a forwarded system call blocks before its thread is checked for pending signals. The check
+/// catches signals that arrived just before the call was forwarded, too early to interrupt it.
 const CHECK_DELAY: Duration = Duration::from_millis(5);
 
 /// Maximum number of forwarded calls whose threads are waiting to be checked for pending signals.
@@ -29,8 +29,11 @@ thread_local! {
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 
-/// Defers the check for pending signals on calls that this thread forwards to home. The thread must then call
-/// [`run_due`] regularly to perform the checks.
+/// Makes the calling thread queue its checks for guests' pending signals. The thread must then call
+/// [`run_due`] regularly to run the queued checks.
+///
+/// Each system call forwarded to home needs one check, in case a signal arrived just before it was forwarded.
+/// Queuing saves work because most calls finish before their check is due.
 pub fn begin() {
     CALLS.set(Some(VecDeque::new()));
 }

@@ -48,11 +48,11 @@ pub(super) fn targets_single_thread(
     }
 }
 
-/// Returns the reply action for a forwarded `kill` that sends `SIGKILL` to a guest. Returns `None` for other
-/// system calls.
+/// Returns a callback for home's reply to a `kill` that sends `SIGKILL` to a guest. Returns `None` for any
+/// other call.
 ///
-/// If home reports success, the action kills the target on the node at once. Home's own request to kill the
-/// target arrives later, and the target must not react to other signals in between.
+/// If the `kill` succeeded at home, the callback kills the target guest at once. Without the callback, the
+/// target could still react to other signals until the node learns of its deputy's death.
 pub(super) fn after_killing(
     syscalls: &SyscallSupervisor,
     number: u32,

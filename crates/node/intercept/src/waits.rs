@@ -139,8 +139,10 @@ fn ask_home(supervisor: &SupervisorState, left: &[PendingWait]) {
     }
 }
 
-/// Updates the process tree for a signal from home. Returns false if it duplicates a `SIGCHLD` that the node
-/// has already sent.
+/// Records a signal that home has sent for guest `pid`, and returns whether to deliver it. Returns false for
+/// a `SIGCHLD` if the node has already notified the guest of that child's exit.
+///
+/// The signal may also cause guests' pending wait calls to be forwarded to home.
 pub fn record_signal(supervisor: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let word = |at: usize| {
         siginfo[at..]

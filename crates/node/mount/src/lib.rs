@@ -1,23 +1,23 @@
-//! The node's side of file access: serves the sandbox's root file system.
+//! The node's side of file access: serves the root file system that guests see.
 //!
 //! * [`fs`]: the FUSE server.
 //! * [`facts`]: cached results of queries to home about guests and the machine.
-//! * [`session`]: state shared by the server's threads, and their interface to the session.
-//! * [`afield_store`]: the disk cache of homes' file contents, which persists across sessions.
+//! * [`session`]: state shared by the server's threads, and their connection to home.
+//! * [`afield_store`]: the persistent disk cache of homes' file contents.
 //! * [`leases`]: buffers in memory shared with a home on the same machine.
 //!
 //! # Lock order
 //!
-//! Where these locks are nested, they are taken from left to right:
+//! Nested locks must be taken in this order. Module names are relative to `fs`.
 //!
-//! - The lock for reading FUSE requests, then any lock that serving a request needs.
-//! - The invalidation barrier's gate, the coherence state, the table of file contents, then the pool of
-//!   contents in memory or a file's hashes.
-//! - The coherence state, the descriptors received from a home on the same machine.
-//! - A stream's ordering lock, its state. The ordering lock stays held while a frame is sent, so that home
-//!   receives the stream's operations in order.
-//! - The last coalesced write, the link's writer.
-//! - The guest table, the list of mount points, the mounts created for them.
+//! - The lock for reading FUSE requests, then any lock needed to serve a request.
+//! - `gate` in `coherent::barrier`, then `state` in `coherent`, then `table` in `contents`, then either
+//!   `pool` in `contents` or a file's `hashes`.
+//! - `state` in `coherent`, then `state` in `local_home`.
+//! - `order`, then `state`, both in `handles::streams::flow`. `order` stays locked during a send, so that
+//!   home receives a stream's operations in order.
+//! - The lock for merging consecutive writes, then the lock for sending to home.
+//! - The table of guests, then `points` in `mount_points`, then `made` in the same module.
 
 pub mod facts;
 pub mod fs;

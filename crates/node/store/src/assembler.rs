@@ -119,9 +119,8 @@ impl Assembler {
         }
     }
 
-    /// Reads up to `size` bytes at `offset` from a new file's buffered data. Guests' writes to new files are
-    /// buffered in memory for the disk cache. Returns `None` if this file is not buffered or part of the
-    /// range was evicted.
+    /// Reads up to `size` bytes at `offset` from the node's in-memory copy of a newly written file. Returns
+    /// `None` if there is no such copy, or if part of the range was evicted.
     pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<Vec<u8>> {
         let file = self.files.get(&inode)?;
         let end = offset.saturating_add(size as u64).min(file.size);

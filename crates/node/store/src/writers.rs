@@ -8,9 +8,8 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of possible writers of this file that have no file handle. Truncations count, and so does each
-    /// open for writing until home returns its handle. While the number is nonzero, guests are assumed to be
-    /// modifying the file.
+    /// Number of this file's truncations, plus its opens for writing that have no file handle from home yet.
+    /// While the number is nonzero, guests are assumed to be modifying the file.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,

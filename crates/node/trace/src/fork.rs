@@ -1,18 +1,15 @@
-//! `fork`, `vfork`, `clone` and `clone3`.
+//! Handles a guest's `fork`, `vfork`, `clone` and `clone3`.
 //!
-//! At the call's seccomp stop, the tracer sends a `fork` request to home. The parent's deputy forks first,
-//! and its reply carries the child deputy's channel to the agent. The tracer then rewrites the call to
-//! `clone3{set_tid, CLONE_PARENT, exit_signal 0}`. The child gets its deputy's pid, and its parent on the
-//! node is init, because the real process tree is at home.
+//! The guest's deputy forks first. The node then rewrites the guest's call into a `clone3` that gives the
+//! child the same pid as the new deputy. The child's parent on the node is the sandbox's init, because the
+//! real process tree is at home.
 //!
-//! If a thread in the sandbox already has that pid, the child deputy is silently discarded (`unfork`) and
-//! home forks again. A job's first process cannot change its pid. The sandbox therefore starts with a high
-//! `ns_last_pid` and the highest possible `pid_max` (Linux 6.14), so that thread ids rarely collide with pids
-//! at home.
+//! If a thread in the sandbox already has that pid, home discards the new deputy and forks again. No such
+//! retry is possible when a job starts, because its first deputy already has a pid. To make collisions rare,
+//! the sandbox uses high thread ids: it raises `ns_last_pid` and, since Linux 6.14, `pid_max`.
 //!
-//! The kernel restarts a fork if the caller has a deliverable signal, but by then home has already forked. So
-//! all signals are blocked from the rewritten call until the child exists, and the child gets the original
-//! mask. Otherwise, a shell whose children exit while it forks would waste dozens of deputies.
+//! All signals are blocked during the `clone3`; parent and child then get the original mask. Otherwise, a
+//! signal such as `SIGCHLD` would make the kernel restart the fork, and each restart would waste a deputy.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -577,8 +574,10 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
     }
 }
 
-/// Returns whether the kernel would accept these `clone3` arguments. The tracer must check them itself:
-/// before the node's kernel sees the call, home forks the deputy and the tracer overwrites the exit signal.
+/// Returns whether the kernel would accept these `clone3` arguments.
+///
+/// The kernel's own check comes too late. By then, home has already forked a deputy for the child, and the
+/// tracer has overwritten a possibly invalid exit signal.
 fn is_valid(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);

@@ -1,17 +1,18 @@
-//! Process-group signals that race with a fork.
+//! Handles process-group signals that race with a guest's fork.
 //!
-//! Natively, a group signal also reaches a member that is being created. If it arrives before the fork, the
-//! kernel delivers it and restarts the call; if it arrives during the fork, the child gets it too. A guest's
-//! fork includes a round trip, and home's kernel does not know that the fork has begun until the deputy
-//! forks. The tracer therefore emulates this behaviour for signals that reach the deputy in between.
+//! On Linux, a signal that arrives just before a fork is delivered first, and the fork restarts. A group
+//! signal that arrives during the fork also reaches the child. Home's kernel cannot ensure this for a guest,
+//! because it learns of the fork only when the deputy forks. The tracer therefore emulates both cases.
 //!
-//! A siginfo does not say whether the signal targeted a group. It is assumed to if the terminal sent it, if a
-//! guest sent it through home (which guests do only for groups), or if another guest got the same signal from
-//! the same sender.
+//! The deputy reports the signals that it has received before it reports the fork's result. If a possible
+//! group signal is deliverable to the forking thread, the child's deputy is discarded and the fork restarts
+//! after the signal. If the thread blocks the signal, the child gets the signal too.
 //!
-//! The deputy reports the signals that it has received before it answers the fork. If a possible group signal
-//! is deliverable to the caller, the child deputy is silently discarded and the call restarts after the
-//! signal. If the caller blocks the signal, the child gets it as well.
+//! A siginfo does not say whether the target was a group. The tracer assumes a group in these cases:
+//!
+//! * A terminal sent the signal.
+//! * A guest sent the signal through home, which guests do only for groups.
+//! * Another guest got the same signal from the same sender.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -69,9 +69,10 @@ impl Handle {
         true
     }
 
-    /// Stops waiting for thread `tid` to block in an injected system call. Called when the thread's injected
-    /// calls have finished or failed. If no other thread is outstanding, schedules the callback passed to
-    /// `expect`.
+    /// Records that the system calls injected into thread `tid` have finished or failed.
+    ///
+    /// The callback registered with `expect` waits for injected calls in a set of threads. If `tid` was the
+    /// last of those threads, the callback is scheduled.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);

@@ -1,6 +1,8 @@
-//! `CAP_IPC_OWNER`. System V IPC objects live in the node's kernel, which checks access to them. When a
-//! process loses the capability at home, through a uid change or `capset`, its thread on the node must drop
-//! it too.
+//! Drops `CAP_IPC_OWNER` in a guest thread when its deputy loses that capability through a uid change or
+//! `capset`.
+//!
+//! A guest's System V IPC objects live in the node's kernel. A thread that kept the capability there would
+//! still bypass their permission checks.
 
 use afield_guests::sys::credentials::{CAPABILITY_HEADER_BYTES, without_ipc};
 use afield_guests::sys::{memory, ptrace};

@@ -173,8 +173,8 @@ enum PendingOperation {
     /// The thread is executing injected system calls to replace the pidfd from `clone(CLONE_PIDFD)`. The new
     /// pidfd refers to the child's deputy instead of the child on the node.
     HandingOver(Box<clone_pidfd::Handover>),
-    /// The thread is writing to a descriptor held at home, such as a socket. The node lifts `RLIMIT_FSIZE`
-    /// for this write.
+    /// The thread is writing to a descriptor held at home, with `RLIMIT_FSIZE` lifted. The node's kernel sees
+    /// such descriptors as regular files, so it would otherwise apply the limit even to sockets.
     Exempt,
     /// The thread is executing an injected `seccomp` call that adds a filter. The filter may, for example,
     /// intercept writes. The guest's own system call has already finished.
@@ -216,14 +216,15 @@ struct Process {
     /// Whether the tracer intercepts the process's reads. It does so from the process's first signalfd on, to
     /// correct the siginfos that are read.
     reads_stop: bool,
-    /// Whether the tracer intercepts this process's writes. It does so if the process has an `RLIMIT_FSIZE`,
-    /// to exempt descriptors held at home, such as sockets.
+    /// Whether the tracer intercepts this guest's writes, which it does if the guest has an `RLIMIT_FSIZE`.
+    /// Home's sockets and pipes look like regular files to the node's kernel, so the tracer must lift the
+    /// limit during writes to them.
     writes_stop: bool,
     /// Whether the tracer intercepts this process's `lseek` and `readlink` calls. It starts doing so when
     /// these calls could refer to a descriptor held at home.
     watches: watches::Watches,
-    /// The process's threads that are writing to a descriptor held at home, such as a socket. The node lifts
-    /// `RLIMIT_FSIZE` during these writes.
+    /// The process's threads that are writing to a descriptor held at home. `RLIMIT_FSIZE` is lifted during
+    /// these writes, because the node's kernel sees even home's sockets as regular files.
     exempt: limits::Exempt,
     /// The process's slot in the guest quota. The node limits how many guests each home may run on it.
     seat: QuotaPermit,
@@ -293,9 +294,8 @@ pub struct Tracer {
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// The fork times of new guests whose deputies are still being set up, by pid. Home forked these deputies
-    /// in advance, so they may not be in the right process group yet. The fork time determines which
-    /// process-group signals a guest has missed.
+    /// The start time of each new guest whose deputy may not have joined the right process group yet, by pid.
+    /// Once the deputy has joined, the guest receives the signals sent to the group since that time.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,

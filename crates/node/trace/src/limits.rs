@@ -1,15 +1,14 @@
-//! Enforcement of `RLIMIT_FSIZE` by the node's kernel.
+//! Enforces `RLIMIT_FSIZE` for guests.
 //!
-//! The limit applies normally to files of home's tree and to node-local files (memfds, shared memory). The
-//! node must not apply it to descriptors held at home. Home's sockets, pipes and terminals only look like
-//! regular files to the node's kernel. A job's inherited files have their offset at home, where the deputy
-//! enforces the limit.
+//! The node's kernel applies the limit to regular files that a guest opens, and to memfds and shared memory.
+//! Two kinds of descriptors must be exempt:
 //!
-//! A process with this limit therefore gets an additional seccomp filter that traces its writes. The tracer
-//! lifts the limit during each write to a descriptor held at home.
+//! * Sockets, pipes and terminals at home, which the node's kernel mistakes for regular files.
+//! * Files that the job inherited. Their offset is kept at home, so the deputy enforces the limit.
 //!
-//! The hard limit is enforced at home. The node's hard limit is left unchanged, so that the soft limit can be
-//! raised.
+//! A guest with this limit therefore gets a seccomp filter that reports its writes to the tracer. The tracer
+//! lifts the soft limit during each write to an exempt descriptor. To keep that possible, the guest's hard
+//! limit is set only at home.
 
 use std::time::{Duration, Instant};
 
@@ -34,9 +33,11 @@ const BEGIN_MAX: Duration = Duration::from_millis(20);
 /// descriptor held at home.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
-    /// The threads currently in a write that is exempt from `RLIMIT_FSIZE`. Each entry also holds the
-    /// thread's count of voluntary context switches from before the write. Once the thread's count rises, the
-    /// write has blocked and is past the kernel's limit check.
+    /// The threads that are in a write for which `RLIMIT_FSIZE` was temporarily lifted.
+    ///
+    /// Each entry holds the thread id and its count of voluntary context switches before the write. A higher
+    /// count shows that the write has blocked. A blocked write has passed the kernel's check, so it no longer
+    /// needs the limit lifted.
     threads: Vec<(i32, Option<u64>)>,
     /// The process's soft `RLIMIT_FSIZE`, saved while the limit is lifted.
     soft: u64,

@@ -15,9 +15,8 @@ use super::{PendingOperation, Resume, Tracer};
 pub(crate) struct OpenRetry {
     /// The thread's registers at the exit of the `open` that is being retried.
     registers: Registers,
-    /// The unwanted descriptor, if any, that the guest's original `open` returned. With `O_PATH |
-    /// O_NOFOLLOW`, that call opens a symlink instead of its target. The tracer closes this descriptor before
-    /// retrying.
+    /// The descriptor to close before the guest's `open` is retried without `O_NOFOLLOW`. Set if the first
+    /// attempt opened a symlink itself, as happens with `O_PATH`.
     link: Option<u64>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -107,10 +106,12 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Abandons the tracer's retry of an `open` without `O_NOFOLLOW`, because a signal has arrived.
+    /// Cancels any pending retry of a thread's `open`, because a signal has arrived. The tracer retries an
+    /// `open` when `O_NOFOLLOW` hits a `/proc` file that afield emulates with a symlink.
     ///
-    /// The guest's original `open` normally restarts after the signal. But if that call opened the symlink
-    /// itself and the descriptor is still open, the guest gets that descriptor; a restart would leak it.
+    /// The original `open` normally restarts after the signal. With `O_PATH`, however, that call has opened
+    /// the symlink itself. If the descriptor is still open, the guest gets it, because a restart would leak
+    /// it.
     pub(crate) fn end_opening(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

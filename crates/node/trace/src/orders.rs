@@ -24,8 +24,8 @@ pub enum Order {
     /// A job's first process is about to be created as guest `pid`. Until it exists, save any signals and
     /// stop or kill commands for it.
     Expect { pid: u32 },
-    /// Cancel `Expect`: the process for guest `pid` could not be created. Discard the signals and commands
-    /// that were saved for it.
+    /// The process for the new guest `pid` could not be created. Discard the signals and commands that were
+    /// queued for it.
     Unexpect { pid: u32 },
     /// The new guest `pid` has reached its first `execve`. The tracer is now responsible for telling home
     /// whether the start succeeded, even if the guest has already died.
@@ -89,14 +89,14 @@ pub enum Order {
         soft: u64,
         answer: CallAnswer,
     },
-    /// Complete a guest's socket receive call that delivers descriptors. Before it returns, install any
-    /// `O_PATH` descriptors and, if needed, start intercepting `lseek`.
+    /// Finish setting up the descriptors that a guest has received with `SCM_RIGHTS`, and complete its system
+    /// call with `answer`. `received` describes the remaining setup.
     AnswerReceived { received: Received, answer: CallAnswer },
-    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`. The process may now use these
-    /// calls on descriptors held at home.
+    /// Start intercepting `lseek` or `readlink` in the process of thread `tid`, so that these calls work on
+    /// descriptors held at home.
     ///
-    /// The tracer schedules a seccomp filter and immediately runs the callback `then`. The filter is
-    /// installed when the thread's current system call ends.
+    /// The tracer installs a seccomp filter when the thread's current system call ends. The callback `then`
+    /// runs at once, without waiting for the filter.
     Watch {
         tid: i32,
         watch: Watch,

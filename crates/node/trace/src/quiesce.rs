@@ -27,11 +27,10 @@ use crate::signalfd::RED_ZONE_BYTES;
 /// blocked in a call forwarded to home.
 pub(super) const QUIESCE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// A callback that runs once the tracer has stopped a set of guests. It runs on a worker thread.
+/// A callback that runs on a worker thread when an attempt to pause a set of guests ends.
 ///
-/// The argument is `true` if all the guests' threads are stopped or blocked. It is `false` if the stop was
-/// for a guest thread's system call, and that thread has since exited. In that case other threads may still
-/// be running.
+/// The argument is `true` if all their threads are stopped or blocked. It is `false` if the guest thread that
+/// needed the pause has exited. In that case the other threads may still be running.
 pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
@@ -404,9 +403,8 @@ impl Tracer {
         resume(tid, Resume::Run(0));
     }
 
-    /// Undoes the side effects of a ptrace stop that the guest must not notice. If the stop made a system
-    /// call fail with `EINTR`, the call is restarted. If the stop cut a write short, the remainder is
-    /// scheduled.
+    /// Hides a ptrace stop from the guest. If the stop made a system call fail with `EINTR`, the call is
+    /// restarted. If the stop cut a write short, the tracer later makes the thread write the remaining bytes.
     pub(super) fn hide_stop(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -493,8 +491,10 @@ pub(super) fn system_call_instruction(tid: i32) -> io::Result<u64> {
 /// Maximum number of vDSO bytes searched for a `syscall` instruction.
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 
-/// Redirects a thread stopped inside a restartable sequence (rseq) to the abort handler, since it was
-/// preempted. The kernel would miss this because the injected call moves the instruction pointer.
+/// Redirects a thread that is stopped inside a restartable sequence (rseq) to the abort handler.
+///
+/// Call this before injecting a system call. Injection moves the instruction pointer out of the sequence, so
+/// the kernel would not abort the sequence itself.
 pub(super) fn leave_sequence(tid: i32, registers: &mut Registers) -> io::Result<()> {
     let Some(area) = ptrace::rseq_area(tid) else {
         return Ok(());

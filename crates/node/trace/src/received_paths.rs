@@ -38,8 +38,8 @@ impl Received {
 
 /// State of a thread that is executing injected system calls to receive `O_PATH` descriptors.
 ///
-/// Seccomp cannot install such descriptors, so afield passes each through a temporary socket. The descriptor
-/// replaces that socket before the guest's own receive call returns.
+/// Seccomp cannot install such a descriptor, so the guest first gets a placeholder: a socket with the
+/// descriptor queued in it. The injected calls receive the descriptor and duplicate it over the placeholder.
 #[derive(Debug)]
 pub(super) struct Extraction {
     /// The registers with which the thread resumes after the injected calls.

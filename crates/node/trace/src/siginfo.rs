@@ -121,8 +121,8 @@ impl SignalInfos {
         siginfos.remove(index).map(|info| info.siginfo)
     }
 
-    /// Returns the original siginfo of a signal relayed from home, leaving it in the table. `shown` is the
-    /// placeholder siginfo from the node's kernel, with the table key in its `si_value`.
+    /// Returns the saved siginfo of a signal relayed from home to guest `pid`, without removing it. `shown`
+    /// is the siginfo that the node's kernel delivered; its `si_value` identifies the saved one.
     pub(super) fn peek(&self, pid: u32, shown: &[u8]) -> Option<[u8; INFO_BYTES]> {
         let key = key_in(shown.first_chunk()?)?;
         let kept = self.lock();
@@ -149,9 +149,8 @@ impl SignalInfos {
 /// Returns whether a signal appears to come from a process outside the guests' sandbox. `shown` is the
 /// siginfo from the node's kernel.
 ///
-/// afield's own signals do not count. These are the signals relayed from home, and the thread-directed
-/// signals with which afield emulates the kernel. No other outside process is expected to send
-/// thread-directed signals.
+/// Returns false for signals that afield relays from home. Also returns false for `tgkill` signals, because
+/// only afield is expected to send those from outside.
 pub(super) fn is_from_outside(shown: &[u8; INFO_BYTES]) -> bool {
     let sent = [libc::SI_USER, libc::SI_QUEUE];
     sent.contains(&word_in(shown, info::CODE)) && word_in(shown, info::PID) == 0 && key_in(shown).is_none()

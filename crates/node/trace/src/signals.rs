@@ -1,26 +1,26 @@
-//! Signal delivery to guests.
+//! Delivers signals to guests.
 //!
-//! A signal from home arrives with its siginfo before any reply that home sends later. The link reader queues
-//! the signal itself, so it is pending before such a reply reaches the guest. The node's kernel delivers
-//! signals between guests directly, except those that stop, continue or kill a process.
+//! Home relays each signal that a deputy receives. The node makes the signal pending before any later reply
+//! from home reaches the guest. Signals between guests go directly through the node's kernel, except those
+//! that stop, continue or kill a process.
 //!
-//! Signals that the guest ignores are dropped here, because the kernel drops them only for untraced processes
-//! and would otherwise interrupt calls. If another guest sends an ignored signal, the interrupted call is
-//! restarted.
+//! A deputy is created before its guest, so the tracer buffers signals for a guest that does not exist yet.
 //!
-//! When a signal reaches a thread blocked in a forwarded call, the tracer checks whether it would interrupt
-//! the call. If so, the call is cancelled at home (`Cancel`), which replies with the result if the call
-//! completed, or else `EINTR`. The tracer interrupts the thread before answering the notification with
-//! `-ERESTARTSYS`, so the node's kernel runs the handler and restarts or fails the call as it would natively.
-//! Operations on home objects block in FUSE, where a server cannot reply `-ERESTARTSYS`. It replies `-EINTR`,
-//! which the tracer turns into `-ERESTARTSYS` at the stop that the signal causes anyway.
+//! # Ignored signals
 //!
-//! No event reports that a guest's own timer signal has become pending for a thread blocked on a
-//! notification. Threads blocked at home are therefore polled every few milliseconds if their process has an
-//! armed timer or has been signalled by another guest.
+//! Under ptrace, even an ignored signal interrupts system calls. The node therefore drops a signal from home
+//! if the guest ignores it. If another guest sends an ignored signal, the interrupted call is restarted.
 //!
-//! A signal can arrive before its guest exists, because the deputy is created first. The tracer buffers
-//! signals, stop requests and kill requests for a child that the node's kernel is still creating.
+//! # Interrupting forwarded calls
+//!
+//! If a signal should interrupt a forwarded call, the tracer asks home to cancel the call. Home replies with
+//! the call's result or with `EINTR`. The tracer turns `EINTR` into `ERESTARTSYS`, so the node's kernel runs
+//! the handler and restarts or fails the call as usual. A FUSE reply cannot carry `ERESTARTSYS`, so for FUSE
+//! operations the tracer changes the result at the signal's ptrace stop.
+//!
+//! No event reports a new signal for a thread that is blocked in a seccomp notification. The tracer therefore
+//! polls such a thread every few milliseconds if its process has an armed timer or has been signalled by
+//! another guest.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
@@ -215,8 +215,8 @@ fn force_restart(tid: i32) {
     }
 }
 
-/// Returns whether a signal handler could interrupt the thread's current system call without afield. Calls
-/// that can block are interruptible, unless made on a non-blocking socket.
+/// Returns whether the thread's current system call is one that signal handlers can interrupt on native
+/// Linux. Calls that can block are interruptible, unless made on a non-blocking socket.
 fn is_interruptible(tid: i32, registers: &Registers) -> bool {
     let Registers {
         rdi,
@@ -248,11 +248,10 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Sends a signal to guest `pid` from the tracer thread. One use is for signals that arrived before the
-    /// guest had started.
+    /// Sends a signal to guest `pid` from the tracer thread.
     ///
-    /// The signal is recorded immediately, bypassing the tracer's command queue. Otherwise a fork in progress
-    /// could finish first, and the child would miss a signal meant for its whole process group.
+    /// The signal is added to the tracer's list of recent signals before this function returns. Otherwise a
+    /// child that the guest is just forking could miss a signal meant for the whole process group.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {

@@ -37,8 +37,8 @@ impl Spares {
         self.lock().get_mut(&parent)?.pop_front()
     }
 
-    /// Removes the spare deputies of `parent` and returns their pids. Home forks spares in advance, for a
-    /// process's future children. A spare can have spares of its own; those are removed but not returned.
+    /// Forgets the deputies that home has pre-forked for future children of `parent`, and returns their pids.
+    /// Their own pre-forked descendants are also forgotten, but are not returned.
     fn take_all(&self, parent: u32) -> Vec<u32> {
         let mut known = self.lock();
         let all: Vec<u32> = known.remove(&parent).into_iter().flatten().collect();

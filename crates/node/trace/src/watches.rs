@@ -1,17 +1,17 @@
-//! Intercepts `lseek` and `readlink` only in the processes that need it.
+//! Intercepts `lseek` and `readlink` only in the processes that need it. Intercepting them everywhere would
+//! be slow: a compiler driver calls `readlink` a thousand times.
 //!
-//! The node's kernel normally executes these calls, but cannot answer them for a file open at home. This
-//! affects `lseek` after a process receives a regular file over a socket, because home keeps the offset. It
-//! affects `readlink` when the working directory is `/proc/PID/fd`.
+//! The node's kernel cannot answer these calls for a file that is open at home. A process therefore gets an
+//! additional seccomp filter in two cases:
 //!
-//! Such a process gets an additional seccomp filter that stops these calls in the tracer. If a call refers to
-//! a file at home, the tracer changes the call's number so that afield answers it. All other calls continue
-//! unchanged.
+//! * For `lseek`, when the process receives a regular file over a socket. Home keeps that file's offset.
+//! * For `readlink`, when the process's working directory is `/proc/PID/fd`.
 //!
-//! `readlink` is not intercepted by default, because a compiler driver calls it a thousand times. Instead,
-//! the FUSE server notices a `readlink` under `/proc/self/fd`, since the path crosses a symlink that it
-//! serves. The tracer then stops the thread after the call, restores the buffer, and repeats the call under
-//! an intercepted number.
+//! If a filtered call refers to a file at home, the tracer substitutes a fake system call number, which
+//! afield intercepts and answers.
+//!
+//! A `readlink` of the full path `/proc/self/fd/N` needs no filter, because the FUSE server sees the path
+//! being resolved. The tracer then discards the kernel's result and repeats the call with the fake number.
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, nr};
 use afield_guests::descriptors::look_up;

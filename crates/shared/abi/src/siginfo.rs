@@ -14,8 +14,8 @@ type Field = (usize, usize, usize);
 
 /// The location of the signal sender's pid and uid in `siginfo_t` and `signalfd_siginfo`.
 const SENDER: Field = (16, 12, 8);
-/// The location of `si_ptr` in `siginfo_t`, and of `ssi_ptr` in `signalfd_siginfo`. `si_ptr` shares a union
-/// with `si_int`, whereas `ssi_int` is a separate field.
+/// The offset of `si_ptr` in `siginfo_t`, the offset of `ssi_ptr` in `signalfd_siginfo`, and their common
+/// size.
 const VALUE: Field = (24, 48, 8);
 const VALUE_NUMBER: Field = (24, 44, 4);
 

@@ -65,9 +65,8 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// The packet counts and buffers left at one end of a closed channel. Two clients of a mailbox (message
-/// queue) can use such a channel to bypass their server. The server needs this state to resume relaying their
-/// messages.
+/// A mailbox (message queue) client's packet counts and buffers after its direct connection to another client
+/// has closed. The mailbox's server needs this state to resume relaying messages between the two.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that this mailbox (message queue) client has sent directly to its peer.

@@ -1,17 +1,16 @@
-//! Locks, mailboxes and service names for programs that run on different machines.
+//! Locks, mailboxes (message queues) and service names for programs that run on different machines.
 //!
-//! All components are state machines without I/O: they take the time and incoming messages, and return the
-//! messages to send.
+//! A server, called a hub, provides these to its clients. All components are state machines without I/O: they
+//! take the time and incoming messages, and return the messages to send.
 //!
-//! * [`agreement`]: the client side of a lock granted by a majority of hubs.
-//! * [`circuits`]: direct message exchange that temporarily bypasses the hub.
+//! * [`hub`]: the server.
+//! * [`protocol`]: the text messages between clients and a hub, and their fragmentation into packets.
 //! * [`locks`]: the holders and waiters of each lock.
+//! * [`agreement`]: the client side of a lock that a majority of several hubs must grant.
 //! * [`mailboxes`]: message queues between senders and receivers.
+//! * [`circuits`]: direct message exchange that temporarily bypasses the hub.
 //! * [`names`]: the service registry and its watchers.
 //! * [`events`]: a causally ordered event log.
-//! * [`hub`]: a server for locks, mailboxes, names and events, with one text protocol for any number of
-//!   connections.
-//! * [`protocol`]: the message format of that protocol, and its fragmentation into packets.
 
 pub mod agreement;
 pub mod circuits;

@@ -1,19 +1,20 @@
 //! Message queues (mailboxes) between programs.
 //!
-//! Each mailbox is one queue. A *stored* message stays queued regardless of what happens to its sender. A
-//! message that is not stored, because the mailbox is full or the send is direct, stays only while its sender
-//! waits. A receiver takes the first message and acknowledges it. If the receiver exits first, the message
-//! returns to its original position. Each sender's messages therefore stay in order, and a message is
-//! delivered twice only if its receiver is gone.
+//! A mailbox normally *stores* a message, which then outlives its sender. If the mailbox is full or the
+//! sender forbids storing, the message is available only while the sender waits.
 //!
-//! A *call* is a message that its receiver answers. It is never redelivered: the caller is notified if the
-//! receiver is gone.
+//! A receiver takes the first message and acknowledges it. If the receiver is lost before acknowledging, the
+//! message returns to its original position. Only then can a message be delivered twice. Each sender's
+//! messages stay in order.
+//!
+//! A *call* is a message that expects a reply. A call is never redelivered: if its receiver is lost, the
+//! caller is notified.
 //!
 //! Feed input with [`send`](Mailboxes::send), [`receive`](Mailboxes::receive),
-//! [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw), [`disconnect`](Mailboxes::disconnect),
-//! [`mark_unreachable`](Mailboxes::mark_unreachable) and [`mark_reachable`](Mailboxes::mark_reachable), and call
-//! [`advance`](Mailboxes::advance) at the time returned by [`deadline`](Mailboxes::deadline). Then call
-//! [`poll`](Mailboxes::poll) until it returns `None`.
+//! [`acknowledge`](Mailboxes::acknowledge), [`withdraw`](Mailboxes::withdraw),
+//! [`disconnect`](Mailboxes::disconnect), [`mark_unreachable`](Mailboxes::mark_unreachable) and
+//! [`mark_reachable`](Mailboxes::mark_reachable). Call [`advance`](Mailboxes::advance) at the time returned
+//! by [`deadline`](Mailboxes::deadline). Then call [`poll`](Mailboxes::poll) until it returns `None`.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -1,4 +1,5 @@
-//! The wire format between programs and the hub, on a `SOCK_SEQPACKET` socket.
+//! The wire format that programs use for afield's locks, mailboxes (message queues) and service names, on a
+//! `SOCK_SEQPACKET` socket.
 //!
 //! A message is a header line of words, followed by a newline and an arbitrary binary body:
 //!

@@ -15,8 +15,8 @@ use crate::injector::{Caller, Injector};
 use crate::procfs;
 use crate::sys::{process, ptrace};
 
-/// Checks for unmigratable state that can be detected without injecting system calls. Runs first, because an
-/// injected call could kill such a process.
+/// Checks a process for state that prevents migration, without injecting system calls. Call this before any
+/// injection: an injected call could kill a process that uses syscall user dispatch, for example.
 pub(crate) fn before_injection(leader: i32, threads: &[ThreadId]) -> Result<(), Error> {
     if File::open(format!("/proc/{leader}/pagemap"))
         .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)

@@ -1,7 +1,7 @@
-//! `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`, which must never go backwards for a process that moves.
+//! Keeps `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME` from going backwards when a process migrates.
 //!
-//! A target whose clocks are behind those of the process has two remedies: a time namespace, or
-//! keeping the process stopped until its own clocks have caught up.
+//! If the target machine's clocks are behind, afield either offsets them with a time namespace, or keeps the
+//! process stopped until they catch up.
 
 use std::time::Duration;
 

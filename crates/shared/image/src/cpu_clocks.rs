@@ -1,8 +1,8 @@
-//! Keeps the CPU-time clocks of a moved process from starting again at zero.
+//! Keeps a process's CPU-time clocks from restarting at zero after a migration.
 //!
-//! Linux cannot set these clocks. Programs read them through the vDSO, however, and a move redirects the vDSO
-//! to code in the [origin page](crate::origin). That code adds an offset from a table in the same page. The
-//! table is keyed by pid and thread ID, so the clocks of a new child or thread start at zero.
+//! Linux cannot set these clocks. afield therefore redirects the vDSO's `clock_gettime` to [code that it maps
+//! into the process](crate::origin). That code adds the CPU time used on earlier machines. The added time is
+//! looked up by pid or thread ID, so a new child or thread still starts at zero.
 
 use zerocopy::little_endian::{I32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};

@@ -1,13 +1,14 @@
 //! Injects system calls into ptrace-stopped threads.
 //!
-//! A thread is pointed at a `syscall` instruction in its vDSO and stopped after it; the caller restores its
-//! registers when done. For batches, a [stub](crate::arch::STUB) in its memory makes the calls from a list.
+//! A single call runs by stepping the thread over a `syscall` instruction in its vDSO. A batch runs in a
+//! [stub](crate::arch::STUB) in the thread's memory. The caller must restore the thread's registers
+//! afterwards.
 //!
-//! Each wait is for one specific thread, so the caller's own wait loop misses no stops of other threads.
+//! Both methods raise `SIGTRAP`. If that signal is blocked or ignored, the kernel resets its disposition to
+//! the default. The signal is therefore left unblocked. If the process ignores `SIGTRAP` or has one pending,
+//! the injector uses the slower syscall stops instead.
 //!
-//! `SIGTRAP` must not be blocked during injection, or the kernel would reset its disposition to the default.
-//! A process that ignores it, or has one pending, is therefore run with syscall stops instead, which is
-//! slower.
+//! The injector always waits for one specific thread, so the caller misses no stops of other threads.
 
 use std::io;
 

@@ -67,8 +67,9 @@ pub fn is_active() -> bool {
     IS_ACTIVE.load(Ordering::Relaxed)
 }
 
-/// Tells the `SIGILL` monitor that a [`Fault`] has been handled. Set `deliver` if the process was not moved,
-/// so that it gets the signal.
+/// Tells the tracer that caught a `SIGILL` in process `pid` that the [`Fault`] has been handled. If `deliver`
+/// is true, the process receives the signal. Pass false if the process has migrated to retry the instruction
+/// on another machine.
 pub fn resolve(pid: u32, deliver: bool) {
     send(Request::Resolve {
         pid: pid as i32,
@@ -76,8 +77,8 @@ pub fn resolve(pid: u32, deliver: bool) {
     });
 }
 
-/// Detaches from a stopped thread. If its program may use features that this CPU lacks, the `SIGILL` monitor
-/// takes over tracing it.
+/// Detaches from a stopped thread. If its program migrated from a CPU with features that this CPU lacks, a
+/// monitor thread takes over as tracer to catch `SIGILL`.
 pub fn detach(tid: i32) {
     match REQUESTS.get().and_then(|_| Parked::new(tid)) {
         Some(parked) => parked.give_back(),
@@ -111,11 +112,11 @@ pub(crate) struct Parked {
 }
 
 impl Parked {
-    /// Detaches from a stopped thread, leaving it in a spin loop until another tracer attaches. The loop
-    /// keeps the program from running while no tracer would catch its `SIGILL`.
+    /// Detaches from a stopped thread, leaving it in a spin loop until another tracer attaches.
     ///
-    /// Returns `None` on failure, or if no tracer is needed because this CPU has every feature of the
-    /// program's original CPU.
+    /// A program that has migrated from a CPU with more features must not run untraced: an unsupported
+    /// instruction would kill it with `SIGILL`. Returns `None` if this CPU lacks none of those features, or
+    /// on failure.
     fn new(tid: i32) -> Option<Self> {
         let origin = Origin::recorded(tid)
             .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
@@ -138,8 +139,8 @@ impl Parked {
         let _ = ptrace::set_blocked(self.tid, self.blocked);
     }
 
-    /// Hands this thread to the `SIGILL` monitor, which attaches with ptrace and resumes the program. Until
-    /// then, the thread spins in an injected loop so that its program cannot run untraced.
+    /// Hands this thread to the monitor, a tracer that catches instructions that this CPU lacks. The thread
+    /// spins in an injected loop until the monitor attaches, so its program never runs untraced.
     pub(crate) fn give_back(self) {
         send(Request::Adopt(Box::new(self)));
     }
@@ -162,9 +163,8 @@ enum State {
 struct Monitor {
     /// Maps the id of each thread that is traced for `SIGILL` to its process's pid and its tracing state.
     threads: HashMap<i32, (i32, State)>,
-    /// Pending requests to [`take`] a process over from the `SIGILL` monitor, keyed by pid. A process can
-    /// have only one tracer, so the monitor must detach before a migration. Each value holds the reply
-    /// channel and the deadline.
+    /// Pending requests to detach from a traced process, so that another tracer can [`take`] it over. Maps
+    /// the process's pid to the request's reply channel and deadline.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
     /// Pids of the processes whose `SIGILL` has been reported and awaits a decision. afield either migrates
     /// such a process or delivers the signal; `resolve` then removes the pid.
@@ -291,9 +291,9 @@ impl Monitor {
         self.threads.insert(tid, (pid, state));
     }
 
-    /// Detaches the `SIGILL` monitor from the processes that other tracers want to attach to. A process is
-    /// handed over only once all its threads have stopped. If they do not stop in time, the monitor keeps the
-    /// process and resumes it.
+    /// Stops tracing the processes that another tracer has asked to take over, for example to migrate them. A
+    /// process is handed over only once all its threads have stopped. If they do not stop in time, the
+    /// process resumes under its current tracer.
     fn serve_takers(&mut self) {
         for (pid, (sender, deadline)) in std::mem::take(&mut self.takers) {
             let tids = procfs::threads(pid).unwrap_or_default();

@@ -203,9 +203,10 @@ fn execute(
     }
 }
 
-/// Clears the interval timers and pending signals that survived an injected `execve`. They belong to the old
-/// program, and the new one must not see them. Also restores `credentials`. Returns the signals that arrived
-/// after `image` was captured.
+/// Clears a process's interval timers and pending signals after the `execve` that turns it into a deputy.
+/// They belong to the migrated program, so the deputy must not see them.
+///
+/// Also restores `credentials`. Returns the signals that arrived after `image` was captured.
 fn clear_signals_and_timers(
     tid: i32,
     image: &Image,

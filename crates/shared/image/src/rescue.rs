@@ -22,8 +22,8 @@ pub enum Injection {
     /// Injects a whole batch of system calls with a single ptrace stop. The process crashes if its tracer
     /// dies midway.
     Fast,
-    /// Injects system calls so that the process resumes its program if the tracer dies midway. Each call
-    /// costs two ptrace stops.
+    /// Injects system calls one at a time, at a cost of two ptrace stops each. If the tracer dies midway, the
+    /// traced process resumes its own program.
     Recoverable,
 }
 

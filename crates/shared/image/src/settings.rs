@@ -239,9 +239,9 @@ impl NodePriorities {
         own
     }
 
-    /// Restores a departing process's original scheduling and OOM priorities in its image. The node imposed
-    /// its own when the process arrived; `own` holds the originals. Values that the process has since changed
-    /// itself are kept.
+    /// Removes this node's scheduling and OOM priorities from `image`, the snapshot of a guest that is
+    /// migrating away. The guest gets back the priorities that it arrived with, which are in `own`. Values
+    /// that the guest has changed itself are kept.
     pub fn withdraw(&self, image: &mut Image, own: &OwnPriorities) {
         for thread in &mut image.threads {
             let is_own = |policy: &MemoryPolicy| {

@@ -166,11 +166,11 @@ impl Tracking {
         Pages::with(self.tid, written.into_iter().rev().map(wanted).collect(), true)
     }
 
-    /// Returns the pages written since the last copy, and starts tracking new private mappings.
+    /// Returns the pages that the process has written since its memory was last copied. Also starts tracking
+    /// any new private mappings in `image`, and includes their pages.
     ///
-    /// Unlike [`next_round`](Self::next_round), this also returns the pages of mappings that are new in
-    /// `image`. The destination does not know those mappings yet, so it must accept pages at any address, as
-    /// a checkpoint file does.
+    /// The destination must therefore accept pages at any address, as a checkpoint file does. If it cannot,
+    /// use [`next_round`](Self::next_round).
     pub fn extend(&mut self, image: &Image) -> io::Result<Pages> {
         let pagemap = File::open(format!("/proc/{}/pagemap", self.tid))?;
         let mut written = Vec::new();

@@ -1,12 +1,14 @@
-//! Preserves blocked system calls across a capture.
+//! Preserves blocked system calls across a checkpoint or migration.
 //!
-//! The kernel restarts most calls from the registers alone. Some fail with `EINTR` on any stop; [`resume_registers`]
-//! restarts those. Timed waits (result -516) resume from a restart block that user space cannot read. This
-//! module computes their remaining time, and [`crate::restore`] recreates the restart block in the new
-//! kernel.
+//! The kernel restarts most calls from the registers alone. Some calls instead fail with `EINTR` whenever the
+//! thread is stopped; [`resume_registers`] restarts those.
 //!
-//! Once a wait has been resumed through `restart_syscall`, its original call number is lost too. Each capture
-//! therefore leaves a record below the thread's stack, which is unused until the wait ends.
+//! Timed waits resume from the kernel's restart block, which user space cannot read. This module computes
+//! their remaining time, and [`crate::restore`] recreates the restart block.
+//!
+//! A resumed wait runs as `restart_syscall`, so a later checkpoint could not identify the original call. This
+//! module therefore records the call below the thread's stack pointer. That memory is unused until the wait
+//! ends.
 
 use std::collections::HashMap;
 use std::fs;
@@ -36,8 +38,8 @@ struct Activity {
     last_run_ms: f64,
     /// Number of voluntary context switches.
     waits: u64,
-    /// The CPU on which the thread last ran. Each CPU has its own scheduler clock, which excludes interrupt
-    /// and steal time.
+    /// The CPU on which the thread last ran. Two `last_run_ms` values are comparable only if they come from
+    /// the same CPU, because each CPU has its own scheduler clock.
     processor: u32,
 }
 
@@ -126,8 +128,9 @@ fn recorded(tid: i32, registers: &Registers) -> Option<Wait> {
     })
 }
 
-/// Saves a thread's interrupted timed wait below the thread's stack. The record holds the system call number
-/// and the deadline. It migrates with the process's memory, so the next capture finds it on any machine.
+/// Saves the system call number and deadline of an interrupted timed wait below the thread's stack. A later
+/// checkpoint or migration needs this record, because the wait resumes as `restart_syscall`, which hides the
+/// original call.
 fn record(tid: i32, registers: &Registers, wait: &Wait) {
     let record: Record = [
         MARK[0],

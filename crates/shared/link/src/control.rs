@@ -1,8 +1,8 @@
 //! The RPC interfaces between home and node, for everything except guests' forwarded system calls.
 //!
 //! RPC messages travel as `Control` frames, in order with all other frames that the same thread sends. The
-//! link delivers each frame exactly once, so even an RPC marked `maybe` is executed exactly once unless the
-//! link is closed or permanently lost.
+//! link delivers each frame exactly once, unless it is closed or permanently lost. RPCs therefore need no
+//! retries of their own.
 
 use std::net::SocketAddr;
 
@@ -124,11 +124,11 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn shared(&self, pid: u32, group: Vec<u32>) -> Result<SharedDescriptors, Refusal>;
-    /// Starts tracking a guest's dirty pages, so that memory can be copied while it runs.
+    /// Starts tracking a guest's dirty pages, so that its memory can be copied while it runs.
     /// [`stay`](Self::stay) cancels the tracking.
     ///
     /// Returns a snapshot of the guest's state, and how long the guest was paused, in nanoseconds. The
-    /// snapshot lists only those open files whose offsets home maintains.
+    /// snapshot's list of open files is incomplete: a file is listed only if its offset is stored at home.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
@@ -198,8 +198,8 @@ pub trait Node {
     #[at_most_once(timeout = "30s")]
     #[later]
     fn renew(&self, guest: MovedGuest) -> Result<(), String>;
-    /// Waits until the node has written all memory sent so far into an arriving guest. Returns an error if a
-    /// write has failed.
+    /// Waits until the node has stored all pages sent so far for the migrating guest `pid`. Fails if a page
+    /// could not be written to the guest's memory.
     #[at_most_once]
     #[later]
     fn filled(&self, pid: u32) -> Result<(), String>;

@@ -1,7 +1,7 @@
 //! The link between a home and a node: one ordered stream of frames.
 //!
 //! * [`post_op`]: post-operation attributes, appended to the reply to a modifying request.
-//! * [`piggyback`]: extra frames generated at the moment a frame is sequenced.
+//! * [`piggyback`]: updates, such as cache invalidations, sent directly before or after another frame.
 //! * [`carrier`]: the I/O layer around [`resume`], which runs a session over successive connections.
 //! * [`contents`]: descriptions of file contents, for nodes that cache them.
 //! * [`prefetch`]: replies that home sends before the request.
@@ -11,7 +11,7 @@
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
 //! * [`recreate`]: recreates pipes and similar objects from another kernel.
-//! * [`message`]: socket messages, as carried by operations on home objects.
+//! * [`message`]: the format of messages that guests send and receive on sockets at home.
 //! * [`machine`]: measures a machine's load.
 //! * [`migration`]: the state of a guest that moves to another node.
 //! * [`byte_stream`]: the transport between machines: plain or encrypted TCP.
@@ -22,7 +22,7 @@
 //! * [`secure`]: keys, and TLS over TCP.
 //! * [`streams`]: updates for streams that use read-ahead and write-behind.
 //! * [`stream`]: frame reader and writer over a socketpair or TCP.
-//! * [`sys`]: memory shared between home and an embedded node; socket options.
+//! * [`sys`]: memory shared between home and a node on the same machine; socket options.
 //! * [`shared_reader`]: lets several threads take turns reading a link.
 //!
 //! Ordering is the link's central guarantee. Both ends send frames in the order in which events occurred and
@@ -37,8 +37,9 @@
 //! - Reading: the reader that threads share, the carrier's read buffer, the TLS input buffer, the TLS
 //!   connection. The carrier's state also comes after its read buffer.
 //!
-//! The piggyback callback runs with the carrier's state or the write lock held. It must not write to the
-//! link, and no thread may write to the link while it holds a lock that the callback takes.
+//! The callback that generates `piggyback` updates runs with the carrier's state or the write lock held. It
+//! must not write to the link, and no thread may write to the link while it holds a lock that the callback
+//! takes.
 
 pub mod byte_stream;
 pub mod carrier;

@@ -30,8 +30,8 @@ const MALFORMED: WireError = WireError::Malformed("message");
 pub enum PassedDescriptor {
     /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Handle(u64),
-    /// A file in home's file system. The deputy reopens it with the given flags and offset, and sends the
-    /// resulting descriptor.
+    /// A file in home's file system. The deputy reopens the file, and passes the new descriptor over the UNIX
+    /// socket in place of the guest's descriptor.
     File {
         /// The passed file's absolute path at home.
         path: Vec<u8>,
@@ -54,10 +54,11 @@ pub fn placeholder_name(promise: u64) -> String {
     format!("afield:{promise:016x}")
 }
 
-/// Extracts the id from a placeholder memfd's `/proc/PID/fd` link target. Returns `None` for any other file.
+/// Parses the id in a `/proc/PID/fd` link target of the form `/memfd:afield:ID`. Returns `None` for any other
+/// target.
 ///
-/// When guests on the same node pass a descriptor, only the placeholder travels through their socket at home.
-/// The node keeps the real descriptor under this id.
+/// Such a memfd is a placeholder for a descriptor passed between guests on the same node. The node keeps the
+/// real descriptor under this id.
 pub fn placeholder_id(link: &[u8]) -> Option<u64> {
     let number = link.strip_prefix(b"/memfd:afield:")?.get(..16)?;
     u64::from_str_radix(std::str::from_utf8(number).ok()?, 16).ok()
@@ -113,9 +114,9 @@ pub struct FileLocation {
 /// A descriptor that a deputy has received for its guest over a UNIX socket (`SCM_RIGHTS`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Object {
-    /// The node's id for a descriptor received with `SCM_RIGHTS`. Normally this is one of
-    /// [`ReceiveRequest::handles`]. If `is_placeholder` is set, the node already holds the real descriptor
-    /// under this id.
+    /// The id by which the node refers to the file received with `SCM_RIGHTS`. Normally the id is one of
+    /// [`ReceiveRequest::handles`]. If the file came from another guest and never left the node
+    /// (`is_placeholder`), it keeps its existing id.
     pub handle: u64,
     /// Whether the received descriptor is only a placeholder memfd. The real descriptor was sent by another
     /// guest on the same node, and never left that node.

@@ -73,8 +73,8 @@ pub enum SwapStep {
     /// Start swapping the guest's memory out to home's disk. Home then fetches that memory by calling
     /// [`pages`](crate::control::Node::pages).
     Save,
-    /// Free the guest's memory on the node, now that home has saved it. The guest can still migrate; the
-    /// saved pages then count as pre-copied memory.
+    /// Free the stopped guest's memory on the node, now that it is swapped out to home's disk. The guest can
+    /// still migrate while it is swapped out.
     Release,
     /// Resume the guest. Home has sent all of the swapped-out memory back to the node.
     Resume,

@@ -26,8 +26,8 @@ const PING_PERIOD: Duration = Duration::from_secs(1);
 /// Time without input after which a lock holder drops its connection to the lock server.
 pub const HOLDER_SILENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Time without input after which the lock server drops the connection. Leaves the lock holder time to stop
-/// the work it was doing under a lock.
+/// Time without input after which the lock server disconnects a lock holder. It is longer than the holder's
+/// own timeout, so that the holder can stop its work before another client gets the lock.
 pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 
 /// Forwards packets in both directions between the local `socket` and the network connection `stream`. When

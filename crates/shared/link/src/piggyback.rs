@@ -34,12 +34,11 @@ impl PiggybackFrames {
 /// Hook that supplies updates, such as cache invalidations, to send ahead of each frame. It runs under the
 /// lock that orders frames, so it must not write to any link and should be quick.
 pub trait Piggyback: Send + Sync + fmt::Debug {
-    /// Supplies updates, such as cache invalidations, to send ahead of an outgoing frame. The implementation
-    /// adds them to `news`.
+    /// Adds to `news` the updates, such as cache invalidations, to send ahead of an outgoing frame.
     ///
-    /// If the frame carries file data, `about` is that file's inode id. Sending more of a file must not by
-    /// itself invalidate the data sent earlier. Otherwise a guest that needs several mapped pages at once
-    /// would livelock.
+    /// If the frame carries file data, `about` is that file's inode id. The implementation must not
+    /// invalidate that file merely as a precaution. Otherwise fetching one page would evict the others, and a
+    /// guest that needs several mapped pages at once would livelock.
     fn piggyback(&self, about: Option<u64>, news: &mut PiggybackFrames);
 }
 

@@ -1,14 +1,14 @@
-//! Post-operation attributes, appended to home's reply to a modifying request. They occupy the
-//! [`Kind::FileReply`](crate::frame::Kind::FileReply) payload beyond the FUSE reply's own length. Creating a
-//! directory entry or closing a written file is followed by an attribute request, so home sends the
-//! attributes right away.
+//! Encodes the file attributes that home appends to its reply to a modifying FUSE request. They save a round
+//! trip, because the node's kernel usually asks for the new attributes next.
 //!
-//! The format is a list of at most [`RECORDS_MAX`] records. They describe the state just after the request, and
-//! are valid until home sends an [`invalidation`](crate::invalidation) or the node itself makes a change.
+//! Up to [`RECORDS_MAX`] records follow the FUSE reply in a
+//! [`Kind::FileReply`](crate::frame::Kind::FileReply) frame. Each describes an inode just after the change. A
+//! record is valid until home sends an [`invalidation`](crate::invalidation) or the node makes another
+//! change.
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|
-//! | 0..8 | node | inode id |
+//! | 0..8 | inode | inode id |
 //! | 8..12 | flags | [`ENTRIES_WATCHED`], [`NO_CAPABILITIES`], [`EMPTY`], [`HAS_BIRTH_TIME`], [`WRITABLE`], [`DEFERRABLE`] |
 //! | 12..16 | birth | nanoseconds |
 //! | 16..24 | birth | seconds |

@@ -1,9 +1,12 @@
-//! Replies that home sends before the request: the payload of [`Kind::Prefetch`](crate::frame::Kind::Prefetch).
+//! FUSE replies that home sends before the node asks for them: the payload of
+//! [`Kind::Prefetch`](crate::frame::Kind::Prefetch).
 //!
-//! The payload is a list of items. Each reply is the one home would give now to a guest with the file
-//! service's own credentials, and has the same effects: a found inode counts as looked up once, an opened
-//! file as open. The node either uses a reply once or releases it. A reply is valid until home sends an
-//! [`invalidation`](crate::invalidation) or the node itself modifies the object concerned.
+//! Home computes each reply with its file server's own credentials. The reply has the usual effects: a lookup
+//! takes a reference to the inode, and an open creates a file handle. The node must therefore either use the
+//! reply once or release it. A reply is valid until home sends an [`invalidation`](crate::invalidation) or
+//! the node itself modifies the file concerned.
+//!
+//! The payload is a list of items, each with this header:
 //!
 //! | bytes | field | meaning |
 //! |---|---|---|

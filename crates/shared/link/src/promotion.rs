@@ -62,8 +62,8 @@ pub struct ObjectSpec {
     pub flags: [U32; 2],
     /// Padding; always zero.
     pub padding: U32,
-    /// The ids to assign to the recreated kernel object's descriptors. A pipe or socket pair has one id per
-    /// end, with 0 for a closed end. Other objects use only the first element.
+    /// The ids to give the two ends of a pipe or socket pair when it is recreated on another machine. A
+    /// closed end has id 0. An object without ends, such as an eventfd, uses only the first element.
     pub ends: [U64; 2],
     /// A parameter that depends on the object's [`Kind`], such as a pipe's capacity or an eventfd's count.
     pub value: U64,

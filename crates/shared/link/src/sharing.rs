@@ -18,8 +18,8 @@ pub type ObjectId = ((u32, u32), u64);
 pub struct Sharers {
     /// The pids of all guests that share the memory.
     pub pids: Vec<u32>,
-    /// Path and inode number of each `/dev/shm` file that the guests share. The node lists all such files,
-    /// because only home can tell whether a file has been unlinked.
+    /// Path and inode number of each `/dev/shm` file that the guests share. The list includes deleted files,
+    /// because only home can tell which files still exist.
     pub posix_objects: Vec<(Vec<u8>, u64)>,
 }
 

@@ -60,10 +60,11 @@ pub const EVENT: u32 = 8;
 /// flight to the node.
 pub const WITHHELD: u32 = 16;
 
-/// Flag: the node reads home's socket directly, because both are on the same machine.
+/// Flag: the node is on home's machine and reads the guest's socket directly.
 ///
-/// Home's update then carries no socket data, only a limit on how many bytes the node may read. The limit is
-/// cumulative: the bytes that were unread at the last [`FULL_STATE`] update, plus those received since.
+/// A message with this flag carries no socket data, only a limit on how many bytes the node may read. The
+/// limit is cumulative: the bytes that were unread at the last [`FULL_STATE`] message, plus those received
+/// since.
 pub const DIRECT: u32 = 32;
 
 /// Flag: some of the guest's earlier writes have not reached home's kernel. A node on home's machine must not
@@ -73,8 +74,7 @@ pub const WRITES_PENDING: u32 = 256;
 /// Flag: the node may write to an inherited descriptor without waiting for home. The descriptor is a pipe,
 /// terminal or file that the job was started with. Any other access to it still needs a request to home.
 ///
-/// If the pipe or terminal is new to the node, home also sends its `fstat` result in place of read-ahead
-/// data.
+/// If the pipe or terminal is new to the node, the message with this flag carries its `fstat` result as data.
 pub const OUTPUT: u32 = 512;
 
 /// Tells home that the node has stopped reading one of home's sockets directly. Only a node on home's machine
@@ -88,16 +88,19 @@ pub const NOT_DIRECT: u64 = u64::MAX;
 pub struct StreamUpdate<'a> {
     /// The header, which identifies the socket or pipe and gives its readiness and write credit.
     pub head: Head,
-    /// Data that home has read ahead from the socket or pipe.
+    /// The payload, normally data that home has read ahead from a socket or pipe. Two header flags change its
+    /// meaning:
     ///
-    /// Two header flags change the meaning. With `DIRECT`, the field is the number of bytes that the node may
-    /// read from home's socket itself. With `OUTPUT`, the field may hold an `fstat` result.
+    /// - `DIRECT`: the node runs on the home machine and reads the socket itself. The payload is a 64-bit
+    ///   count of the bytes that it may read.
+    /// - `OUTPUT`: the descriptor is an inherited output, such as stdout. The payload may hold its `fstat`
+    ///   result.
     pub data: &'a [u8],
 }
 
 impl StreamUpdate<'_> {
-    /// Returns how many received bytes the node may read directly from home's socket. `None` unless this
-    /// update has the [`DIRECT`] flag.
+    /// Returns how many bytes a node on home's machine may read from its duplicate of home's socket. Returns
+    /// `None` unless this update has the [`DIRECT`] flag.
     #[must_use]
     pub fn direct_bytes(&self) -> Option<u64> {
         let count = U64::read_from_bytes(self.data).ok()?;

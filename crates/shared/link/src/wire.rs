@@ -127,8 +127,8 @@ pub struct Welcome {
     /// Whether the node caches file contents. If so, home adds a file's chunk hashes or data when it replies
     /// to an open; see [`contents`](crate::contents).
     pub caches_contents: bool,
-    /// How many of home's file systems this node's guests see as separate devices. File systems are counted
-    /// in home's order, starting with the root file system, so the value is at least 1.
+    /// How many of home's file systems the node can show to guests with distinct device numbers (`st_dev`).
+    /// This is at least 1, for the root file system.
     pub file_systems: u32,
     /// The RPC interfaces that the node offers.
     pub interfaces: Vec<Offer>,
@@ -199,10 +199,9 @@ pub enum Inherited {
     /// directory as a placeholder. The restored process then replaces that descriptor with the file named in
     /// its checkpoint image.
     Proc,
-    /// A socket for delivering a migrating guest's descriptors to its new process.
-    ///
-    /// With pre-copy, the target node creates that process early and sends the descriptors later. The node
-    /// adds this socket itself; home never requests it.
+    /// A socket on which a migrating guest's new process receives the guest's descriptors. The target node
+    /// adds this socket during pre-copy migration, because it creates the process before the descriptors are
+    /// available.
     Channel,
     /// A migrating process's descriptor of shared memory, which the target recreates as a memfd.
     Memory(Box<crate::sharing::MemoryFile>),
@@ -363,9 +362,11 @@ pub enum HandleOp {
     /// Read up to `size` bytes from the deputy's open file, at `offset` or, if that is -1, at the current
     /// file position. Reply: the byte count and the bytes read.
     Read = 1,
-    /// Write the request's data to the deputy's open file, at `offset` or, if that is -1, at the current file
-    /// position. If `size` is 1, the data is writeback from a memory mapping and must not extend the file.
-    /// Reply: the number of bytes written.
+    /// Write the attached data to the deputy's open file, at `offset` or, if that is -1, at the current file
+    /// position. Reply: the number of bytes written.
+    ///
+    /// The `size` field is used as a flag: 1 marks writeback from a memory mapping, which must not extend the
+    /// file.
     Write = 2,
     /// Poll the deputy's open file for the events in `argument`, without blocking. Reply: the events that are
     /// ready.

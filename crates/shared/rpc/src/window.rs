@@ -1,7 +1,7 @@
 //! Sliding-window detection of duplicate sequence numbers.
 
-/// Number of recent sequence numbers remembered for duplicate detection. On an ordered connection, numbers
-/// arrive out of order only when threads send concurrently.
+/// Number of recent sequence numbers remembered for duplicate detection. A small window is enough: the
+/// connection preserves order, so only concurrent sending threads can reorder the numbers.
 const WIDTH: u64 = 1024;
 
 /// A sliding bitmap of recently seen sequence numbers.

@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// Minimum fraction of its time that a latency-bound job spends waiting for home. The job need not be
-/// computing for the rest of the time: on a busy machine, processes also wait for a CPU.
+/// Minimum fraction of its run time that a job must spend waiting for home to count as latency-bound. The
+/// value is low because, on a busy machine, even such a job spends much time waiting for a CPU.
 const WAIT_FRACTION_MIN: f64 = 0.4;
 
-/// How fast a job's accumulated waiting time decays, in seconds per elapsed second. The decay applies while
-/// the job is not latency-bound. A job migrates home once its accumulated waits for round trips reach the
-/// cost of migrating.
+/// The decay rate of a job's accumulated time spent waiting for home, in seconds per elapsed second.
+///
+/// A job migrates home once this total reaches the cost of migrating. The total decays while the job waits
+/// little, so that occasional bursts of waiting do not add up to a migration.
 const LOSS_DECAY: f64 = 0.4;
 
 /// Minimum ratio of waiting time to CPU time for a job to count as latency-bound.

@@ -1,6 +1,7 @@
 //! Remembers which nodes have read or written a file, so that programs can run where their inputs are cached.
 //!
-//! The table is only a hint. It is built from the files that command lines name, and a node may have evicted one.
+//! This information is only a hint. File accesses are guessed from command-line arguments, and a node may
+//! since have evicted a file from its cache.
 
 use std::collections::HashMap;
 

@@ -141,8 +141,8 @@ const HOME_PENALTY: f64 = 4.0;
 /// CPU as soon as it starts.
 const LONG: Duration = Duration::from_millis(30);
 
-/// Minimum CPU time for sending a program to a node if it spawns children. The children's CPU time does not
-/// count. Below this threshold, the program stays at home so that its children can be distributed to nodes.
+/// CPU time below which a program that spawns children counts as a mere launcher, like `make`. The children's
+/// CPU time is excluded. A launcher stays at home so that its children can be distributed to nodes.
 const OWN_WORK_MIN: Duration = Duration::from_millis(250);
 
 /// CPU load initially assumed for a program that starts at home with no recorded runs. The unit is

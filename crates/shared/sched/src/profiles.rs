@@ -10,9 +10,6 @@ use crate::{CpuMatch, Program};
 
 /// Name of the flag that marks a program as needing all of home's CPU features. The flag is set when the
 /// program executes an instruction that its node's CPU lacks.
-///
-/// Flags are saved as empty entries among the programs' resource usage records, so they need no change to the
-/// file format.
 const MISSED_INSTRUCTION: &str = "missed instruction";
 
 /// Name of the flag that marks a program as sharing memory or IPC objects with other processes. The flag is

@@ -103,8 +103,8 @@ impl Survey {
         has_grown
     }
 
-    /// Returns the pids of the processes that must migrate together because they share memory. The processes
-    /// originally chosen for migration (the `seeds` of `take`) are included, if they were found.
+    /// Returns the pids of the processes that must migrate together: those chosen for migration, and those
+    /// that share memory with them.
     pub fn members(&self) -> Vec<u32> {
         let members = self.users.iter().filter(|user| user.is_member);
         members.map(|user| user.process.pid).collect()

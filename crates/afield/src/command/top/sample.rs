@@ -182,8 +182,8 @@ fn node(state: &NodeState, links: &[Link]) -> Machine {
     }
 }
 
-/// Appends the processes at home with the pids in `roots`, and their descendants, to `processes`. Skips
-/// deputies, whose guests `processes` already lists.
+/// Appends home's process trees to `processes`, starting from the pids in `roots`. Deputies are skipped,
+/// because they are already listed as guests.
 fn add_home_processes(mut roots: Vec<u32>, processes: &mut Vec<Process>) {
     if roots.is_empty() {
         return;

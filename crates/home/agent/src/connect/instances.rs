@@ -24,9 +24,10 @@ pub struct Instances {
     reservations: Mutex<HashMap<Shell, usize>>,
     /// The time at which each idle node became idle.
     idle: Mutex<HashMap<Shell, Instant>>,
-    /// The nodes on which jobs are starting with a request for devices, such as GPUs. There is one entry per
-    /// job. Each such job needs its own batch allocation from a command such as `srun`. That command may
-    /// block until home closes its other connections to the node.
+    /// The node of each starting job that needs devices, such as GPUs.
+    ///
+    /// Home closes its idle connections to these nodes. An idle connection can hold an allocation in a batch
+    /// system such as Slurm, which could keep the job from getting its own.
     allocating: Mutex<Vec<Shell>>,
 }
 
@@ -36,8 +37,8 @@ pub struct Instances {
 pub struct Reservation<'a> {
     instances: &'a Instances,
     shell: Shell,
-    /// Whether this reservation is for a starting job that needs devices, such as GPUs. If so, the job's node
-    /// is listed in [`Instances::allocating`] until the reservation is dropped.
+    /// Whether the job that holds this guard is starting and needs devices, such as GPUs. If so, dropping the
+    /// guard removes the job's entry from [`Instances::allocating`].
     is_allocating: bool,
 }
 
@@ -89,8 +90,10 @@ impl Instances {
         Some(reservation)
     }
 
-    /// Closes idle connections to nodes where a job that needs devices is starting. Such a job needs its own
-    /// allocation from the batch system. The allocations held by idle connections could keep it waiting.
+    /// Closes idle node connections that could delay a job that needs devices.
+    ///
+    /// When nodes come from a batch system such as Slurm, each connection holds a resource allocation. The
+    /// job needs a new allocation, which the batch system may not grant until the idle ones are released.
     fn release_allocations(&self, slots: &Slots) {
         let allocating = lock(&self.allocating).clone();
         let unused: Vec<_> = lock(slots)

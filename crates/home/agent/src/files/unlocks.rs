@@ -1,8 +1,8 @@
-//! Record locks that guests have released without waiting for home.
+//! Tracks asynchronous unlocks of POSIX record locks.
 //!
-//! The deputy that holds the lock releases it shortly afterwards. Later requests from the node wait for that,
-//! since the guest may have notified another process that the lock is free. Requests for the same deputy need
-//! not wait, because a deputy handles them in order.
+//! A guest's unlock call returns before its deputy has released the lock. The guest might then tell another
+//! process that the lock is free. Home therefore delays the node's later requests until the lock is released.
+//! Requests to the unlocking deputy are not delayed, because a deputy handles its requests in order.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

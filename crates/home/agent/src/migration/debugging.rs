@@ -1,9 +1,11 @@
 //! Supports debuggers that start their tracee from a thread other than the main thread.
 //!
-//! `PTRACE_TRACEME` makes the thread that forked the caller its tracer. But a deputy forks from its main
-//! thread, so after debugger and tracee have migrated home, the call would select the wrong thread. Home's
-//! daemon still traces both processes at that point. It makes the correct thread attach, and resumes the
-//! tracee as if `PTRACE_TRACEME` had succeeded.
+//! After `PTRACE_TRACEME`, a process is traced by the thread that forked it. Deputies always fork from their
+//! main thread. Once debugger and tracee have migrated home, the call would therefore select the wrong
+//! thread.
+//!
+//! Home's daemon emulates the call instead: it makes the correct thread attach, and reports success to the
+//! tracee.
 
 use std::io;
 use std::time::{Duration, Instant};

@@ -1,11 +1,12 @@
-//! The steps of a migration, for any [`Source`] and [`Target`]. Processes that share memory migrate together,
-//! as a group.
+//! The steps of a migration, for any [`Source`] and [`Target`].
 //!
-//! The memory of a single process is pre-copied while it runs. Further rounds copy what it has written
-//! meanwhile, while that helps. Then the group is stopped and recreated at the target, where its memory and
-//! remaining state are restored. Each step is done for all members before the next, since each may bring
-//! memory that the others use. Until the first member is committed, any failure lets the group continue at
-//! the source.
+//! A process's memory is first copied in rounds while the process runs. The process is then stopped, and its
+//! remaining state is restored at the target. The final step, the commit, is irreversible. After any earlier
+//! failure, the process continues at the source.
+//!
+//! Processes that share memory migrate as a group, and are stopped before any memory is copied. All members
+//! finish each step before the next step begins, because one member may need shared memory that is restored
+//! with another. The first member's commit makes the whole group's migration irreversible.
 
 use std::fs;
 use std::ops::RangeInclusive;
@@ -40,9 +41,10 @@ pub(super) type Sink<'a> = dyn FnMut(&mut Vec<u8>) -> Result<(), String> + 'a;
 /// The machine that migrating processes leave. The methods are listed in the order in which they are called.
 pub(super) trait Source {
     fn name(&self) -> &str;
-    /// Returns the pids of the processes that share memory with any process in `seeds`. A pid from `seeds` is
-    /// itself included if it runs on the source machine. The flag is `true` if any returned process uses a
-    /// named POSIX semaphore or shared memory object.
+    /// Returns the pids that must migrate together: `seeds` and all processes that share memory with them.
+    /// Only processes on the migration's source machine are included.
+    ///
+    /// The returned flag is `true` if any of them uses a named POSIX semaphore or shared memory object.
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal>;
     /// Starts dirty-page tracking for the running process `pid`. Returns a snapshot of the process's state,
     /// and how long the process was paused to start the tracking.

@@ -42,13 +42,13 @@ pub(super) fn members(source: &mut impl Source, seeds: &[u32]) -> Result<Vec<u32
     Ok(pids)
 }
 
-/// Stops `pid` and all processes that share memory with it. Returns their pids in the order stopped. `found`
-/// is the result of a recent search for these processes. Marks all but `pid` as migrating, and stores the
-/// resulting guards in `reserved`.
+/// Stops `pid` and all processes that share memory with it. Returns their pids in the order stopped.
 ///
-/// Parents are stopped before their children, because a parent in `vfork` cannot stop while its child is
-/// stopped. The search is repeated after each level of the process tree, so that constant forks and exits do
-/// not prevent the migration.
+/// `found` is the initial list of these processes. The list is refreshed along the way, because running
+/// processes may fork or exit. For each process but `pid`, `reserved` receives a guard that prevents a
+/// concurrent migration.
+///
+/// Parents are stopped first, because a parent in `vfork` cannot stop while its child is stopped.
 pub(super) fn stop<'a>(
     source: &mut impl Source,
     (pid, mut found): (u32, Vec<u32>),

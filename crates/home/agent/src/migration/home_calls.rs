@@ -240,8 +240,8 @@ fn bring(
     }
 }
 
-/// Fails a guest's system call with `errno`. Used when the call only works at home but the guest stays on its
-/// node. Notifies the user, except for memory-locking calls, which the node may still execute itself.
+/// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
+/// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
 fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
     if !LOCKING.contains(&number) {
         session.unsupported(pid, number, errno)?;

@@ -61,9 +61,8 @@ impl ActiveMigrations {
         }
     }
 
-    /// Removes the entries of thread `owner` from the table of migrating processes. Called when a node
-    /// failure has destroyed those processes and they are about to be recreated. The thread itself may still
-    /// be waiting for the failed node.
+    /// Clears the "migrating" mark of every process that thread `owner` is migrating. Called before
+    /// recreating processes lost in a node failure, since `owner` may still be waiting for the failed node.
     pub(super) fn revoke(&self, owner: ThreadId) {
         lock(&self.pids).retain(|_, other| *other != owner);
         self.changed.notify_all();

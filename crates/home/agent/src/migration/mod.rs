@@ -1,12 +1,13 @@
-//! Moves processes between home and nodes.
+//! Migrates processes between home, nodes and checkpoint files.
 //!
-//! One `driver` takes a process, with the `group` that it shares memory with, from a source to a target:
+//! The `driver` module runs each migration. Processes that share memory migrate together (see `group`). These
+//! submodules implement the two ends:
 //!
-//! | | as a source | as a target |
+//! | location | module for the source | module for the target |
 //! |---|---|---|
 //! | a node | `guest` | `node` |
 //! | home | `native` | `home` |
-//! | a file | `checkpoint::source` | `checkpoint::save`, which lets the source continue |
+//! | a file | `checkpoint::source` | `checkpoint::save` (the process keeps running) |
 
 pub(crate) mod checkpoint;
 pub mod cpu;

@@ -142,11 +142,10 @@ impl Aliases {
         }
     }
 
-    /// Returns the inode number that a migration's target node should find when it reopens `file`.
+    /// Returns the inode number that a migration's target node must find when it reopens `file`.
     ///
-    /// Home remaps the inode numbers of file systems that the node does not mount separately. For a
-    /// directory, this function skips the remapping: programs that walk trees need the number to stay the
-    /// same.
+    /// On some file systems, guests see different inode numbers than home does. A directory must still have
+    /// its real number, because a program that walks a tree would notice a change.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         if let Some(shown) = self.target.files.shown_as(file) {
             return Ok(shown.inode);

@@ -29,9 +29,8 @@ pub struct SwapState {
     /// Whether this guest's eviction from its node is in progress. A node that is short of memory asks home
     /// to migrate a guest or swap it out.
     pub is_evicted: bool,
-    /// Whether the guest has been sent a termination signal since its eviction began. Home may swap a guest
-    /// out to disk when its node is short of memory. After such a signal, home resumes the guest even if no
-    /// machine has enough memory.
+    /// Whether the guest was sent a termination signal during or after being swapped out to disk. Home then
+    /// resumes the guest even if memory is still short, so that the guest can handle the signal.
     pub is_interrupted: bool,
 }
 

@@ -32,8 +32,8 @@ const PARALLEL_MAX: usize = 8;
 /// home's CPUs free for migrating the node's other guests.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(20);
 
-/// The id under which home pauses a node's guests before migrating them all away. Home later passes the same
-/// id to resume the remaining guests. The pauses of `afield freeze` have ids starting at 1.
+/// The id in home's requests to pause and resume guests while it evacuates their node. It cannot collide with
+/// the ids that `afield freeze` uses, which start at 1.
 const PAUSE_ID: u64 = 0;
 
 /// Maximum number of passes over a node's guests when evacuating the node. The first pass skips any guest

@@ -1,8 +1,9 @@
-//! Serves `--spread` jobs that use an untrusted node.
+//! Accepts requests to home's daemon from a job's sandboxed processes at home.
 //!
-//! Such a job's processes at home may run code written by the node, so they are sandboxed in a [`Jail`]. They
-//! reach home's daemon only through a private socket. The only permitted request starts a program on one of
-//! the job's nodes, under the job's access rules.
+//! If `afield run --spread` sends some of a job's programs to an untrusted node, the programs that stay at
+//! home may run code written by that node. They are therefore confined to a [`Jail`], and reach the daemon
+//! only through a private socket. They may only ask to start a program on one of the job's nodes, under the
+//! job's access rules.
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -39,9 +40,10 @@ impl JailedJob {
         UnixListener::bind(path)
     }
 
-    /// Validates a request from the sandboxed process `pid`, and returns whether to accept it. The only
-    /// permitted request runs a program on one of the job's nodes, or on a node embedded at home. Fields that
-    /// the process must not choose, such as the access rules, are overwritten.
+    /// Returns whether home's daemon should accept `request` from the sandboxed process `pid`. The process
+    /// may only ask to run a program, either on one of its job's nodes or on a node that runs on the home
+    /// machine. Overwrites the fields of `request` that the process must not choose, such as the access
+    /// rules.
     pub(crate) fn admit(&self, pid: u32, request: &mut Request) -> bool {
         let Request::Run(run) = request else {
             return false;
@@ -57,8 +59,8 @@ impl JailedJob {
     }
 }
 
-/// Accepts clients on the private socket of a sandboxed `--spread` job. Returns when the job's scheduler
-/// process closes `connection`.
+/// Accepts connections on `listener`, the socket through which one job's sandboxed processes reach home's
+/// daemon. Returns when the process that schedules the job closes `connection`.
 pub(super) fn accept(
     agent: &Arc<Agent>,
     supervisor: &Arc<Supervisor>,
@@ -80,8 +82,8 @@ pub(super) fn accept(
     }
 }
 
-/// Returns the sandbox that confines `deputy` at home. Returns `None` unless the deputy belongs to a
-/// `--spread` job that uses an untrusted node.
+/// Returns the sandbox that confines `deputy` at home, if any. A job has such a sandbox only if it
+/// distributes its programs over nodes (`--spread`) and one of those nodes is untrusted.
 pub(crate) fn jail_of(deputy: &DeputyEntry) -> Option<&Jail> {
     Some(&deputy.job_record.supervisor.as_ref()?.jailed.as_ref()?.jail)
 }

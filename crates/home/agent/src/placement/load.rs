@@ -16,8 +16,8 @@ use crate::session::Session;
 /// Maximum number of nodes queried concurrently.
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
-/// Duration after which a failed query of a node's load counts as a timeout. Connecting to the node may have
-/// timed out, for example. Home retries only such slow failures, until the client's deadline.
+/// Minimum time that a failed query of a node's load must have taken to count as a timeout. Home retries a
+/// query after a timeout, but not after a quicker failure.
 const STEP_TIMEOUT_MIN: Duration = Duration::from_millis(4500);
 
 impl Agent {

@@ -1,5 +1,5 @@
-//! Decides where and when jobs run: the job queue, node load, and migrating jobs home that spend most of
-//! their time on round trips.
+//! Decides where and when jobs run. This module queues jobs and monitors the load of nodes. It also migrates
+//! a job home if the job spends most of its time on round trips.
 
 pub(crate) mod devices;
 pub(crate) mod jailed;

@@ -48,9 +48,11 @@ pub(crate) struct ReturnSupervisor {
 }
 
 impl Agent {
-    /// Returns whether a job must start as the child of a supervisor process. A job on a high-latency node
-    /// may later migrate home. The supervisor then needs ptrace to send the job's new programs to the node,
-    /// and home's kernel may allow tracing only of descendants.
+    /// Returns whether a job must start as the child of its supervisor, the process that sends the job's
+    /// CPU-bound programs from home to a node.
+    ///
+    /// The supervisor is needed if high latency later makes the job migrate home. It uses ptrace, and home's
+    /// kernel may allow a process to trace only its descendants.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay

@@ -31,8 +31,8 @@ use crate::session::Session;
 use crate::stats::explain::Job;
 use crate::{Agent, listener};
 
-/// Minimum interval between checks of whether a job should migrate home. Home checks this often while the job
-/// seems to spend most of its time on round trips to home.
+/// Minimum interval between checks of whether a job should migrate home. This interval applies while the job
+/// seems to spend much of its time waiting for home.
 const SAMPLE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Maximum interval between checks of whether a job should migrate home. It is reached while the job is
@@ -77,7 +77,7 @@ pub(crate) struct MonitoredJob {
     /// Number of times the job has already migrated home.
     pub(crate) returns: u32,
     /// The helper process that sends the job's CPU-bound programs back to the node after the job has migrated
-    /// home. It is started on demand, unless the job began as its child.
+    /// home. `None` if no helper has been started yet.
     pub(crate) return_supervisor: Option<ReturnSupervisor>,
 }
 
@@ -127,8 +127,8 @@ impl Trips {
     /// Updates and returns the job's total numbers of round trips to home. `counted` is a new sample of the
     /// guests' counters.
     ///
-    /// Only increases since the previous sample are added. The counters can drop when a guest migrates away,
-    /// or after an exiting guest was counted twice.
+    /// The totals never decrease, although a sample can be lower than the previous one, for example after a
+    /// guest migrates away.
     fn add(&mut self, counted: JobCounters) -> JobCounters {
         let last = std::mem::replace(&mut self.last, counted);
         self.home += counted.home_trips.saturating_sub(last.home_trips);

@@ -207,9 +207,10 @@ fn is_reversible(job: &Job) -> bool {
 }
 
 impl Agent {
-    /// Kills the slow program `pid` because a second copy has finished first. The process that schedules a
-    /// `--spread` job starts such copies speculatively. Does nothing unless `requester` is that process's
-    /// pid. Also does nothing if the program is frozen, or if its side effects cannot be undone.
+    /// Kills the slow program `pid` because a speculative second copy of it has finished first.
+    ///
+    /// Does nothing if the program is frozen, if its side effects cannot be undone, or if `requester` is not
+    /// the pid of its job's scheduler.
     pub(crate) fn supersede(&self, requester: u32, pid: u32) {
         let Some(supervisor) = self.supervisor(requester) else {
             return;

@@ -122,9 +122,11 @@ pub struct EntryStatus {
     pub nice: i8,
     /// Files that the deputy has open for record locks, as FUSE inode number and access mode.
     pub lock_files: HashSet<(u64, u32)>,
-    /// The contents of `lock_files`, set aside while the guest migrates between nodes. This keeps a `close`
-    /// on the target node from releasing the guest's record locks before the migration commits. Each entry
-    /// holds a file's FUSE inode number on the source node, and its access mode.
+    /// The files that the deputy has open for record locks, while its guest migrates between nodes. Each
+    /// entry is a FUSE inode number on the source node and an access mode.
+    ///
+    /// The entries are kept out of `lock_files` until the migration ends. Otherwise a `close` on the target
+    /// node could release the guest's locks.
     pub source_lock_files: HashSet<(u64, u32)>,
     /// Guards that keep the guest's working directory open in home's file server. The directory thus stays
     /// accessible after a rename or removal. For a newly started guest, the directory's ancestors are kept

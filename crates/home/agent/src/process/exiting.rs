@@ -1,8 +1,8 @@
-//! Delays a node's requests until deputies have caught up with guests that have exited or started.
+//! Delays a node's requests while deputies are still exiting or starting.
 //!
-//! A guest learns of a child's exit on the node, without waiting for home. Later requests from any guest must
-//! see the same state at home: the child's deputy has exited, and is gone if the child was reaped. Requests
-//! likewise wait until a new child's [pre-forked](super::spares) deputy has been set up.
+//! A guest can see its child exit before the child's deputy has exited at home. Without the delay, the
+//! guest's next system call could find that deputy still alive, or not yet reaped. Requests also wait while a
+//! new child's [pre-forked](super::spares) deputy is being set up.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
@@ -15,8 +15,8 @@ use afield_home_sys::{proc, process};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tracing::warn;
 
-/// Maximum time that a node's request waits for deputies to exit or start. A deputy does so slightly later
-/// than its guest. The limit applies however busy the machine is.
+/// Maximum time to wait for a deputy to start or exit after its guest has done so. Home delays the node's
+/// requests meanwhile, so that guests see the same processes at home as on the node.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 
 /// Part of the warning that is logged when a deputy takes too long to exit or start. Tests search the log for
@@ -31,8 +31,8 @@ const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// so at home. Home delays the node's next request until these deputies catch up.
 #[derive(Debug, Default)]
 pub struct Exiting {
-    /// Whether a deputy may lag behind its guest in starting, exiting or being reaped. If so, the node's
-    /// requests must wait. While this is `false`, home serves them without locking `pending`.
+    /// True if home might have to wait for a deputy to start, exit or be reaped before serving the node's
+    /// next request. While this is false, home need not lock `pending` to check.
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
@@ -58,8 +58,10 @@ impl PendingChanges {
 }
 
 impl Exiting {
-    /// Registers deputy `pid` as exiting, so that the node's next request waits for the exit. Called when a
-    /// guest's child has exited, before the child's deputy is told to exit.
+    /// Makes the node's next request wait until deputy `pid` has exited. Otherwise, a guest that has seen its
+    /// child exit could find the child's deputy still alive at home.
+    ///
+    /// Call this before telling the deputy to exit.
     pub fn expect_exit(&self, pid: u32) {
         let Some(process) =
             Pid::from_raw(pid as i32).and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok())
@@ -101,8 +103,8 @@ impl Exiting {
         }
     }
 
-    /// Cancels the waits that depend on deputy `pid`, because it has exited. Home delays a node's requests
-    /// while a deputy has yet to reap a child or set up a new one.
+    /// Stops waiting for deputy `pid` to reap or set up its children. Call when that deputy has exited.
+    /// Otherwise home would delay the node's requests for work that will never finish.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);

@@ -20,9 +20,11 @@ use afield_link::invalidation;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
-/// Maximum number of parent processes that home watches for exit. The same maximum applies to watched
-/// resource limits. Home watches both in order to invalidate the node's cached `getppid` and `prlimit`
-/// results. Each check takes a fraction of a microsecond.
+/// Maximum number of entries in each of home's two watch lists: guests' parent processes and guests' resource
+/// limits.
+///
+/// The node caches `getppid` and `prlimit` results, so home polls these lists for changes. Polling one entry
+/// takes a fraction of a microsecond.
 const WATCHED_MAX: usize = 64;
 
 /// The `/proc` files for the host name and domain name. They report `POLLPRI` after the name is set in any

@@ -31,9 +31,11 @@ impl Placeholders {
         Ok(())
     }
 
-    /// Refuses to migrate a stopped guest if its sockets may hold unreceived node-local descriptors. Such
-    /// descriptors are valid only on the current node. The check is conservative: the kernel shows how many
-    /// descriptors are queued in a socket, but not which.
+    /// Refuses to migrate a stopped guest while `SCM_RIGHTS` descriptors are queued in its sockets. One of
+    /// them may stand for an object that exists only on the current node, and the kernel does not show which
+    /// descriptors are queued.
+    ///
+    /// The check is skipped if no guest has sent such an object.
     pub(crate) fn check(&self, pid: u32) -> Result<(), Refusal> {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());

@@ -1,15 +1,17 @@
 //! Pre-forked deputies for guests on high-latency nodes.
 //!
-//! Home's kernel chooses the pid of a guest's child, so each fork would cost a round trip. Once such a guest
-//! has forked, its deputy therefore creates *spares*: deputies for future children (`deputy::spares`). Home
-//! sends their pids to the node, which forks without asking and reports it afterwards ([`Home::forked`]).
-//! Spares have spares of their own, since a subshell often forks before home could know that it exists.
+//! Home's kernel chooses the pid of a guest's child, so each fork would cost a round trip. After a guest's
+//! first fork, its deputy therefore creates *spares*: deputies for future children. The node uses their pids
+//! without waiting for home, and reports each fork afterwards ([`Home::forked`]). Spares have their own
+//! spares, since a subshell often forks again at once.
 //!
-//! Only the node decides whether a spare is used, so there is no race: home recalls spares, and the node
-//! returns the unused ones. Home terminates spares unilaterally only while their guest is stopped or blocked
-//! in a forwarded call, and notifies the node before the call's reply. It does so for calls that would notice
-//! an extra child, and for calls that change inherited state in a way that a spare cannot follow. The node
-//! uses no spares for multithreaded guests, so no other thread can fork meanwhile.
+//! Home must not kill a spare that the node is about to use. So home normally asks the node to return the
+//! unused ones. Home kills spares without asking only while their guest is stopped or blocked in a forwarded
+//! system call, and notifies the node before replying to that call. No other thread can fork meanwhile,
+//! because multithreaded guests use no spares.
+//!
+//! Some calls require killing the spares. For example, `wait4` would wait for them, and `setsid` would leave
+//! them in the old session.
 //!
 //! [`Home::forked`]: afield_link::control::Home::forked
 
@@ -74,9 +76,8 @@ struct Spare {
 /// Tracks whether, and how many, deputies to pre-fork for one process's future children.
 #[derive(Debug, Default)]
 pub struct Owner {
-    /// A generation counter for the deputies forked in advance for this process's future children. It is
-    /// incremented whenever home terminates those deputies. A deputy requested before the increment is stale,
-    /// and is not used.
+    /// The generation of the deputies forked in advance for a guest's future children. Home increments it
+    /// when it terminates those deputies, and does not use any that were requested in an earlier generation.
     round: u64,
     /// Number of outstanding requests to pre-fork a deputy for this process's future children.
     asked: u32,
@@ -86,10 +87,10 @@ pub struct Owner {
     /// The time of the guest's last `fork` for which no pre-forked deputy was available. Such a fork costs a
     /// round trip to home.
     asked_last: Option<Instant>,
-    /// Whether every deputy pre-forked for this process's children also pre-forks one for a grandchild. If
-    /// `false`, only the deputy for the next child does so.
+    /// Whether this guest's children are expected to fork too. If so, home forks a deputy in advance for each
+    /// expected child's first child. Otherwise home does that only for the next child.
     ///
-    /// Set when a child of this process forks and finds no deputy ready. Later children inherit the flag.
+    /// The flag is set when a child's first `fork` finds no deputy ready. Later children inherit the flag.
     deep: bool,
     /// Whether home must not fork deputies in advance for this process's future children.
     never: bool,
@@ -157,8 +158,8 @@ pub(crate) fn request(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(),
     }
 }
 
-/// Asks the deputy `owner` to fork deputies in advance for its guest's future children, even if the latency
-/// to the node is low.
+/// Asks the deputy `owner` to fork deputies in advance for its guest's future children. The caller decides
+/// whether the link to the node is slow enough to make this worthwhile.
 pub(crate) fn prepare(session: &Session, owner: &Arc<DeputyEntry>) -> Result<(), SessionError> {
     order_forks(session, &lock(&session.guests.spares.by_pid), owner)
 }
@@ -392,8 +393,8 @@ pub(crate) fn recall_idle(session: &Session) -> Result<(), SessionError> {
     recall(session, IDLE_MAX)
 }
 
-/// Asks the node to return idle pre-forked deputies. A guest's pre-forked deputies are recalled together,
-/// once all of them have been unused for the duration `idle`.
+/// Asks the node to give up its claim on unused pre-forked deputies, so that home can discard them. A guest
+/// loses its pre-forked deputies only when all of them have been unused for at least `idle`.
 fn recall(session: &Session, idle: Duration) -> Result<(), SessionError> {
     let mut spares = lock(&session.guests.spares.by_pid);
     let mut owners: HashMap<u32, bool> = HashMap::new();

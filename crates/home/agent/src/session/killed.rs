@@ -11,9 +11,10 @@ use crate::process::deputies::DeputyEntry;
 /// Maximum number of killed deputies remembered until the node reports their guests' resource usage.
 const KILLED_MAX: usize = 1024;
 
-/// Maps each killed deputy's pid to its parent's pid and its children's resource usage. The node reports the
-/// guest's own usage only after the deputy is gone. Home needs this record to pass the total on to the
-/// parent.
+/// The killed deputies whose guests' resource usage the node has yet to report. When a report arrives, home
+/// uses this table to charge the usage to the guest's parent.
+///
+/// The key is the deputy's pid. The value is the parent's pid and the usage of the guest's reaped children.
 #[derive(Debug, Default)]
 pub struct KilledDeputies(Mutex<HashMap<u32, (u32, Usage)>>);
 

@@ -61,8 +61,8 @@ impl Poller {
         )
     }
 
-    /// Adds the socket to a deputy to the epoll set. Watches for readability, and also for writability if
-    /// frames are queued for that deputy.
+    /// Registers a deputy's socket with epoll. The socket is watched for readability, and also for
+    /// writability if frames are queued for that deputy.
     pub fn add(&self, deputy: &DeputyEntry) -> Result<()> {
         epoll::add(
             &self.epoll,

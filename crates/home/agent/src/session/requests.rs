@@ -478,11 +478,12 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards a delayed system call or descriptor operation to the guest's deputy. The call was held back
-    /// until the guest's buffered writes were done.
+    /// Forwards a guest's system call or descriptor operation to the deputy, after the call has waited for
+    /// the guest's buffered writes.
     ///
-    /// Does not wait for pending deputy exits or file lock releases. Home already waited for those that
-    /// preceded the call. Waiting for later ones could deadlock, since this thread may have to complete them.
+    /// The call must see the effects of earlier process exits and file unlocks, but home already waited for
+    /// those when the call arrived. Waiting again could deadlock, because the calling thread may be needed to
+    /// complete a newer exit or unlock.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,
@@ -662,8 +663,8 @@ impl Session {
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
 
-    /// With `-v`, tells the user that the node refused a guest's system call. Unlike with
-    /// [`unsupported`](Self::unsupported), the message includes the node's reason. Duplicates are suppressed.
+    /// With `-v`, tells the user that the node refused a guest's system call, and gives `why` as the reason.
+    /// Duplicate messages are suppressed.
     pub(crate) fn refused(&self, pid: u32, call: u32, number: i32, why: &str) -> Result<(), SessionError> {
         if self.verbose_root(pid).is_none() {
             return Ok(());

@@ -280,9 +280,8 @@ impl Home for Server<'_> {
 }
 
 impl Server<'_> {
-    /// Forwards a node's `event` to the thread that serves mailboxes (message queues) at home. Nodes can
-    /// deliver mailbox messages over direct connections, bypassing home. `end` is the id of the connection
-    /// that the event concerns.
+    /// Forwards a node's `event` to the thread that serves mailboxes (message queues) at home. `end`
+    /// identifies the mailbox connection or node-to-node connection that the event concerns.
     fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
         let session = self.session.number;
         self.session

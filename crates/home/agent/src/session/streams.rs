@@ -127,9 +127,8 @@ impl Session {
         Ok(())
     }
 
-    /// Handles activity on the sockets and pipes that home buffers for guests. Sends new data and state
-    /// changes to the node. A guest's calls and exit may be held back until its buffered writes finish; this
-    /// also resumes them.
+    /// Sends the node new data and state changes from the sockets and pipes that home buffers for guests.
+    /// Then handles any guest calls and exits that were waiting for buffered writes that have now finished.
     pub(crate) fn handle_stream_events(self: &Arc<Self>) -> Result<(), SessionError> {
         self.streams.send_updates(|| self.writer.try_flush_piggyback())?;
         while let Some(waiting) = self.streams.next_free() {

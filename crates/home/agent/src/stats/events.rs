@@ -70,8 +70,8 @@ pub(crate) fn spawned(deputy: &DeputyEntry, is_running: bool) {
     }
 }
 
-/// Reports a guest's `execve` to the event log and any `--spread` scheduler. The `execve` that starts a job
-/// is not reported. `deputy` must already hold the new command line.
+/// Reports a guest's `execve` to the event log, and to the job's scheduler if the job has one. The `execve`
+/// that starts a job is not reported. `deputy` must already hold the new command line.
 pub(crate) fn executed(session: &Session, deputy: &DeputyEntry) {
     let mut status = lock(&deputy.status);
     if !std::mem::take(&mut status.awaits_first_exec) {

@@ -22,8 +22,8 @@ use crate::{Checkpoint, Effects, tree};
 pub(super) struct Writers {
     /// The pid of a checkpointed process that is still running, if any.
     original: Option<u32>,
-    /// Output files that the job shares with its calling script, by index in the checkpoint. Truncating them
-    /// would erase the script's own output, so a restore treats them like terminals.
+    /// Output files that the job shares with its calling script, by index in the checkpoint. A restore does
+    /// not truncate them to their saved length, because that would erase the script's own output.
     pub logs: Vec<usize>,
 }
 

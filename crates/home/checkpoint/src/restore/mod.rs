@@ -1,11 +1,10 @@
 //! Restores a checkpoint's processes, which take the place of the `afield restore` command.
 //!
-//! The command first reopens the files (`files`, `descriptors`). For each saved process, it then creates a
-//! *skeleton*: a process with the saved descriptors, working directory and limits (`skeleton`).
+//! The command first reopens the saved files. For each saved process, it then prepares a *skeleton*: a
+//! process with the saved descriptors, working directory and limits.
 //!
-//! At home, a *loader* process uses ptrace to restore memory and threads into the skeletons (`loader`). For a
-//! restore on a node, the loader leaves this step to home's daemon, and the skeletons become deputies. The
-//! command itself becomes either a skeleton or their ancestor, depending on which pids are needed (`ids`).
+//! For a restore at home, a *loader* process uses ptrace to restore memory and threads into the skeletons.
+//! For a restore on a node, home's daemon restores them there, and the skeletons become deputies.
 
 mod descriptors;
 mod files;

@@ -110,8 +110,9 @@ fn relay(child: u32, kept: Option<&OwnedFd>) -> i32 {
     }
 }
 
-/// Returns the child for which process `pid` acts as a proxy, if any. `afield restore` may stay running to
-/// forward signals to its child. So does the init process of a restore's pid namespace.
+/// Returns the child to which process `pid` forwards signals, if `pid` is a wrapper around a restored
+/// process. A wrapper is either the `afield restore` command or the init of a pid namespace that the command
+/// created.
 fn represented(pid: u32) -> Option<u32> {
     let name = proc::read(&format!("{pid}/comm")).ok()?;
     let inner: u32 = name.trim_end().strip_prefix(NAME_PREFIX)?.parse().ok()?;
@@ -139,13 +140,12 @@ fn is_being_restored(pid: u32) -> bool {
             .any(is_command)
 }
 
-/// Finds the process that the user means by `pid`, entering its namespaces if necessary. `afield restore` may
-/// stay running as an ancestor of the restored process. Given the pid of that command, this function returns
-/// the pid of the restored process.
+/// Translates the pid of an `afield restore` command into the pid of the process that it restored. Any other
+/// `pid` stands for its own process.
 ///
-/// If the restore created new namespaces, this function forks and returns only in the child. The child runs
-/// inside the namespaces, with `/` as its working directory. The result then includes the runtime directory
-/// for an afield daemon in those namespaces.
+/// If the process is in namespaces that a restore created, this function joins them, forks, and returns only
+/// in the child. The child's working directory is `/`. The result is then the pid inside the namespaces, and
+/// afield's runtime directory there.
 ///
 /// The caller must be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {

@@ -19,8 +19,8 @@ const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 /// does this, and reuses its open files where possible.
 #[derive(Debug)]
 pub struct Resumption {
-    /// The files that this process had open as a deputy when its guest was lost. The restore reuses those
-    /// that match the checkpoint.
+    /// The files that the deputy had open when its guest's node failed. The restore reuses those that match
+    /// files in the checkpoint.
     pub(super) inherited: Vec<OwnedFd>,
     pub effects: Effects,
     /// The message that tells the user that the job is resuming from a checkpoint. It must be printed after

@@ -1,12 +1,13 @@
-//! Confines the processes that a spread job runs natively at home, if the job uses a restricted node.
+//! Sandboxes a job's processes at home if the job also runs processes on an untrusted node (`restrict =
+//! true`).
 //!
-//! Such a node can change any file in the working tree, so every process of the job may run its code. The job's first
-//! process therefore enters a jail before it executes the command:
+//! Such a node can modify any file in the job's working tree, and so could plant code that the job runs at
+//! home. The job's first process therefore enters a sandbox before it executes the user's command:
 //!
-//! * A mount namespace contains only the granted files (`mounts`).
-//! * Landlock, capabilities and a seccomp filter close the other ways out (`privileges`, `filter`).
-//! * The agent is reachable only through a socket of this job, and does not trust the deputies that connect to it.
-//!   It gives them no descriptor that leads out of the mount namespace (`descriptors`).
+//! * A mount namespace contains only the files that the job may access (`mounts`).
+//! * Landlock, dropped capabilities and a seccomp filter block other escapes (`privileges`, `filter`).
+//! * The job reaches home's daemon only through a dedicated socket. The daemon distrusts that socket's
+//!   clients, and gives them no descriptor that leads out of the mount namespace (`descriptors`).
 
 mod descriptors;
 mod filter;
@@ -26,8 +27,8 @@ use rustix::process::{getegid, geteuid};
 
 use crate::paths::resolve;
 
-/// A sandbox for the processes that a `--spread` job runs at home. An untrusted node could alter the code of
-/// those processes, so a job that uses one needs this sandbox.
+/// A sandbox at home for a job whose programs run both there and on untrusted nodes. Such a node can write
+/// code into the job's working tree, and the programs at home might then execute that code.
 #[derive(Debug, Clone)]
 pub struct Jail {
     /// The access limits that the sandbox enforces: those of all the job's nodes that have `restrict = true`.

@@ -36,9 +36,9 @@ struct Builder<'a> {
     guard: Guard,
     /// The directory that `pivot_root` will make the sandbox's root.
     root: PathBuf,
-    /// Directories that the sandbox mounts read-only although the job's access rules allow writing. Each is
-    /// the nearest existing ancestor of a read-only path that does not exist yet. A missing path cannot have
-    /// its own mount, so this keeps the job from creating the path.
+    /// Writable directories that the sandbox mounts read-only, so that the job cannot create a protected
+    /// path. For example, if `/a/b` must be read-only but does not exist, nothing can be mounted there. Its
+    /// nearest existing ancestor, `/a`, is made read-only instead.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
 }

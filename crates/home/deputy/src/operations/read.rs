@@ -13,8 +13,9 @@ use crate::Deputy;
 use crate::handles::FileKind;
 
 impl Deputy {
-    /// Reads from a pipe or socket into the memory shared with a node on the home machine, and replies. Uses
-    /// a worker thread if the read would block.
+    /// Serves a guest's read from a pipe or socket, placing the data in memory shared with the node. This is
+    /// possible only if the node and home are the same machine. A read that has to block runs on a worker
+    /// thread.
     fn begin_shared_read(self: &Arc<Self>, operation: Operation) {
         let counted = |result: Result<usize, i32>| Outcome::plain(result.map(|count| count as i64));
         let read = |operation: &Operation, flag: Option<&Flag>| {
@@ -115,8 +116,7 @@ impl Deputy {
         });
     }
 
-    /// Reads from a terminal on a worker thread. The kernel checks job-control access first, then whether
-    /// input is available.
+    /// Executes a guest's read from a terminal. The read runs on a worker thread, because it may block.
     fn read_terminal(self: &Arc<Self>, operation: Operation) {
         self.in_worker(operation, move |deputy, worker, operation| {
             if operation.nonblocking

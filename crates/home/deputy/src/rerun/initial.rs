@@ -36,8 +36,9 @@ pub(crate) struct InitialState {
 /// process may be waiting for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
-    /// The range of ids reserved for the open files that the program inherited. Empty except in the deputy of
-    /// a job's first process. Used only if the job can be restarted after a node failure.
+    /// The range of handles that identify the program's inherited open files. The deputy keeps these files
+    /// open in case the program must be restarted after a node failure. The range is empty except in the
+    /// deputy of a job's first process.
     inherited: Mutex<Range<u64>>,
     files: Mutex<HashMap<u64, Arc<OwnedFd>>>,
 }

@@ -116,9 +116,10 @@ pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
 }
 
 impl Loss {
-    /// Prepares to restart a program after its node or home's daemon has failed: undoes its file changes and
-    /// resets this process to `initial`. Returns a message that says what failed. Exits if the program may
-    /// not be restarted.
+    /// Prepares to restart a program after its node or home's daemon has failed. Undoes the program's file
+    /// changes and resets the deputy to `initial`.
+    ///
+    /// Returns the reason for the restart. The deputy exits instead if the program may not be restarted.
     pub(crate) fn rewind(mut self, initial: &InitialState) -> String {
         let Some(journal) = journal() else {
             if let Some(Err(reason)) = JOURNAL.get() {

@@ -1,5 +1,5 @@
-//! Translates the descriptors of a process at home into those its guest inherits. Used both when this process
-//! starts a job and when another process is migrated.
+//! Lists the descriptors of a process at home and decides how a guest will inherit each one. This happens
+//! when a job starts on a node, and when a running process migrates to one.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -34,8 +34,8 @@ pub struct Inventory {
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
-    /// Lists this process's descriptors for a guest to inherit. Close-on-exec descriptors belong to afield
-    /// and are skipped. The files that the deputy will keep open get ids starting at zero.
+    /// Lists the calling process's descriptors for a guest to inherit. Close-on-exec descriptors belong to
+    /// afield and are skipped.
     pub fn take() -> io::Result<Self> {
         let mut numbers: Vec<RawFd> = std::fs::read_dir("/proc/self/fd")?
             .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())

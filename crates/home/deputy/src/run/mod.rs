@@ -51,8 +51,8 @@ pub struct Job {
     /// The pid of the afield process that assigned this program to a node. Set only with `--spread`, which
     /// distributes a job's programs over machines.
     pub supervisor: Option<u32>,
-    /// Number of interchangeable nodes that the login command in `place` can start. The job runs on the least
-    /// loaded one.
+    /// Number of interchangeable nodes to choose from, if `place` is a shell command that starts a node. The
+    /// job runs on the least loaded one.
     pub instances: u32,
     /// The job's isolation settings, from options such as `--hide`, `--no-network`, `--scratch` and
     /// `--encrypt`.
@@ -63,9 +63,9 @@ pub struct Job {
     pub stay: bool,
     /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
-    /// Whether the caller can restart the job as the child of an afield process. If so, `run` may ask for
-    /// that by returning `AlternativeStart::Supervised`. Migrating home requires `ptrace`, which some systems
-    /// allow only to an ancestor.
+    /// Allows `run` to return `AlternativeStart::Supervised`, which asks the caller to start the job as the
+    /// child of an afield process. afield needs `ptrace` to migrate the job home, and some systems let a
+    /// process trace only its descendants.
     pub may_have_parent: bool,
     /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
     /// migrating home requires.
@@ -75,9 +75,10 @@ pub struct Job {
     pub rerun: Option<Policy>,
     /// The directory that holds the sockets of home's daemon.
     pub runtime: RuntimeDir,
-    /// The command-line arguments for starting home's daemon, for example `["agent"]`. They are used if no
-    /// daemon is running, with `--runtime-dir` and its value appended. With `None`, the daemon must already
-    /// be running, and ssh never prompts the user.
+    /// The command-line arguments for starting home's daemon if it is not running, for example `["agent"]`.
+    /// The `--runtime-dir` option is appended.
+    ///
+    /// `None` disables both starting the daemon and interactive ssh logins to the node.
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
@@ -156,16 +157,18 @@ pub fn start_agent(runtime: &RuntimeDir, agent_arguments: &[OsString]) -> Result
     start::connect(runtime, Some(agent_arguments)).map(drop)
 }
 
-/// Runs the job in the calling process. The job is submitted to home's daemon, which is started if necessary.
-/// The process then becomes the guest's deputy and exits when the guest does, with the same status.
+/// Starts `job` on a node and turns the calling process into the guest's deputy. The process exits when the
+/// guest does, with the same status. Home's daemon is started if necessary.
 ///
-/// The process must be single-threaded and have its inherited signal dispositions, mask and descriptors: the
-/// caller must not have opened anything without close-on-exec or ignored `SIGPIPE`. Errors are printed to
-/// standard error. The exit status is 125 for a failure of afield itself, 126 if the command cannot be
-/// executed, and 127 if it is not found.
+/// The process must be single-threaded and still have its inherited signal dispositions, mask and
+/// descriptors. In particular, it must not have ignored `SIGPIPE` or opened anything without close-on-exec.
 ///
-/// Returns, leaving the process unchanged, only if the job should start differently and the caller allows
-/// that ([`Job::may_start_at_home`], [`Job::may_have_parent`]).
+/// Errors are printed to standard error. The exit status is 125 for a failure of afield itself, 126 if the
+/// command cannot be executed, and 127 if it is not found.
+///
+/// Returns only to ask the caller to start the job in another way, leaving the process unchanged. For
+/// example, the job may run better at home ([`Job::may_start_at_home`]), need an afield process as its parent
+/// ([`Job::may_have_parent`]), or have to wait for a busy device.
 pub fn run(job: &Job) -> AlternativeStart {
     process::tune_allocator();
     let Err(error) = start_job(job);
@@ -360,14 +363,15 @@ struct Attempt<'a> {
 }
 
 impl Attempt<'_> {
-    /// Starts the job's program on the node, retrying where that is safe. Returns only on error.
+    /// Starts the job's program on the node. Returns only on error.
     ///
-    /// The connection to the node may close, or home's daemon may exit, just as the job is submitted.
-    /// Retrying is then safe, because the node reports the `execve` before the program can do anything. A job
-    /// with a restart policy is left to the caller to retry, since it may run on another machine.
+    /// Two failures are retried:
     ///
-    /// Another guest's thread may already have the job's pid on the node. The job is then retried in another
-    /// sandbox on that node.
+    /// - The connection to the node or to home's daemon closes before the node has reported the `execve`. The
+    ///   program cannot have done anything yet, so retrying is safe. A job with a restart policy is left to
+    ///   the caller, which may choose another machine.
+    /// - Another guest's thread already has the job's pid on the node. The next attempt uses another sandbox
+    ///   on that node.
     fn make(
         &self,
         snapshot: &mut Snapshot,
@@ -679,8 +683,10 @@ impl Title {
     }
 }
 
-/// A job's connection to its parent afield process. The parent may `ptrace` the job, which migrating home
-/// requires.
+/// A job's connection to the afield process that is its parent.
+///
+/// The parent lets the job migrate home. Migration requires `ptrace`, which some systems allow only to a
+/// process's ancestors.
 #[derive(Debug, Clone)]
 pub struct Parent {
     pub supervisor: ParentSupervisor,

@@ -29,8 +29,8 @@ pub const SUBCOMMAND: &str = "stand-in";
 pub struct DeputyHandoff {
     /// The process's open descriptors.
     pub inventory: Inventory,
-    /// The first id for this process's open files. The node refers to files by id: file N of `inventory` gets
-    /// the id `handle_first + N`.
+    /// The id by which the node refers to the first open file in `inventory`. File N has the id `handle_first
+    /// + N`.
     pub handle_first: u64,
     /// The command name that `ps` is to show for the deputy.
     pub name: Vec<u8>,

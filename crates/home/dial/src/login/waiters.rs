@@ -1,8 +1,8 @@
-//! The clients that wait for a login to the same node.
+//! Lets several afield commands, such as `afield run`, wait for home to log in to the same node.
 //!
-//! A command such as `srun` may take hours to give a shell. One thread at a time runs the login. It continues
-//! while any client still waits, so interrupting the first job does not cost the others their place in the
-//! batch queue, and every client sees the command's messages.
+//! A login through `srun` may spend hours in a batch queue. The login continues as long as any command waits
+//! for it, so interrupting one command does not cost the others their place in the queue. Every waiting
+//! command shows the login's output.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -106,9 +106,9 @@ pub struct Logins {
 impl Logins {
     /// Takes the lock for logging in to a node, waiting for any login in progress.
     ///
-    /// `requester` is the client that needs the login, such as `afield run`; it can cancel the wait. A client
-    /// may wait indefinitely while a command such as `srun` is in a batch queue. Without a client, the login
-    /// timeout applies.
+    /// `requester` is the client that needs the login, such as `afield run`, and can cancel the wait. With a
+    /// requester, the wait may be unbounded, because a login can sit in a batch system's queue. With `None`,
+    /// the login timeout applies.
     ///
     /// # Errors
     ///
@@ -144,8 +144,8 @@ impl Logins {
         !self.all().is_empty()
     }
 
-    /// Cancels the login commands that have not started a remote shell yet, and gives them time to withdraw
-    /// their batch requests.
+    /// Cancels the logins to nodes that are still waiting for a remote shell. Waits a limited time for the
+    /// login commands to exit, so that a command such as Slurm's `srun` can cancel its queued job.
     pub fn stop(&self) {
         self.stopping.store(true, Ordering::Relaxed);
         let deadline = Instant::now() + 2 * POLL_PERIOD + TERMINATE_TIME_MAX;
@@ -188,8 +188,9 @@ struct Waiter {
 }
 
 impl State {
-    /// Fails if `waiter` should stop waiting for home to log in to the node. Either the waiter's client has
-    /// disconnected, or the waiter has no client and the remote shell has taken too long to start.
+    /// Fails if a thread should stop waiting for home to log in to the node. A thread that serves a command
+    /// such as `afield run` waits until that command disconnects. Any other thread gives up if the remote
+    /// shell has not started within `LOGIN_TIME_MAX`.
     fn check(&self, waiter: &Waiter) -> Result<(), String> {
         match &waiter.requester {
             Some(requester) if !requester.is_waiting() => Err("the wait was interrupted".to_owned()),
@@ -288,8 +289,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Fails if the client for which this thread logs in to a node has stopped waiting. Logging in can
-    /// outlast that client, because other clients may be waiting for the same node.
+    /// Checks that the client that started this login to a node is still waiting for it. A login can continue
+    /// after that client has left, because other clients may need the same node.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

@@ -43,8 +43,10 @@ impl dyn Object {
 
 /// An open regular file. `as_fd` returns the open file at home that currently stores its data.
 pub trait Handle: AsFd + Debug + Send + Sync {
-    /// Returns the interface for reading and writing the file if guests see other bytes than those on disk,
-    /// as with encryption. Such data is never hashed or offered to a node's on-disk cache.
+    /// Returns the interface for reading and writing a file whose data is transformed, for example by
+    /// encryption. Returns `None` if guests see the bytes as they are on disk.
+    ///
+    /// Home never hashes transformed data or offers it to a node's disk cache.
     fn contents(&self) -> Option<&dyn Contents> {
         None
     }
@@ -67,8 +69,9 @@ impl Handle for OwnedFd {
     }
 }
 
-/// Reads and writes an open file whose data guests see in another form than is on disk, such as the plaintext
-/// of an encrypted file. Methods are called concurrently; the caller has checked the access mode.
+/// I/O on an open file whose data is transformed for guests, for example by decryption.
+///
+/// The methods may be called concurrently. The caller has already checked the file's access mode.
 pub trait Contents {
     /// Reads at `offset`. Returns the number of bytes, which is 0 at the end of the file.
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize>;

@@ -25,8 +25,11 @@ use crate::files::proc_path;
 /// threshold is derived from the kernel's writeback settings, but is never lower than this.
 const AGE_MIN: Duration = Duration::from_secs(60);
 
-/// The mtime age at which home assumes that another user's file has no `mmap` writers. This value applies on
-/// tmpfs, and where periodic writeback is disabled or its settings are unknown.
+/// The mtime age at which home assumes that a file has no `mmap` writers, if there is no known writeback
+/// interval (as on tmpfs). The value is large because, without writeback, repeated writes to a mapped page do
+/// not update the mtime.
+///
+/// Home needs this estimate only for other users' files, on which it cannot take a lease to detect writers.
 const AGE_WITHOUT_WRITEBACK: Duration = Duration::from_secs(3600);
 
 /// The `statfs` magic numbers of tmpfs, ramfs and hugetlbfs. These file systems never write pages back, so

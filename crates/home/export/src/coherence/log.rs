@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use afield_link::invalidation::{self, Change};
 
-/// Maximum number of file changes that home logs for one node. After each FUSE reply, home resends the
-/// changes made while the request ran. If any of them has been dropped from the log, home invalidates the
-/// node's whole file cache instead.
+/// Maximum number of recent file changes that home logs for one node.
+///
+/// A file change during a FUSE request can make the reply stale, so home follows each reply with the changes
+/// logged meanwhile. If the log no longer holds them all, home invalidates the node's whole file cache.
 const ENTRIES_MAX: usize = 1024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,46 +1,43 @@
-//! Cache coherence: tracks which of home's files the nodes cache, and sends invalidations when they change.
+//! Tracks which of home's files the nodes cache, and sends invalidations when those files change.
 //!
-//! The agent has one fanotify group. Every file, directory and symlink that a node may cache has an inode
-//! mark, so a change is seen regardless of the name, mount or process involved. Before each frame to a node,
-//! the event queue is drained and invalidations are sent first
-//! ([`Piggyback`](afield_link::piggyback::Piggyback)). A background thread notifies idle nodes.
+//! Home puts a fanotify mark on every inode that a node may cache. Before each frame to a node, home drains
+//! the fanotify queue and sends the resulting invalidations
+//! ([`Piggyback`](afield_link::piggyback::Piggyback)). A background thread notifies idle nodes. A node is not
+//! notified of its own changes.
 //!
-//! Request handlers must *mark the inode, then read its state, then declare the result cacheable*. A change
-//! between the read and the reply is sent after the reply ([`Session::trailer`]).
-//!
-//! The agent recognizes its own changes by pid. The node that requested a change already knows about it; all
-//! other nodes are notified.
-//!
-//! A store to a shared mapping raises no event. A file's contents and attributes are therefore cacheable only
-//! while no other process has it open for writing. This is tested by briefly taking a lease, and tested again
-//! on each open event.
+//! Request handlers must *mark the inode, then read its state, then declare the result cacheable*. If the
+//! inode changes between the read and the reply, an invalidation follows the reply ([`Session::trailer`]).
 //!
 //! If the queue overflows or the mark limit is reached, everything is invalidated. A mount or unmount
-//! invalidates the mount point's dentry, or everything if its effects may be wider (`remounts`).
+//! invalidates the mount point's dentry, or everything if its effects may be wider.
+//!
+//! **Writers.** A store to a shared mapping raises no event. A file's contents and attributes are therefore
+//! cacheable only while no other process has it open for writing. Home probes for writers by briefly taking a
+//! lease (`F_SETLEASE`), and probes again on each open event. Probes that must open the file are
+//! rate-limited, because they raise open events for other afield daemons.
+//!
+//! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
+//! reply that races with an invalidation. Home therefore sends the new attributes with each change
+//! ([`FreshAttributes`](afield_link::invalidation::FreshAttributes)). The node makes its kernel load them
+//! before any guest can learn of the change.
+//!
+//! **Not watched**, and therefore not cached:
+//!
+//! - FIFOs, devices and sockets
+//! - files that home's afield daemon cannot read
+//! - file systems that can change without a local event (network, FUSE, `/proc`, `/sys`)
+//! - entries of directories that only some guests may search, once guests run with different credentials
 //!
 //! | module | purpose |
 //! |---|---|
 //! | `sys` | fanotify, file handles, leases |
 //! | `event` | fanotify event parser |
 //! | `watch` | state of a watched inode |
-//! | `log` | per-session change log |
-//! | `session` | per-session interface |
+//! | `log` | change log for one node connection |
+//! | `session` | interface for one node connection |
 //! | `remounts` | invalidation after mount changes |
 //! | `foreign_files` | files that cannot be probed for writers |
 //! | [`mounts`] | mounts that cannot be watched |
-//!
-//! **File size.** The node's kernel learns a file's size only from attributes, and discards an attribute
-//! reply that races with an invalidation. Home therefore sends the new attributes with each change
-//! ([`FreshAttributes`](afield_link::invalidation::FreshAttributes)), and the revalidation helper in the sandbox
-//! (`mount::fs::revalidator`) makes the kernel request them before any guest can learn of the change.
-//!
-//! **Not watched**, and therefore not cached: FIFOs, devices and sockets; files that the agent cannot read;
-//! file systems that can change without a local event (network, FUSE, `/proc`, `/sys`); and entries of
-//! directories that not all guests may search, once the guests of a root session have different IDs.
-//!
-//! **Leases** (`F_SETLEASE`, released immediately) reveal whether a file is open for writing. If the agent
-//! does not have the file open, the probe needs an `open` that other agents see as an event, so such probes
-//! are rate-limited.
 
 mod event;
 mod foreign_files;
@@ -111,9 +108,11 @@ const READS_MAX: usize = 1000;
 /// removes all of them and starts over.
 const RESET_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Grace period for a node's cached data of a file that may have other writers. Home normally invalidates
-/// such data with its next message to the node. During this period, messages that carry other files' data do
-/// not trigger the invalidation. Otherwise, a program that needs pages of several such files would livelock.
+/// Time for which a node may keep a file's newly fetched pages while it fetches other files.
+///
+/// This applies to files that another process may be writing. Home normally invalidates their pages with its
+/// next message to the node. Without a grace period, a guest that needs pages of two such files would
+/// livelock: fetching either page would invalidate the other.
 const HOT_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Minimum pause between rounds of sending file cache invalidations in the background. The pause lets a busy
@@ -212,10 +211,11 @@ struct Listener {
     /// fanotify event, so home soon invalidates the node's copy. Maps each inode ID to the time at which home
     /// sent the data.
     hot: HashMap<u64, Instant>,
-    /// The position in `log` from which cache invalidations are not sent a second time. Home repeats recent
-    /// invalidations after each FUSE reply, in case the reply is stale. The entries from this position on
-    /// need no repeat, since they report no known change. They are a precaution for the files in `hot`, which
-    /// can change without a fanotify event.
+    /// The position in `log` at which home stops when it resends cache invalidations.
+    ///
+    /// Home resends recent invalidations after a FUSE reply, in case the reply raced with a change. The
+    /// entries from this position on only expire the files in `hot`. They report no actual change, so they
+    /// need no resending.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// A callback that sends the pending file cache invalidations to this node.
@@ -660,9 +660,10 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Searches for a descriptor that home already has open for the inode `key`. Home keeps one inode table per
-/// node. For each table entry of that inode, this calls `ask` with the table and the FUSE inode ID. Stops and
-/// returns true as soon as `ask` returns true.
+/// Calls `ask` for each node that watches the file `key`, until a call returns true. Returns whether one did.
+///
+/// `ask` receives home's inode table for that node and the file's ID in the table. With these, it can look
+/// for an already open descriptor of the file.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

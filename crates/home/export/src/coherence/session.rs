@@ -262,9 +262,10 @@ impl Session {
         self.resolve_writers(mark, || self.coherence.probe_with_reader(file))
     }
 
-    /// Tests whether any process other than this node's guests may be writing to a watched file. `file` is
-    /// the descriptor through which home writes for those guests. Any other open of the file, even a
-    /// read-only one, prevents the test from ruling out writers.
+    /// Tests whether any process other than this node's guests may be writing to a file. `file` is the
+    /// descriptor through which home writes for those guests.
+    ///
+    /// The test tries to take a write lease (`F_SETLEASE`), so it cannot tell other readers from writers.
     pub fn probe_via_writer(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         let known = mark.writers();
         if known == Writers::None {
@@ -316,8 +317,9 @@ impl Session {
         }
     }
 
-    /// Runs `work` with home's tests for file writers suspended. Each test briefly takes a lease
-    /// (`F_SETLEASE`), which could make a non-blocking `open` fail.
+    /// Runs `work` while keeping home from probing files with `F_SETLEASE`. Home briefly takes such a lease
+    /// to learn whether a file is open for writing. The lease could make a non-blocking `open` in `work` fail
+    /// with `EAGAIN`.
     pub fn without_probes<T>(&self, work: impl FnOnce() -> T) -> T {
         let _alone = self
             .coherence

@@ -121,8 +121,10 @@ impl Home {
         mark
     }
 
-    /// Waits for the cache invalidation `wanted`, which may arrive late. An exiting process's mappings stay
-    /// alive briefly if another process is reading its `/proc` files.
+    /// Waits up to ten seconds for the cache invalidation `wanted`.
+    ///
+    /// The invalidation caused by an `mmap` writer's exit can arrive late, because the mapping stays alive
+    /// while another process reads the writer's `/proc` files.
     fn await_invalidation(&self, wanted: OwnedChange) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while !self.invalidations().contains(&wanted) {

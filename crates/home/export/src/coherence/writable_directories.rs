@@ -10,8 +10,10 @@ use rustix::fs::{AtFlags, StatxAttributes, StatxFlags};
 
 use crate::files::PathDescriptor;
 
-/// Maximum number of directories for which one node may cache write permission. Home checks each directory's
-/// immutable flag before every message to that node.
+/// Maximum number of directories that one node may cache as writable.
+///
+/// The limit is small because home must poll each such directory before every message to the node. Without
+/// polling, home would miss `chattr +i`, which raises no fanotify event.
 const DIRECTORIES_MAX: usize = 4;
 
 /// The directories that one node caches as writable, by inode ID.

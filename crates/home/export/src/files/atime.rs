@@ -13,8 +13,8 @@ use crate::mounts::{self, Mount};
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// The age at which an atime counts as due for an update under `relatime`. It is one hour short of the
-/// kernel's threshold of one day.
+/// The age at which an atime counts as due for an update under `relatime`. The kernel's threshold is 24
+/// hours, so a younger atime will not reach that threshold within the next hour.
 const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
 
 /// A mount's atime policy.

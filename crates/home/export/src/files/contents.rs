@@ -37,8 +37,8 @@ use super::open::OpenFile;
 use super::{FileService, READING, proc_path};
 use crate::chain::Level;
 
-/// Maximum size for hashing a file during a guest's `open`, whatever the file's age. The hashes let the node
-/// find the data in its cache. Hashing that much costs a few milliseconds, once.
+/// File size up to which hashing is always cheap enough to do during a guest's `open`. Hashing that much
+/// takes home a few milliseconds. The hashes let the node find the file's data in its cache.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
 /// Maximum size for synchronously hashing a file that a guest is predicted to read. The hashes let the node

@@ -75,8 +75,8 @@ impl FileService {
             && write_behind::allows_write_behind(layers.open_directory(directory, OFlags::empty())?))
     }
 
-    /// Registers a new file under the FUSE inode ID that the node chose. The node chooses the ID when it
-    /// reports a creation as successful without waiting for home. Does nothing for other requests.
+    /// Registers a newly created file under the FUSE inode ID that the node chose, if any. The node chooses
+    /// the ID when it reports a creation as successful without waiting for home.
     pub(super) fn assign_inode(&self, header: &RequestHeader, stat: impl FnOnce() -> Result<Statx>) {
         if header.padding == DEFERRED
             && let Ok(stat) = stat()
@@ -198,9 +198,9 @@ impl FileService {
         }
     }
 
-    /// Uses the existing directory when a guest's `mkdir` fails at home with `EEXIST`. The node has already
-    /// told the guest that the call succeeded. Archive extractors treat an existing directory in the same
-    /// way.
+    /// Treats the existing directory `name` as the one that a guest's `mkdir` created. Called when the node
+    /// has reported success without waiting for home, and the `mkdir` then fails at home with `EEXIST`.
+    /// Programs such as `tar` would have used the existing directory anyway.
     fn adopt(&self, header: &RequestHeader, name: &CStr) -> Result<()> {
         let layers = self.layers_for(header.pid);
         let file = layers.lookup(&self.descriptor(header.node)?.entry(name))?;

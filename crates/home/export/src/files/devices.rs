@@ -34,8 +34,8 @@ struct Device {
 pub struct Devices {
     /// Device number of the root file system.
     root_device: u64,
-    /// The device numbers of home's file systems that keep a device of their own on the node. Guests see the
-    /// inode numbers on these file systems unchanged, as on the root file system.
+    /// The device numbers of home's file systems whose inode numbers guests see unchanged. On all others
+    /// except the root file system, inode numbers are remapped to avoid collisions.
     separate: RwLock<Vec<u64>>,
     /// The device number of nsfs, once a guest has looked up a namespace file.
     namespaces: OnceLock<u64>,
@@ -59,15 +59,16 @@ impl Devices {
         }
     }
 
-    /// Sets which of home's file systems guests see as separate ones, by device number. Their inode numbers
-    /// need no remapping.
+    /// Sets the list of home's file systems that have their own device number on the node. Their inode
+    /// numbers cannot collide with those of other file systems, so guests see them unchanged.
     pub fn set_separate(&self, devices: Vec<u64>) {
         *self.separate.write().unwrap_or_else(PoisonError::into_inner) = devices;
     }
 
-    /// Lets guests see the inode numbers of the file system `device` unchanged. Used for namespace files,
-    /// because programs identify a namespace by its inode number. The kernel allocates those numbers from the
-    /// same range as for `/proc` files.
+    /// Lets guests see the inode numbers of the file system `device` unchanged.
+    ///
+    /// This is used for `/proc/PID/ns` files, because programs identify a namespace by its inode number.
+    /// Those numbers cannot collide with other `/proc` files, since the kernel allocates both from one pool.
     pub fn preserve_inode_numbers(&self, device: u64) {
         self.namespaces.get_or_init(|| device);
     }

@@ -19,8 +19,11 @@ pub const FLAGS_NEEDED: u64 = init_flag::INIT_EXTENDED
     // Use the extended `SETXATTR` record.
     | init_flag::SETXATTR_EXTENDED;
 
-/// FUSE `INIT` flags that must not be negotiated. They would hide writes from home or let the node decide
-/// permissions. `CACHE_SYMLINKS` is not listed, but is unsafe where link targets change, as in `/proc`.
+/// FUSE `INIT` flags that must never be negotiated. They would hide writes from home or let the node decide
+/// permissions.
+///
+/// `CACHE_SYMLINKS` is allowed, but the node must not enable it on a mount whose link targets change, such as
+/// `/proc`.
 pub const FLAGS_EXCLUDED: u64 = init_flag::WRITEBACK_CACHE
     | init_flag::POSIX_ACL
     | init_flag::EXPLICIT_INVALIDATE_DATA

@@ -17,8 +17,8 @@ use super::{FileService, Result};
 use crate::chain::{File, Intent, Level, Next};
 use crate::coherence::InodeAccess;
 
-/// The inode tables of all file servers that share a stack of file-system layers. Home runs one file server
-/// for each of a job's nodes.
+/// The inode tables of the file servers that share a job's file-system layers, such as its private `/tmp`.
+/// Home runs one file server for each of the job's nodes.
 #[derive(Debug, Default)]
 pub(crate) struct Peers(RwLock<Vec<Weak<InodeTable>>>);
 
@@ -111,8 +111,11 @@ impl FileService {
         Ok(descriptor)
     }
 
-    /// Returns true if the entry `name` of `directory` may be hidden from guests. The entry need not exist at
-    /// home, but fanotify must be watching the directory.
+    /// Returns true if options such as `--hide` would conceal the entry `name` of `directory` from guests.
+    /// The entry need not exist. Also returns true if the directory is no longer known and could have hidden
+    /// entries.
+    ///
+    /// fanotify must be watching the directory, because the filter for its names is stored with the watch.
     pub(super) fn is_hidden(&self, directory: u64, name: &[u8]) -> bool {
         self.inodes
             .name_map(directory)
@@ -131,9 +134,9 @@ impl FileService {
             })
     }
 
-    /// Finds the file that guests see in place of the on-disk file `backing`. The two differ if `backing`
-    /// holds ciphertext or is a copy-on-write copy. The search covers only files in use, but includes all
-    /// nodes that share this server's file-system layers.
+    /// Finds the guest-visible file whose data is stored in the on-disk file `backing`. For example,
+    /// `backing` may hold an encrypted file's ciphertext. Only files that nodes are currently using are
+    /// searched.
     pub(super) fn stored_in(&self, backing: impl AsFd) -> Option<File> {
         let chain = &self.inodes.chain;
         if !chain.redirects() {
@@ -186,12 +189,12 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Tells other nodes to drop a changed file from their caches. Only nodes that share this server's
-    /// file-system layers are notified. If `name` is given, the inode is a directory, and only that entry is
+    /// Invalidates the inode `node` in the caches of the other nodes that use the same file-system layers,
+    /// such as a copy-on-write overlay. If `name` is given, the inode is a directory, and only that entry is
     /// invalidated.
     ///
-    /// With copy-on-write, fanotify can miss the change. The write goes to the copy, while home may still be
-    /// watching the original for the other nodes.
+    /// Home cannot rely on fanotify for this. A write goes to the overlay's copy of a file, while fanotify
+    /// may still be watching the original.
     pub(super) fn notify_peers(&self, node: u64, name: Option<&CStr>) {
         let chain = &self.inodes.chain;
         if !chain.redirects() {

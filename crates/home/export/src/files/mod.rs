@@ -383,9 +383,9 @@ impl FileService {
         }
     }
 
-    /// Records that a guest is about to watch for these `inotify` events. A guest that watches for read
-    /// events also sees home's own file accesses. Home then stops prefetching, and closes files in the same
-    /// order as the guests did.
+    /// Records that a guest is about to watch for these `inotify` events. Home then avoids optimizations that
+    /// the watch would reveal. For example, prefetching a file would raise an event for an open that no guest
+    /// made.
     pub fn watch(&self, events: u32) {
         self.watched.fetch_or(events, Ordering::Relaxed);
     }
@@ -439,8 +439,8 @@ impl FileService {
         self.inodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }
 
-    /// Returns true if the node may cache home's files, but not this inode, because home cannot watch it for
-    /// changes.
+    /// Returns true if inode `node` must not be cached because home cannot watch it for changes. Returns
+    /// false if caching is disabled altogether.
     pub fn is_uncacheable(&self, node: u64) -> bool {
         self.session.is_some() && self.inodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }

@@ -365,11 +365,10 @@ impl FileService {
     }
 }
 
-/// Returns true if the node may cache dentries of this file type. FIFOs, sockets and block devices must be
+/// Returns true if a node may cache lookups of this file type. FIFOs, sockets and block devices must be
 /// looked up on every use.
 ///
-/// Character devices are a special case. The node's kernel does not cache their dentries, but afield itself
-/// caches the lookup of the controlling terminal.
+/// Character devices count as cacheable so that afield can cache the lookup of the controlling terminal.
 fn is_dentry_cacheable(stat: &Statx) -> bool {
     matches!(
         u32::from(stat.stx_mode) & libc::S_IFMT,

@@ -154,11 +154,11 @@ impl FileService {
 
     /// Returns a new directory's attributes for the node to cache after `mkdir`.
     ///
-    /// A flag says whether the directory is still empty, which lets the node answer lookups in it. Other
-    /// processes may already be adding entries, so home first watches the directory and then reads it.
+    /// The `EMPTY` flag in the result lets the node answer lookups in the directory. Other processes may
+    /// already be adding entries, so home first watches the directory and then checks that it is empty.
     ///
-    /// That read is skipped if prefetching is off, as it is for a node on home's machine. For such a node,
-    /// the read would cost more than it saves, and watchers of the parent directory would see it.
+    /// Home skips the check if prefetching is off. That is the case for a node on home's machine, where the
+    /// check would cost more than it saves and generate needless inotify events.
     fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;
         if after.flags & ENTRIES_WATCHED != 0

@@ -1,9 +1,11 @@
-//! Tracks guests' capabilities, which are those of their deputies.
+//! Tracks the capabilities with which home's file server acts for each guest.
 //!
-//! By default, a service running as root uses all its capabilities for root guests and none for other guests.
-//! That is wrong for root with reduced capabilities (in a container, or after `setpriv --bounding-set`) and
-//! for other users that have some, so such guests are recorded here. A deputy does not call `execve` when its
-//! guest does, so the kernel's capability transformation is emulated.
+//! By default, a file server running as root uses all its capabilities for root guests and none for other
+//! guests. This module records the exceptions, such as root in a container that has dropped some
+//! capabilities.
+//!
+//! A guest's capabilities are read from its deputy. The deputy does not call `execve` when the guest does, so
+//! this module computes how that call would change them.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -124,9 +124,10 @@ impl FileService {
         }
     }
 
-    /// Returns true if only the guests served by this file server can have `file` open for writing. One check
-    /// after reading the file is enough: if another writer closed the file before the check, that close
-    /// triggered a cache invalidation.
+    /// Returns true if only the guests served by this file server can have `file` open for writing.
+    ///
+    /// Call after reading the file, to learn whether the node may cache the data. A writer that has already
+    /// closed the file is harmless, because its `close` invalidates the node's cache.
     pub(super) fn has_no_external_writers(&self, file: &OpenFile) -> bool {
         let node = &file.node.0;
         if let (Some(mark), Some(session)) = (node.mark(), &self.session)
@@ -309,10 +310,11 @@ impl FileService {
         directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
-    /// Watches an inode for changes, and returns its current attributes and cacheability.
+    /// Watches an inode for changes, and returns its current attributes and whether the node may cache them.
     ///
-    /// The caller must first get `stamp` from the `stamp` method, and then read `stat`. If the inode was not
-    /// yet watched at that time, `stat` may be stale, so the attributes are read again.
+    /// `stat` holds attributes that the caller has already read. `stamp` is a logical time, which must be
+    /// taken with `Self::stamp` before that read. If the watch began after that time, a change could have
+    /// been missed, so the attributes are read again.
     pub(super) fn watch_and_stat(
         &self,
         node: &Arc<Inode>,
@@ -346,9 +348,9 @@ impl FileService {
         }
     }
 
-    /// Detects a guest whose uid or gid differs from the file server's. The connection to the node is then
-    /// marked as having mixed credentials. The node normally reuses one guest's opens and lookups for other
-    /// guests, which assumes that all have the same permissions.
+    /// Checks whether a guest's `uid` or `gid` differs from the file server's. If so, home stops assuming
+    /// that all guests on the node have the same permissions. Otherwise a lookup cached for one guest could
+    /// let another bypass a permission check.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()

@@ -1,12 +1,11 @@
-//! Tracks guests' working directories at home.
+//! Keeps each deputy in the same working directory as its guest.
 //!
-//! A deputy has the same working directory as its guest. The node's kernel sends an access check before
-//! changing directory; the node's FUSE server flags that request, so that home updates the deputy when it
-//! replies.
+//! On `chdir`, the node's kernel sends a FUSE access check. The node flags that request, and home then
+//! changes the deputy's directory.
 //!
-//! A job starts in its shell's working directory even if no path resolves to it, because it was removed or an
-//! ancestor is not searchable. The node's kernel must still walk a path to it. Until the job's program is
-//! executed, its lookups are therefore answered from a path reconstructed from both ends ([`StartPaths`]).
+//! A new job inherits its shell's working directory, even if that directory was removed or an ancestor is not
+//! searchable. The node's kernel can only enter the directory by path. Home therefore answers the job's
+//! lookups from saved directory entries ([`StartPaths`]) until the job's program is executed.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
@@ -37,9 +36,8 @@ struct Step {
     pin: Pin,
 }
 
-/// The saved directory entries that lead to a new job's working directory. They may cover only the end of the
-/// path. The real path may no longer resolve, so home answers the job's initial FUSE lookups from these
-/// entries.
+/// The saved directory entries along all or part of the path to a new job's working directory. They let the
+/// job enter that directory even if the real path no longer resolves.
 #[derive(Debug, Default)]
 struct StartPath {
     steps: Vec<Step>,
@@ -96,12 +94,12 @@ impl StartPaths {
 }
 
 impl FileService {
-    /// Makes `path` resolve to `directory` while job `pid` is starting. This lets the node enter the job's
-    /// working directory through FUSE lookups. `path` is the directory's current or former path, as reported
-    /// by the kernel.
+    /// Lets the starting job `pid` reach its working directory, even if that was removed or has an
+    /// unsearchable ancestor. Until the job has started, its FUSE lookups of `path` lead to `directory`.
+    /// `path` is the directory's current or former path, as reported by the kernel.
     ///
-    /// A simulated path would bypass file-system layers such as encryption. If the job uses such layers, this
-    /// function only checks that `path` resolves normally.
+    /// Redirecting lookups would bypass file-system layers such as encryption. If the job uses such layers,
+    /// this function only checks that `path` resolves normally.
     ///
     /// # Errors
     ///
@@ -125,9 +123,12 @@ impl FileService {
         Ok(())
     }
 
-    /// Discards the directory entries that home saved so that job `pid` could reach its working directory.
-    /// Call once the job has started or failed to start. Returns guards that keep the directories on that
-    /// path open.
+    /// Discards the path to job `pid`'s working directory that home saved for the job's start. The saved path
+    /// lets the node enter that directory even if it has been deleted. Call once the job has started or
+    /// failed to start.
+    ///
+    /// Returns guards that keep the path's directories open, so that they stay accessible after a rename or
+    /// removal.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

@@ -1,19 +1,13 @@
-//! Write-behind: decides whether a node may acknowledge writes before home has executed them.
+//! Decides whether to allow write-behind, in which a node acknowledges writes before home has executed them.
 //!
-//! If such a write fails, the error is reported late: on the next call on the file, at `fsync` or at `close`.
-//! So that programs do not see errors later than they would natively, write-behind is allowed only where
-//! failure is unlikely: on file systems with known failure modes, and while free space far exceeds what all
-//! nodes can have in flight.
+//! If such a write fails, the guest sees the error only at a later call on the file, such as `fsync` or
+//! `close`. Home therefore allows write-behind only where failure is unlikely. The file system must be local,
+//! be of a known type, and have at least 1 GiB available. The file's owner, group and project must have no
+//! detectable quota. The permission lasts 2 s, and writes renew it.
 //!
-//! These writes run on the thread that reads the node's connection, so all later messages from that node wait
-//! for them. This makes a write visible to any process that learns of it, but must not take longer than a
-//! copy into home's page cache. After a slower write (saturated disk, frozen file system), home replies
-//! immediately and revokes the node's write-behind lease. Writes then block only their own callers until they
-//! are fast again.
-//!
-//! The write-behind lease requires a local file system of a known type, at least 1 GiB available, and no
-//! detectable quota for the file's owner, group or project. It lasts 2 s and is renewed by writes. A write
-//! that takes longer than 5 ms revokes it for all files.
+//! Home finishes each such write before handling the node's next message, so that any process that learns of
+//! the write sees the data. A slow disk would thus stall all of the node's messages. If a write blocks for 5
+//! ms or more, home revokes the node's permission for all files until writes are fast again.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -47,8 +41,9 @@ impl WriteTimer {
     }
 }
 
-/// Minimum free disk space at home for allowing write-behind, in bytes. Each connection to a node has at most
-/// 16 MiB of writes in flight.
+/// Minimum free disk space at home for allowing write-behind, in bytes. A write must not run out of space
+/// after the guest was told that it succeeded. The value therefore far exceeds the 16 MiB that each node
+/// connection can have in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 /// Minimum file system block size for write-behind, in bytes. File systems with smaller blocks have a lower

@@ -31,8 +31,8 @@ const HOME_SAMPLE_SPAN: std::ops::Range<Duration> = Duration::from_millis(125)..
 /// time in this way.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum time that preempted jobs stay frozen after their node stops accepting jobs. Jobs on a draining
-/// node should migrate elsewhere within this time, so they are thawed without waiting for a free CPU.
+/// Maximum time that preempted jobs stay frozen after their node stops accepting jobs. The delay gives them
+/// time to migrate elsewhere. Jobs that remain are then thawed, even if no CPU is free.
 const CLOSED_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Dispatches jobs to nodes, for the life of the process.

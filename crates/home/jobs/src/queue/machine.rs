@@ -1,13 +1,12 @@
-//! The queued jobs that have started on one machine. Each occupies one CPU until its first process exits.
+//! Tracks the jobs that the job queue has started on one machine.
 //!
-//! A running job gives way in exactly three cases:
+//! Each job occupies one CPU until its first process exits. A job loses its CPU earlier in three cases:
 //!
-//! 1. A job of higher priority waits, and no CPU is free.
-//! 2. Its time slice is used up, and a job of the same priority waits.
-//! 3. A signal needs home. Only home's kernel can stop a process for its parent, so a stop signal takes the
-//!    job off its CPU. When it is continued, it queues for a CPU again.
+//! 1. A job of higher priority is waiting, and no CPU is free.
+//! 2. The job has used up its time slice, and a job of the same priority is waiting.
+//! 3. The job is stopped, for example by `SIGSTOP`. Once continued, it queues for a CPU again.
 //!
-//! A job that has given way is frozen while it waits.
+//! A preempted job is frozen until it gets a CPU again.
 
 use std::cmp::Reverse;
 use std::os::fd::OwnedFd;

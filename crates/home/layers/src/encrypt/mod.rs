@@ -1,8 +1,8 @@
-//! The encryption layer of `--encrypt`, which stores a directory tree in gocryptfs's format.
+//! Implements `--encrypt`, which stores a directory tree in gocryptfs's format.
 //!
-//! Names, file data, link targets and extended attributes of the `user` namespace are translated. All other
-//! metadata is that of the encrypted files, so home's kernel enforces permissions as usual. Every access goes
-//! through the next layer, so a scratch layer below this one holds only ciphertext.
+//! Names, file data, link targets and `user.*` extended attributes are encrypted. Other metadata is not, so
+//! home's kernel enforces permissions as usual. The file-system layers below this one, such as copy-on-write,
+//! see only ciphertext.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -71,8 +71,8 @@ struct Inode {
     /// Keeps reads and writes of a regular file from seeing partly written blocks.
     blocks: RwLock<()>,
     iv: OnceLock<DirectoryIv>,
-    /// The plaintext of this directory's long names seen so far, by on-disk name. Long names are hashed on
-    /// disk. This cache lets home decrypt the names in change notifications without reading files.
+    /// Caches the plaintext of this encrypted directory's long file names, keyed by the hashed name on disk.
+    /// Home uses the cache to translate the names in change notifications without reading from disk.
     long_names: Arc<Mutex<HashMap<Vec<u8>, CString>>>,
     location: Location<Self>,
 }

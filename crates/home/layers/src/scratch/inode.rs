@@ -37,8 +37,9 @@ pub(super) struct Inode {
     /// The file found when this inode was first looked up: either home's file or one in the copy-on-write
     /// store.
     first: File,
-    /// True if this inode is backed by home's original file, which `first` then holds. Renaming or removing a
-    /// directory clears the flag, so that jobs no longer see the original's entries.
+    /// True if this copy-on-write inode has an original file at home, like a lower file in overlayfs. The
+    /// field `first` then holds the original. Renaming or removing a directory clears this flag, which hides
+    /// the original's entries.
     pub has_lower: AtomicBool,
     /// This file's version in the copy-on-write store. Unset while only home's original exists.
     pub upper: OnceLock<File>,

@@ -152,11 +152,12 @@ impl Layer for Scratch {
         }))
     }
 
-    /// Redirects the creation of `entry` into the copy-on-write store. Copies the parent directory into the
-    /// store, and returns the same name in that copy. Where copy-on-write does not apply, returns home's real
-    /// entry.
+    /// Returns the directory and name under which to create the new file `entry`.
     ///
-    /// The `EntryIntent` is ignored, because lookups, removals and renames do not use this method.
+    /// If copy-on-write applies, this method copies the parent directory into the copy-on-write store and
+    /// returns that copy. Otherwise it returns home's real directory.
+    ///
+    /// The `EntryIntent` argument is ignored, because this method is called only to create files.
     fn lower_entry<'a>(&self, next: Next<'_>, entry: &'a Entry<'_>, _: EntryIntent) -> Result<Entry<'a>> {
         let Some(parent) = self.parent(entry) else {
             return Ok(at_home(entry));

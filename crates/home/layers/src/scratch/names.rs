@@ -96,10 +96,10 @@ impl Scratch {
     }
 
     /// Prepares to remove or replace `victim` under copy-on-write. Home's original will only be hidden, so
-    /// this function must check for `EISDIR`, `ENOTDIR` and `ENOTEMPTY` in the kernel's place.
+    /// the kernel cannot check for `EISDIR`, `ENOTDIR` and `ENOTEMPTY`. This function makes those checks.
     ///
-    /// If `victim` is a directory, it is copied into the copy-on-write store. Removing that copy then makes
-    /// the kernel refuse new entries, as in any deleted directory.
+    /// For a directory, it also creates a copy for the caller to delete. Without a real deletion, a process
+    /// that has the directory open could still create files in it.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),

@@ -92,8 +92,10 @@ enum Change {
     Closed(Status),
 }
 
-/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`). cargo starts compiling dependent
-/// crates as soon as that file appears, so a rollback must leave it for the restarted rustc to replace.
+/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`).
+///
+/// When a node fails, afield undoes an interrupted rustc's file changes, but must leave this file in place.
+/// cargo may already be compiling dependent crates that read it.
 fn is_used_early(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "rmeta")
         && path

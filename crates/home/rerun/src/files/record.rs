@@ -242,8 +242,11 @@ impl<F: Fn(u32) -> Option<Arc<Recorder>>> RecordingLayer<F> {
         self.0(next.pid()).filter(|recorder| recorder.is_recording())
     }
 
-    /// Rules out an automatic restart, unless the requesting program created `file`. Call for attribute
-    /// changes that cannot be undone. They are harmless on a new file, which a rollback removes anyway.
+    /// Marks the requesting program as unsafe to rerun after a node failure, unless that program created
+    /// `file`.
+    ///
+    /// Call for attribute changes that cannot be undone. Files that the program created are exempt because
+    /// they are deleted before a rerun.
     fn require_new(&self, next: Next<'_>, file: &File) {
         if let Some(recorder) = self.recorder(next)
             && let Some(path) = recorder.check(next.path(file))

@@ -151,11 +151,11 @@ impl Rollback {
         }
     }
 
-    /// Removes a file that the program created, as part of undoing its changes. Does nothing if `path` now
-    /// holds another process's file.
+    /// Undoes the program's creation of the file at `path`. Does nothing if `path` now holds another
+    /// process's file.
     ///
-    /// Set `is_last` if the creation is the undo log's last entry. In that case home's afield daemon died
-    /// before it could log the new inode, so any file at `path` is removed.
+    /// Set `is_last` if the undo log ends before recording the new file's inode, as when home's daemon has
+    /// crashed. The file then cannot be identified, so any file at `path` is removed.
     fn remove(&mut self, path: &OsStr, is_last: bool) -> io::Result<()> {
         let location = Location::of(path)?;
         let found = location.status()?;

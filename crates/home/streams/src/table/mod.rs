@@ -1,49 +1,43 @@
-//! Read-ahead and write-behind, which let guests use connections without round trips to home.
+//! Read-ahead and write-behind, which let guests use sockets at home without a round trip for each call.
 //!
-//! Once a guest has used a TCP or UNIX connection of its own (connected or accepted) a few times, home pushes
-//! its state to the node. Before any frame to the node, the session checks the connections that had events
-//! and first sends their new data, EOF status and write credit ([`afield_link::streams`]). A guest that could
-//! have learned of an event from any process at home can therefore also observe it. The node serves reads and
-//! accepts writes whenever it knows what home's kernel would answer, and reports both in link order. It
-//! forwards all other requests, each of which invalidates its pushed state.
+//! Once a guest has used a TCP or UNIX connection a few times, home starts sending *updates* to the node
+//! ([`afield_link::streams`]). An update carries new data, the EOF status and how many bytes the guest may
+//! write. The node then completes a read or write itself if it can predict the result, and tells home
+//! afterwards. Any other call goes to home and invalidates the node's cached state of the connection.
 //!
-//! Written data must reach the peer socket before any process can learn of the write, which a guest on the
-//! same node can do immediately. Connections with both ends in guests of one node therefore get read-ahead
-//! but no write-behind. Home recognizes them by their addresses.
+//! **Ordering.** Home sends pending updates before any other message to the node. So if a guest hears from a
+//! process at home that data has arrived, the guest can also read that data.
 //!
-//! **Read-ahead.** Data is only peeked (`MSG_PEEK`), up to about 4 MiB, and stays in home's kernel until the
-//! guest has read it. The peer's window, `FIONREAD` and unread bytes at close thus behave natively. If a
-//! similar amount of read-ahead has gone unused, only readiness is reported. Home peeks again when the node
-//! has less than 256 KiB left, or when half as much as it holds has newly arrived. Home's kernel sizes the
-//! receive buffer for the latency to the peer, not to the guest, so the agent enlarges it for remote guests
-//! by briefly setting `SO_RCVLOWAT`.
+//! Data never overtakes an earlier signal or poll event. If the deputy has yet to forward one, home
+//! invalidates the node's cached state instead of sending data. The guest's next read then goes to the
+//! deputy, which forwards the signal or event first.
 //!
-//! **Write-behind.** The link's reader executes these writes before any later frame from that node. Credit
-//! accounts for the kernel's per-packet overhead. If the kernel still accepts less, the agent buffers the
-//! rest, and later writes, closes and descriptor passing queue behind it (`passing`). `shutdown` succeeds
-//! immediately and takes effect once the buffer has drained.
+//! **Read-ahead.** Home peeks at up to about 4 MiB (`MSG_PEEK`). The data stays in home's kernel until the
+//! guest has read it, so the TCP window, `FIONREAD` and `close` behave natively. If a similar amount has gone
+//! unused, home reports only readiness. Home also enlarges the receive buffer, because the kernel sizes it
+//! without knowing of the latency to the node.
 //!
-//! **UNIX sockets** get read-ahead as long as no ancillary data arrives. They get no write-behind, because
-//! the owner of the other end is unknown.
+//! **Write-behind.** Home executes each write before it handles later messages from that node. If the kernel
+//! accepts only part of the data, home buffers the rest. Later writes, closes and descriptor passing wait for
+//! that buffer to drain. `shutdown` succeeds immediately, but takes effect only after the drain.
 //!
-//! **Exclusions.** A connection that other processes may read is not pushed: one that was inherited, or
-//! passed to or from a process at home. Neither is one with urgent data, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT`
-//! or an upper-layer protocol (`TCP_ULP`).
+//! **Limits.**
 //!
-//! **Signal ordering.** If a process at home sends a signal and then writes a byte, the signal reaches the
-//! guest first, although it takes another path. Before pushing data, the agent checks whether the deputy has
-//! pending signals (`DeputyEntry::has_pending_events`, which inspects where the deputy's main thread sleeps). If so, it
-//! invalidates the node's state, and the deputy's reply to the resulting request follows the signals.
-//! Similarly, a guest that reads a byte sees all earlier readiness events on other descriptors that it polls.
+//! - A connection between two guests on one node gets no write-behind. The reader could otherwise learn of a
+//!   write before the data had reached its socket.
+//! - A UNIX socket gets no write-behind, because the owner of the other end is unknown. Its read-ahead ends
+//!   if ancillary data arrives.
+//! - A connection gets neither feature if it was inherited, or passed to or from a process at home, because
+//!   other processes may read it.
+//! - Urgent data, `SO_RCVLOWAT`, `TCP_NOTSENT_LOWAT` and `TCP_ULP` also disable both features.
 //!
-//! **Inherited pipes, terminals and regular files** also get write-behind if the node is remote. Home sends
-//! only write credit for them, since other processes may write to them too. A job's exit is delayed until all
-//! its guests' output has been written. Inherited pipes get read-ahead, with `tee` instead of `MSG_PEEK`, as
-//! long as no process at home may read them (`readers`).
+//! **Inherited pipes, terminals and regular files** get write-behind if the node is remote. A job's exit
+//! waits until all its output has been written. Inherited pipes also get read-ahead, using `tee`, as long as
+//! no process at home may read them.
 //!
-//! **An embedded node** receives the socket itself instead of its data (`link::fd_channel`), and each update
-//! says how much it may read. These descriptors are in a table that the session's main thread does not share,
-//! so `ss -p` and `fuser -k` do not find the session.
+//! **A node on home's own machine** receives the socket's descriptor instead of its data. Each update says
+//! how much the node may read. The node keeps such descriptors out of its main thread's descriptor table, so
+//! that `ss -p` and `fuser -k` do not take it for a user of the socket.
 
 mod passing;
 mod recovery;
@@ -168,11 +162,12 @@ struct StreamTable {
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Closed files for which the node may still accept writes without waiting for home. Home must revoke
-    /// that permission, because a guest could later migrate to the node with the same file open. Until it is
-    /// revoked, these files count toward `flows`.
+    /// Files that home has stopped tracking, but for which the node may still have permission to buffer
+    /// writes. The next update to the node revokes that permission. Otherwise a guest that migrates there
+    /// with such a file open could buffer writes that home no longer expects.
     ///
-    /// Each item holds a file's handle and the ID of the node's last request on that file.
+    /// Each item holds a file's handle and the ID of the node's last request on that file. The items stay
+    /// counted in `flows`, because no update is sent while that counter is zero.
     withdrawn: Vec<(u64, u64)>,
     /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
     /// was queued behind those writes can now proceed.
@@ -361,9 +356,11 @@ impl Streams {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Filters the list of requests for which guests' buffered output is waiting. Home holds back a guest's
-    /// output until the deputy has executed the guest's earlier requests. `is_left` receives a deputy's pid
-    /// and a request's sequence number, and returns true to keep waiting for that request.
+    /// Stops holding back guests' output for requests that are no longer pending.
+    ///
+    /// Home holds back a guest's output until the deputy has executed the guest's earlier requests. `is_left`
+    /// receives a deputy's pid and a request's sequence number, and returns true if that request is still
+    /// pending.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
         let mut known = lock(&self.table);
         let known = &mut *known;
@@ -643,12 +640,15 @@ impl Streams {
         })
     }
 
-    /// Delays a guest's pipe or terminal output until its earlier requests have been executed. The output's
-    /// reader may expect those requests to have taken effect.
+    /// Delays a guest's output to a pipe or terminal until the deputy has executed the guest's earlier
+    /// asynchronous operations. A process that reads the output may expect those operations to have taken
+    /// effect.
     ///
-    /// `writer` is the pid of the guest's deputy. Returns the sequence number of the last request that the
-    /// deputy must execute, or `None` if the output need not wait. Writes to regular files are never delayed,
-    /// since other guests may read those files by name.
+    /// `writer` is the deputy's pid. Returns the sequence number of the last operation to wait for, or `None`
+    /// if the output need not wait.
+    ///
+    /// Output to a regular file is never delayed, because another guest could open the file and find the data
+    /// missing.
     pub fn awaits(
         &self,
         handle: u64,

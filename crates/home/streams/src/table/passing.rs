@@ -1,8 +1,8 @@
-//! Keeps a guest's I/O requests from overtaking its earlier writes.
+//! Keeps a guest's writes and closes from overtaking its earlier writes.
 //!
 //! If a guest writes more to a connection than home's kernel accepts, home's afield daemon buffers the rest.
-//! Later writes and closes on that connection wait until the buffer has drained. All other requests proceed,
-//! since the peer may not read until the guest has read.
+//! Later writes and closes on that connection wait until the buffer has drained. Other requests do not wait.
+//! Delaying a read could cause a deadlock, because the peer may itself be blocked in a write.
 
 use std::sync::Weak;
 
@@ -350,9 +350,8 @@ impl Streams {
         }
     }
 
-    /// Returns true if I/O request `id` was cancelled while being forwarded to the deputy. This concerns only
-    /// requests that were queued behind buffered writes. Home forwards those one at a time, and remembers
-    /// only the latest.
+    /// Returns true if the guest's I/O request `id` was cancelled after it was dequeued for forwarding to the
+    /// deputy. Works only for the most recently dequeued request.
     pub fn was_cancelled(&self, id: u64) -> bool {
         lock(&self.table).passing == Some((id, true))
     }

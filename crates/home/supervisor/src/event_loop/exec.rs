@@ -171,8 +171,10 @@ impl Supervisor {
         }
     }
 
-    /// Handles a ptrace stop of a process that afield is sending to a node. Depending on the stop, the
-    /// process is patched to execute afield, resumed or detached.
+    /// Handles a ptrace stop of one of the job's processes at home.
+    ///
+    /// If the process has just executed a program that should run on a node, it is made to execute afield
+    /// instead. afield then starts the program on that node.
     pub(super) fn handle_ptrace_stop(&mut self, pid: u32, status: i32) {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return;

@@ -14,8 +14,9 @@ use crate::rerun::{ANSWER_BYTES, Question};
 use crate::sys::{self, Notification};
 
 impl Supervisor {
-    /// Decodes `call` as a deputy's request for a new machine. A deputy that has lost its node sends this
-    /// request as a dummy `execve`, with a token as the fourth argument. Returns `None` for a real `execve`.
+    /// Decodes `call` as a deputy's request for a machine to replace its lost node. The deputy sends this
+    /// request as a dummy `execve` with a magic number as the fourth argument. Returns `None` for a real
+    /// `execve`.
     pub(super) fn question_in(&self, call: &Notification) -> Option<Question> {
         let is_asked = |question: &Question| call.arguments[3] == !self.bypass_token ^ *question as u64;
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)

@@ -50,27 +50,28 @@ const AGENT: u64 = 2 << 32;
 pub(crate) const MOVE: u64 = 3 << 32;
 /// Epoll token for the socket on which home's afield daemon reports each process that has migrated home.
 const RETURNED: u64 = 4 << 32;
-/// Epoll token for the sockets on which earlier jobs' seccomp listeners arrive. Such a listener lets this
-/// process intercept `execve` in a build server that has outlived its job.
+/// Epoll token for the sockets that receive seccomp listeners left by earlier jobs. The current job may reuse
+/// a build server that an earlier job started, and intercepting that server's `execve` calls requires its
+/// listener.
 const LOAN: u64 = 5 << 32;
 /// Epoll token for the exits of short-lived programs. These exits wake the event loop only if the user has
 /// asked for a timeline of the job.
 const SHORT_EXITS: u64 = 15 << 32;
 
-/// Says where a job started, and whether it is a child of this process. This determines when afield begins
-/// intercepting the job's `execve` calls at home to choose a machine for each program.
+/// A job whose `execve` calls at home are intercepted in order to choose a machine for each program. The
+/// variant says where the job starts, and whether it is a child of the intercepting process.
 #[derive(Debug)]
 pub enum Supervised {
-    /// The job starts at home as this process's child, and is supervised from the start. This includes all
-    /// the child's descendants. The fields are the child's pid and the listener of the job's seccomp filter.
+    /// The job starts at home, as a child of the afield process that schedules it. A seccomp filter
+    /// intercepts `execve` in the child and all its descendants from the start. The fields are the child's
+    /// pid and the filter's listener.
     Child(u32, OwnedFd),
-    /// The job started on a node, and is not a child of this process. A guest's `execve` calls are handled
-    /// here only after the guest has migrated home. Home's afield daemon reports each such migration on this
-    /// channel.
-    Returned(ReturnChannel),
-    /// The job starts on a node, and its first deputy is this process's child. A guest's `execve` calls are
-    /// intercepted here only after the guest has migrated home. Holds the child's pid and the channel that
+    /// The job started on a node, and is not a child of the afield process that schedules its programs. That
+    /// scheduler intercepts a guest's `execve` calls only after the guest has migrated home. The channel
     /// reports such migrations.
+    Returned(ReturnChannel),
+    /// The job starts on a node, and the deputy of its first process is a child of the calling process. Holds
+    /// the deputy's pid, and a channel that reports when the job's processes migrate home.
     Guest(u32, ReturnChannel),
 }
 
@@ -78,15 +79,15 @@ pub enum Supervised {
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
-    /// The process that takes over this seccomp listener when this process exits. Without it, `execve` would
-    /// fail in the job's surviving processes. `None` if it could not be started, or if the listener is
-    /// borrowed from an earlier job.
+    /// The process that answers the seccomp notifications after the job's supervisor exits. Without it,
+    /// `execve` would fail in the job's surviving processes. `None` if it could not be started, or if the
+    /// seccomp filter belongs to an earlier job.
     standby: Option<Standby>,
 }
 
 impl Listener {
-    /// Closes this process's descriptor for the seccomp listener. A standby process then takes over answering
-    /// the notifications. If no process uses the filter any more, the standby process is killed instead.
+    /// Closes the seccomp listener, and leaves its notifications to the helper process in `standby`. If no
+    /// process uses the seccomp filter any more, kills the helper instead.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -98,13 +99,13 @@ impl Listener {
 /// to send the process to a node.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// The process is still in its own `execve` of `path`. Once that call succeeds, the process will be
-    /// patched to execute afield, which starts the program on a node.
+    /// The process has called `execve` on `path`. afield is waiting for that call to succeed before it sends
+    /// the new program to a node.
     Executing { path: Vec<u8>, is_compiler: bool },
     /// afield will detach from the traced process at the next ptrace stop.
     Detaching,
-    /// The process has been patched to execute afield, which will start its program on a node. Holds the
-    /// state to restore if that `execve` fails.
+    /// The traced process has been made to `execve` afield, which will run the original program on a node.
+    /// Holds the state to restore if that `execve` fails.
     Redirected(Box<Undo>),
     /// The process is being stopped so that a `prctl(PR_SET_PTRACER)` call can be injected. That call lets
     /// home's afield daemon trace and migrate the process.
@@ -309,8 +310,9 @@ impl Supervisor {
         Ok(epoll::add(&self.epoll, file, data, epoll::EventFlags::IN)?)
     }
 
-    /// Closes the inherited descriptors that this process shares with the job. Otherwise a peer would not see
-    /// end of file when the job closes its copy. Standard error stays open for messages.
+    /// Closes the calling process's copies of the descriptors that the job inherited. Otherwise, the reader
+    /// of a pipe would not see end of file when the job closes the write end. Standard error stays open for
+    /// messages.
     fn close_inherited(&self) {
         let null = rustix::fs::open("/dev/null", rustix::fs::OFlags::RDWR, rustix::fs::Mode::empty());
         if let Ok(null) = null {
@@ -480,8 +482,9 @@ impl Supervisor {
         let _ = rustix::io::write(rustix::stdio::stderr(), format!("afield: {text}\n").as_bytes());
     }
 
-    /// Records the exits of programs that ended before their resource usage was first sampled. Such exits do
-    /// not wake this process's event loop.
+    /// Polls for programs that exited before their resource usage was first sampled, and records their exits.
+    /// Polling is needed because the event loop does not normally wait on a program's pidfd until that first
+    /// sample.
     fn finish_unsampled(&mut self) {
         for ended in self.running.exited_unsampled() {
             self.finish(ended);
@@ -569,11 +572,11 @@ impl Supervisor {
         }
     }
 
-    /// Reverses the decision to start a job at home if the job proves CPU-bound.
+    /// Makes future runs of a job start on the node again if the job proves CPU-bound at home.
     ///
-    /// afield starts a job at home if an earlier run on a node spent too long waiting for home. `cpu` is the
-    /// CPU time of `process`; only the job's first process counts. Once `cpu` reaches the earlier waiting
-    /// time, future runs start on the node again.
+    /// afield starts a job at home if an earlier run on a node lost too much time waiting for home. The job
+    /// counts as CPU-bound once `cpu`, the CPU time of `process`, reaches that lost time. Does nothing unless
+    /// `process` is the job's first process.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child
@@ -642,8 +645,8 @@ impl Supervisor {
         (Some(pid) == self.child).then_some(status)
     }
 
-    /// Stops this process because the job's first process has stopped. The shell or other program that
-    /// started the job waits for this process, and would otherwise not see the stop.
+    /// Stops the calling process after `child`, the job's first process, has stopped. The shell that started
+    /// the job waits for the calling process, not for `child`, and would otherwise not see the stop.
     fn stop(&mut self, child: u32, signal: i32) {
         self.report.hide_line(Duration::ZERO);
         process::stop(signal, false);

@@ -1,5 +1,5 @@
-//! Keeps a job's supervisor connected to home's afield daemon, and handles the daemon's reports about nodes
-//! and the programs running on them.
+//! Connects the process that schedules a job's programs to home's afield daemon. Handles the daemon's reports
+//! about nodes and the programs running on them.
 
 use std::time::{Duration, Instant};
 

@@ -23,8 +23,8 @@ const LANES_MAX: usize = 200_000;
 /// an idle one.
 const CPUS_MAX: u32 = 4096;
 
-/// Minimum run time for a childless program to appear as waiting in a job's timeline. A shorter program
-/// appears as computing, because its sampled CPU time is unreliable.
+/// The run time above which a childless program's sampled CPU time is considered reliable. A job's timeline
+/// always shows a shorter run as computing rather than waiting.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
 /// One machine's rows in a job's timeline. Each element is the end time of the last program drawn in that

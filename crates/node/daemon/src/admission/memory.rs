@@ -26,9 +26,8 @@ use crate::session::start;
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
-/// Interval between checks of guests' memory usage while no more memory is available to them. The guests have
-/// reached their limit, or the node is short of memory. Guests are normally paused meanwhile, unless no guest
-/// can be evicted.
+/// Interval between checks of guests' memory usage while the guests are at their limit or the node has no
+/// memory to spare.
 const PAUSE_IDLE: Duration = Duration::from_millis(50);
 
 /// Upper bound on the rate at which one CPU can fault in new memory, which the kernel has to zero.
@@ -53,9 +52,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// would free too little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// Bytes by which guests may exceed twice their memory limit before one is killed. Beyond this, the node
-/// kills the largest guest without waiting for home to migrate it. Pausing guests does not prevent such
-/// growth: a system call in progress or an incoming migration can still allocate.
+/// Margin in the memory threshold above which the node kills its largest guest without waiting for a
+/// migration. The threshold for all guests together is `2 * limit_bytes + EXCESS_BYTES_MAX`.
+///
+/// Pausing the guests is not enough, because a system call in progress or an incoming migration can still
+/// allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.

@@ -130,10 +130,10 @@ impl AuthorizedHomes {
         }
     }
 
-    /// Returns the limits of the home with this key.
+    /// Returns the limits that this node imposes on the home machine with the key fingerprint `key`.
     ///
     /// # Errors
-    /// Returns a message for the home's user if the key is not admitted.
+    /// Returns a message for that machine's user if the node has no valid entry for `key`.
     pub fn admit(&self, key: Fingerprint) -> Result<Limits, String> {
         match self
             .lines

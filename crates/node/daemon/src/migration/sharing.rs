@@ -76,9 +76,8 @@ fn carried<'a>(supervisor: &SupervisorState, survey: &'a Survey, pid: u32) -> Ve
     files
 }
 
-/// Returns a departing guest's descriptors that refer to shared memory. They are left out when its descriptor
-/// table is first described. [`describe`] handles them later, once every guest sharing the memory has
-/// stopped.
+/// Returns a migrating guest's descriptors that refer to shared memory. They are sent to the target machine
+/// after the other descriptors, once every guest sharing the memory has stopped (see [`describe`]).
 pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) -> Vec<u32> {
     if !is_involved(supervisor, (pid, leader)) {
         return Vec::new();

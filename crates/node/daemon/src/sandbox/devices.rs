@@ -17,8 +17,8 @@ use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 
-/// The byte that announces the directory entries for a job's devices. The sandbox's init process sends it,
-/// and then the entries that the FUSE server must add.
+/// The message tag that the sandbox's init sends to the FUSE server before it mounts a job's devices. The
+/// directory entries that the server must add for those devices follow.
 pub(super) const TAG: u8 = b'G';
 
 impl From<InstallError> for SandboxError {

@@ -1,17 +1,15 @@
-//! Tears down a sandbox when its session process exits or crashes. That process serves the guests' FUSE
-//! requests from outside the sandbox.
+//! Keeps a sandbox's FUSE server process from hanging when it exits or crashes.
 //!
-//! Each FUSE connection has two `/dev/fuse` descriptors, and the session process reads requests from one of
-//! them. Closing a descriptor aborts the requests that were read from it. Closing both aborts the connection.
+//! The server's cache invalidation thread can block in the kernel until some FUSE request is answered. Even
+//! `SIGKILL` does not wake the thread. All outstanding requests must therefore fail when the server exits:
 //!
-//! The thread that sends cache invalidations
-//! ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)) can block on an
-//! unanswered request, immune even to `SIGKILL`. That thread therefore has its own descriptor table. The
-//! session's descriptor then closes as soon as the other threads exit, which aborts the request.
-//!
-//! This does not abort requests that are still queued, or that arrive later as killed guests close their
-//! files. The process that forked the sandbox's init outlives the session and fails those requests
-//! ([`SessionEnd::watch`]). That process uses no file in the sandbox, so it cannot block on FUSE itself.
+//! - Requests that the server has read are aborted when the `/dev/fuse` descriptor that they were read from
+//!   closes. The invalidation thread must not keep that descriptor open, so it has its own descriptor table
+//!   and a separate `/dev/fuse` descriptor
+//!   ([`NotifierDescriptors`](afield_mount::fs::coherent::notifier::NotifierDescriptors)).
+//! - Requests that are still queued, or arrive later, get an error from a helper process that outlives the
+//!   server ([`SessionEnd::watch`]). The helper uses no file in the sandbox, so it cannot block on FUSE
+//!   itself.
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
@@ -54,8 +52,11 @@ impl SessionEnd {
         ))
     }
 
-    /// Waits for the sandbox's FUSE server to exit, then fails the requests on `devices`. Returns once the
-    /// thread that invalidates the kernel's FUSE caches has exited, or all FUSE connections are closed.
+    /// Waits for the sandbox's FUSE server to exit, then answers the remaining FUSE requests with errors.
+    /// `devices` holds the `/dev/fuse` descriptors.
+    ///
+    /// An unanswered request could block the server's cache invalidation thread forever, even after
+    /// `SIGKILL`. This function returns once that thread has exited too, or all FUSE connections are closed.
     ///
     /// # Errors
     ///

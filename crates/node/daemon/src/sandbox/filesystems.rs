@@ -145,9 +145,10 @@ fn open_beneath(root: &OwnedFd, path: &[u8]) -> rustix::io::Result<OwnedFd> {
 /// Recreates home's mount `points` below the sandbox's `root`, skipping those already mounted. If a mount
 /// fails, its files stay accessible but show the parent file system's device number.
 ///
-/// Each mount is a bind mount from below a directory in `roots`, which has one entry per FUSE connection.
-/// `roots[0]` is the hidden `.afield` directory, and the others are their connections' root directories. Up
-/// to `threads` mounts are made in parallel; `threads` must be 1 once the sandbox has guests.
+/// The mounts are bind mounts from FUSE file systems. For each FUSE file system, `roots` holds the directory
+/// that contains the mount sources.
+///
+/// Up to `threads` mounts are made in parallel. `threads` must be 1 once the sandbox has guests.
 pub fn mount_all(
     points: &[MountPoint],
     root: &OwnedFd,

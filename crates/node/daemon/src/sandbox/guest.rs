@@ -249,12 +249,11 @@ fn open_all(
     watch(descriptors)
 }
 
-/// Reopens a migrating guest's descriptors, sends them to the guest's new process, and exits. In a pre-copy
-/// migration, that process is created before the guest's final descriptors are known.
+/// Reopens a migrating guest's descriptors and sends them to the process that will run the guest on this
+/// node. Runs in a forked helper, which then exits.
 ///
-/// `answers` leads to the node's server process, outside the sandbox. The server supplies a socket connected
-/// to the new process, and is notified of any failure. Descriptors are sent in numerical order, with a dummy
-/// for each unused number.
+/// The helper receives the socket to send on through `answers`, and reports the outcome there. Descriptors
+/// are sent in numerical order, with a dummy for each unused number.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {

@@ -41,8 +41,8 @@ use thiserror::Error;
 use self::ending::SessionEnd;
 use crate::obstacles;
 
-/// Start and length of the host ID range that sandboxes use when the node runs as root. It avoids accounts,
-/// common container ranges and the overflow ID.
+/// Start and length of the range of host uids and gids that sandboxes use when the node runs as root. The
+/// range avoids user accounts, common container ranges and the overflow ID (65534).
 const SHIFTED_IDS: (u32, u32) = (0x8000_0000, 0x7fff_ffff);
 
 /// An error while creating the sandbox.
@@ -65,8 +65,8 @@ pub enum SandboxError {
 }
 
 impl SandboxError {
-    /// Adds advice to the error about system settings that may have made the setup step fail. Runs outside
-    /// the sandbox.
+    /// Extends the error message with hints about system settings that may have prevented the sandbox's
+    /// setup. Must be called outside the sandbox.
     fn with_advice(self) -> Self {
         use libc::{EACCES, EINVAL, ENODEV, ENOENT, ENOSPC, ENOSYS, ENXIO, EPERM};
         let Self::Step { mut step, source } = self else {

@@ -1,8 +1,8 @@
-//! ID ranges for an unprivileged node: the user's entries in `/etc/subuid` and `/etc/subgid`, mapped with
-//! `newuidmap` and `newgidmap`.
+//! Maps subordinate IDs (`/etc/subuid` and `/etc/subgid`) into the guests' user namespace on an unprivileged
+//! node. This lets the node's kernel report the real owners of home's files.
 //!
-//! With these ranges, files show their real owners without intercepting each query. Home's user maps to the
-//! node's user. All other IDs map to subordinate IDs, which belong to no account on the node.
+//! Home's user maps to the node's user. Other IDs map to subordinate IDs, which belong to no account on the
+//! node.
 
 use std::fs;
 use std::process::{Command, Stdio};

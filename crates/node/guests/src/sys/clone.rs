@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// Maximum wait before forking for the process to become single-threaded. A joined thread may still be
-/// exiting in the kernel.
+/// Maximum time that a process waits for its other threads to exit before it forks. Even a joined thread may
+/// still be exiting in the kernel.
 const THREAD_EXIT_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// `struct clone_args` of clone3(2), version 2 (88 bytes).

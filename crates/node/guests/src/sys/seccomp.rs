@@ -294,16 +294,20 @@ pub fn steal_descriptor(pidfd: BorrowedFd<'_>, number: RawFd) -> io::Result<Owne
     Ok(unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
 }
 
-/// Duplicates descriptor `number` of process `leader` into this process (`pidfd_getfd`). If the file is on
-/// the sandbox's FUSE file system, the caller must be inside the sandbox.
+/// Duplicates descriptor `number` of process `leader` into the calling process, using `pidfd_getfd`.
+///
+/// If the file is on the guests' FUSE file system, the caller must run inside their sandbox. That file system
+/// denies access to outside processes.
 pub fn descriptor_of(leader: i32, number: RawFd) -> io::Result<OwnedFd> {
     let pid = rustix::process::Pid::from_raw(leader).ok_or(io::ErrorKind::InvalidInput)?;
     let pidfd = rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty())?;
     steal_descriptor(std::os::fd::AsFd::as_fd(&pidfd), number)
 }
 
-/// Issues `F_OFD_GETLK` for the byte at `start` on descriptor `number` of process `leader`. This briefly
-/// duplicates the descriptor, so the caller must be inside the sandbox.
+/// Issues `F_OFD_GETLK` for the byte at `start` on descriptor `number` of process `leader`.
+///
+/// The caller must be inside the guests' sandbox. This function briefly duplicates the descriptor, and
+/// processes outside the sandbox must not hold its FUSE files open.
 pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let mut lock = libc::flock {
@@ -318,8 +322,11 @@ pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
     super::check(result.into()).map(drop)
 }
 
-/// Sets `O_DIRECT` on descriptor `number` of process `leader`. This briefly duplicates the descriptor, so the
-/// caller must be inside the sandbox.
+/// Sets `O_DIRECT` on descriptor `number` of process `leader`.
+///
+/// Call this from inside the sandbox, never from the FUSE server's process. The caller briefly holds a
+/// duplicate of the descriptor. If the server exited meanwhile, closing the duplicate would wait forever for
+/// the server's own reply.
 pub fn set_direct(leader: i32, number: RawFd) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let flags = rustix::fs::fcntl_getfl(&file)?;

@@ -1,10 +1,11 @@
 //! A direct connection between two nodes of the same home. It lets guests use mailboxes (afield's message
 //! queues) without a detour through home.
 //!
-//! Home asks one node to listen for the other. The node listens for a few seconds, on the address at which
-//! home reaches it, and accepts only the ephemeral key that the peer generated and reported to home. This
-//! excludes other homes on the same nodes too: the connection terminates in the process that serves this
-//! home. If the nodes cannot reach each other, messages are routed through home.
+//! Home asks one node to listen for a few seconds, and the other to connect. The listener accepts only the
+//! ephemeral key that the connecting node has reported to home. Other homes therefore cannot connect, even if
+//! they use the same nodes.
+//!
+//! If the nodes cannot reach each other, messages are routed through home.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
@@ -40,8 +41,8 @@ const ACCEPT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of connections that may be authenticating at once while this node listens for a peer node.
 const UNAUTHENTICATED_MAX: usize = 8;
 
-/// Time without a TCP acknowledgement after which the connection is considered lost. Messages are then routed
-/// through home.
+/// Time without a TCP acknowledgement after which a direct connection to another node is considered lost.
+/// Guests' messages to that node then travel through home.
 const ACK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Idle time before TCP keepalive probes start.
@@ -76,9 +77,9 @@ struct Head {
 pub(super) struct PeerMessage {
     /// Home's ID for the guest socket that is to receive this message.
     pub end: u64,
-    /// The sequence number that must arrive through home before this message is delivered. The sending node
-    /// sends the number after its earlier file changes, so the receiving guest is certain to see those
-    /// changes.
+    /// A sequence number that keeps this node-to-node message from overtaking the sender's file changes. The
+    /// sending node also sends the number through home, after those changes. The receiving node holds the
+    /// message until home has relayed the number.
     pub mark: u64,
     pub packet: Packet,
 }
@@ -93,9 +94,9 @@ pub(super) struct PeerRoute {
 impl PeerRoute {
     /// Queues `packet` to be sent directly to the peer node.
     ///
-    /// Returns a sequence number if the packet could overtake this node's earlier messages to home. The
-    /// caller must ask home to relay that number to the peer, which holds the packet until the number
-    /// arrives.
+    /// The packet must not overtake this node's earlier messages to home. If it could, this method returns a
+    /// barrier number, which the caller must send to the peer by way of home. The peer delivers the packet
+    /// only after that number has arrived.
     pub fn queue_packet(&mut self, end: u64, packet: &Packet, traffic: Option<u64>) -> Option<u64> {
         // A pure acknowledgement is never read by a guest, so it needs no mark.
         let new = match packet.number {

@@ -1,10 +1,11 @@
-//! Marks order direct node-to-node messages relative to traffic that passes through home.
+//! Keeps direct node-to-node messages from overtaking traffic that passes through home.
 //!
-//! The receiver of a message must see every change to home's files that the sender had made or observed
-//! before sending. So if any frame has been exchanged with home since the previous message, the sender's node
-//! sends a *mark* on its link. Home relays the mark in order on the receiver's link, after everything that
-//! the receiver's node needs to know. Each message names the mark that it follows and is held until that mark
-//! arrives. Programs that only compute and exchange messages generate no marks.
+//! A message's receiver must see every change to home's files that the sender had made or observed. The
+//! sending node therefore first sends a sequence number, called a *mark*, through home. Home relays the mark
+//! after any earlier cache invalidations. The message carries the same number, and the receiving node holds
+//! the message until the mark arrives.
+//!
+//! No new mark is needed if the sending node has exchanged nothing with home since its previous message.
 
 use std::collections::VecDeque;
 
@@ -12,9 +13,9 @@ use afield_coordination::circuits::Full;
 
 use super::channel::PeerMessage;
 
-/// Maximum total size of the undelivered messages from one peer node. A message is buffered if it has
-/// overtaken the peer's earlier traffic through home. This limit is higher than what flow control lets the
-/// peer send.
+/// Maximum total size of the buffered messages from one peer node. A message sent directly between nodes is
+/// buffered until the sender's earlier file changes have arrived through home. A peer that obeys flow control
+/// never reaches this limit.
 const WAITING_BYTES_MAX: usize = 64 << 20;
 
 /// The message-ordering state of one node-to-node connection, for both directions.
@@ -24,14 +25,15 @@ const WAITING_BYTES_MAX: usize = 64 << 20;
 /// number arrives.
 #[derive(Debug, Default)]
 pub(super) struct Marks {
-    /// The last sequence number that home was asked to relay to the peer node. The peer delays direct
-    /// messages until the number arrives, so that they cannot overtake traffic through home.
-    ///
-    /// `sent_at` records how many frames this node had exchanged with home at that point.
+    /// The number of the last ordering marker sent to the peer node through home. The peer delays later
+    /// node-to-node messages until the marker arrives, so that they cannot overtake file changes sent through
+    /// home.
     sent: u64,
     sent_at: Option<u64>,
-    /// The highest sequence number that home has relayed from the peer node. A message received directly from
-    /// the peer can be delivered only if its own `mark` is no higher.
+    /// The highest sequence number received from the peer node by way of home.
+    ///
+    /// The peer also sends messages directly, and these must not overtake its traffic through home. Each
+    /// direct message therefore carries a sequence number, and waits until this field reaches that number.
     relayed: u64,
     /// Undelivered messages received directly from the peer node. They wait until the peer's earlier traffic
     /// through home has arrived.
@@ -40,17 +42,19 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    /// Returns the last sequence number sent to the peer node through home. Each direct message carries it,
-    /// and the peer holds the message until that number has arrived.
+    /// Returns the number of the last barrier sent to the peer node by way of home.
+    ///
+    /// Barriers keep direct node-to-node messages from overtaking traffic through home. Each direct message
+    /// carries this number, and the peer delivers the message only after that barrier has arrived.
     pub fn last(&self) -> u64 {
         self.sent
     }
 
-    /// Allocates a sequence number for home to relay to the peer node. The peer holds later node-to-node
-    /// messages until the number arrives, so that they cannot overtake traffic through home.
+    /// Allocates a sequence number that keeps direct messages to a peer node from overtaking messages sent
+    /// through home. Home relays the number, and the peer delays later direct messages until it arrives.
     ///
-    /// `traffic` counts the messages exchanged with home, or is `None` if the count is unreliable. Returns
-    /// `None` if the count is unchanged since the previous sequence number.
+    /// `traffic` is this node's count of messages exchanged with home, if known. No number is allocated if
+    /// the count is known and has not changed since the last call.
     pub fn mark_if_needed(&mut self, traffic: Option<u64>) -> Option<u64> {
         if traffic.is_some() && self.sent_at == traffic {
             return None;
@@ -83,8 +87,8 @@ impl Marks {
         self.relayed = self.relayed.max(mark);
     }
 
-    /// Dequeues the oldest buffered message from the peer node, unless it must still wait for the peer's
-    /// earlier traffic through home.
+    /// Dequeues the oldest message received directly from the peer node. Returns `None` if there is none, or
+    /// if it could overtake a message that the peer sent earlier by way of home.
     pub fn next(&mut self) -> Option<PeerMessage> {
         let is_due = self
             .waiting

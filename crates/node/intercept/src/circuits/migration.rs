@@ -1,8 +1,8 @@
-//! Migration of guests that are connected to mailboxes (afield's message queues).
+//! Migrates a guest's connections to mailboxes (afield's message queues).
 //!
-//! Home takes back the connections that the node serves before the guest is stopped, and later lets the
-//! target node serve them. The source node reports which of the guest's sockets are mailbox connections and
-//! whether messages are in flight on them. A connection shared with other processes stays at home.
+//! Reads and writes on such a connection are handled either by home or by the guest's node. Home takes over
+//! before the guest is stopped, and later delegates the connection to the destination node. If other
+//! processes share the connection, home keeps handling it.
 
 use std::io;
 use std::sync::Arc;

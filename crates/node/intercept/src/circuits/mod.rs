@@ -61,14 +61,11 @@ const SOCKETS_MAX: usize = 4096;
 /// node must be handed back before it can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Work on guests' message-queue sockets, deferred until the socket table is unlocked.
-///
-/// The variants identify a guest's call by its frame id. They identify a connection, to a queue or to another
-/// node, by the number that home assigned.
+/// Work on guests' sockets to mailboxes (message queues), deferred until the socket table is unlocked.
 #[derive(Debug)]
 enum Task {
-    /// Answer a guest's call on a message-queue socket without involving the deputy. Holds the call's frame
-    /// kind and id, and the encoded reply.
+    /// Answer a guest's system call on a mailbox (message queue) without involving home. The fields are the
+    /// call's kind, the call's id and the encoded reply.
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a guest's forwarded call on a message-queue socket. Holds the call's frame id.
     Cancel(u64),
@@ -385,11 +382,11 @@ pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) ->
     take_back(supervisor, handles, |socket| socket.is_unlendable = true)
 }
 
-/// Hands the message-queue sockets in `handles` from the node back to home. Blocks until home serves them
-/// again, and returns false on timeout.
+/// Stops the node from answering guests' reads and writes on the message-queue sockets in `handles`. Blocks
+/// until home answers them again, and returns false on timeout.
 ///
-/// `change` is first applied to each socket. It must set a flag that stops the node from taking the socket
-/// over again.
+/// `change` is first applied to each socket. It must set a flag that prevents the socket from being delegated
+/// to the node again.
 fn take_back(supervisor: &Arc<SupervisorState>, handles: &[u64], change: impl Fn(&mut Socket)) -> bool {
     let until = Instant::now() + RETURN_TIME_MAX;
     let mut state = supervisor.circuits.lock();

@@ -86,9 +86,9 @@ pub(super) enum RequestKind {
     /// An operation on a message-queue socket that only home can execute. If home has delegated the socket to
     /// the node, the node first hands it back. The socket may be delegated again later.
     NeedsRecall,
-    /// An operation that permanently stops the node from serving a guest's message-queue socket. Such an
-    /// operation may share the socket, or enable a feature that the node does not emulate. It runs only after
-    /// home has taken the socket back.
+    /// An operation after which home must handle all I/O on a guest's message-queue socket. Examples are
+    /// sharing the socket, or enabling a feature that the node does not emulate. If the node has been
+    /// handling the socket's I/O, it hands the socket back to home before the operation runs.
     EndsLending,
 }
 
@@ -122,8 +122,9 @@ impl RequestKind {
         }
     }
 
-    /// Classifies a guest's system call, such as `setsockopt`, on a message-queue socket. `header` and
-    /// `buffers` are the call as encoded for home.
+    /// Classifies a guest's system call on a socket connected to an afield mailbox (message queue). The
+    /// result says whether the node can keep handling the socket's I/O without home. `header` and `buffers`
+    /// hold the encoded call.
     pub fn of_call(header: &CallHeader, buffers: &[u8]) -> Self {
         match header.number.get() {
             nr::CONNECT | nr::GETSOCKNAME | nr::GETPEERNAME | nr::GETSOCKOPT => Self::Passthrough,

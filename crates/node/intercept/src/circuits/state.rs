@@ -94,8 +94,7 @@ pub(super) struct Loan {
     pub is_peer_open: bool,
     /// True once the node has asked home to resume answering calls on this message-queue socket.
     pub is_recall_requested: bool,
-    /// The guest's reads that are blocked on the node until a message arrives on this socket. Calls that wait
-    /// for home to take the socket back are in `held` instead.
+    /// The guest's reads that are blocked on the node until a message arrives on this socket.
     pub readers: VecDeque<(Request, Read)>,
     pub held: VecDeque<Request>,
 }
@@ -272,8 +271,8 @@ impl State {
         asked.needs_cancel()
     }
 
-    /// Interrupts request `id` on a message-queue socket because its thread has a signal. A request waiting
-    /// on the node fails with `EINTR`. Returns false if the caller must still send home a cancellation.
+    /// Handles a signal that interrupts a guest's call `id` on a message-queue socket. If the call is queued
+    /// locally, it fails with `EINTR`. Returns false if the caller must still ask home to cancel the call.
     pub fn interrupt(&mut self, id: u64) -> bool {
         for socket in self.sockets.values_mut() {
             if let Some(asked) = socket.pending.iter_mut().find(|asked| asked.request.id == id) {
@@ -301,8 +300,8 @@ impl State {
 
     /// Processes home's reply to a guest's call on a message-queue socket.
     ///
-    /// Returns true if the reply only confirms a cancellation by the node, and so must not reach the guest.
-    /// The node cancels a call when the call times out, or when the node takes over the socket.
+    /// Returns true if the reply only confirms that the node cancelled the call. Such a reply must not reach
+    /// the guest. The node cancels a call on timeout, or in order to answer the call itself.
     pub fn handle_reply(&mut self, supervisor: &SupervisorState, id: u64, result: i64) -> bool {
         let of_id = |asked: &PendingRequest| asked.request.id == id;
         let find = |(handle, socket): (&u64, &Socket)| {
@@ -574,8 +573,8 @@ impl State {
         }
     }
 
-    /// Records that calls on message-queue socket `handle` go to home again. Stops tracking the socket if the
-    /// guest has closed it.
+    /// Records that the node has stopped serving the mailbox (message queue) socket `handle`, so calls on it
+    /// go to home. Stops tracking the socket if the guest has closed it.
     pub fn end_loan(&mut self, handle: u64) {
         let Some(socket) = self.sockets.get_mut(&handle) else {
             return;

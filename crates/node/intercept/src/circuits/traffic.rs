@@ -1,9 +1,11 @@
-//! Tells home when guests read from mailboxes (afield's message queues) served by the node. Also counts the
-//! frames exchanged with home.
+//! Bookkeeping for guest-to-guest messages that bypass home.
 //!
-//! Home needs these reports because it logs every message that is read. Guests do not wait for the logging:
-//! reports are piggybacked on the next frame to home, so they precede anything the guest does afterwards. If
-//! no frame follows, the reports are sent after a short delay.
+//! These messages must not overtake traffic that goes through home. To enforce that order, the node counts
+//! the frames that it exchanges with home.
+//!
+//! The node also reports each message that a guest reads, so that home can log it. The guest does not wait
+//! for this. The report travels with the next frame to home, or alone after a short delay, so it precedes the
+//! guest's later requests.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,15 +26,16 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// True while this thread's frames to home are not counted. Direct messages to other nodes are delayed so
-    /// that they cannot overtake counted frames. Frames that only manage guests' message-queue connections
-    /// need no such ordering.
+    /// True while direct node-to-node messages may overtake the frames that this thread sends to home. That
+    /// is allowed for frames that only manage guests' message-queue connections. All other frames are
+    /// counted, so that direct messages can be ordered after them.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The bookkeeping for guest-to-guest messages that bypass home. It counts the frames exchanged with home,
-/// which these messages must not overtake. It also buffers reports to home of the messages that guests have
-/// read.
+/// The node's state for guest-to-guest messages that bypass home.
+///
+/// `count` counts the frames exchanged with home, so that such a message cannot overtake an earlier frame.
+/// `reports` buffers read receipts until they are sent to home for logging.
 #[derive(Debug, Default)]
 pub struct Traffic {
     count: AtomicU64,
@@ -63,8 +66,8 @@ impl Traffic {
 
     /// Excludes one frame from the count of frames exchanged with home.
     ///
-    /// The count keeps node-to-node messages from overtaking traffic through home. Call this for a frame that
-    /// only manages message-queue connections. Guests cannot observe such a frame, so it may be overtaken.
+    /// Messages sent directly to another node must not overtake any counted frame. Call this for a control
+    /// frame that guests cannot observe, and that may therefore be overtaken.
     pub fn discount(&self) {
         self.count.fetch_sub(1, Ordering::SeqCst);
     }
@@ -123,8 +126,8 @@ impl Traffic {
     }
 }
 
-/// Runs `write` without counting the frames that it sends to home. Direct messages to other nodes may
-/// overtake uncounted frames, but never counted ones.
+/// Runs `write`, and exempts the frames that it sends to home from message ordering. Normally, a guest's
+/// message that goes directly to another node must not overtake earlier frames to home.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_UNCOUNTED.set(true);
     let written = write();

@@ -1,12 +1,12 @@
-//! Socket messages: gathered from guest memory, sent or received at home, and scattered into guest memory.
+//! Forwards guests' socket calls to home.
 //!
-//! Node-local sockets (`socketpair`) are left to the node's kernel. afield only tracks descriptors of home
-//! objects sent over them, because the receiver's deputy needs those objects too.
+//! The node copies data to and from guest memory, and the deputy executes the call. Socket options that
+//! contain pointers are rejected, because the pointers would be invalid in the deputy. Packet filters are an
+//! exception: their instructions are copied.
 //!
-//! The seccomp filter cannot tell what a descriptor refers to, so the `send` and `recv` families are always
-//! intercepted. The node copies guest memory, and the deputy executes the call, non-blocking at first. Socket
-//! options whose value contains a pointer are rejected, because home's kernel would dereference it in the
-//! deputy. Packet filters are passed by value.
+//! Calls on node-local sockets (`socketpair`) are intercepted too, because seccomp cannot tell sockets apart.
+//! The node's kernel executes those calls. If one passes a descriptor that is held at home, afield also makes
+//! it available to the receiver's deputy.
 
 mod layout;
 pub mod promotion;

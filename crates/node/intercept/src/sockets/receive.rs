@@ -371,11 +371,12 @@ struct InstallOptions {
 }
 
 impl ReceiveTarget {
-    /// Copies socket messages from home's reply to guest memory, and installs any passed descriptors.
+    /// Copies socket messages from home's reply to guest memory, and installs any `SCM_RIGHTS` descriptors in
+    /// the guest.
     ///
-    /// Returns the setup that the tracer must finish. The tracer extracts each `O_PATH` descriptor from the
-    /// temporary socket that carries it. If a seekable file was passed, the tracer also starts intercepting
-    /// `lseek`.
+    /// Returns the work that is left for the guest's tracer. The tracer must install any `O_PATH`
+    /// descriptors, because seccomp cannot. It must also start intercepting `lseek` if the guest received a
+    /// seekable file.
     fn put(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -457,8 +458,8 @@ impl ReceiveTarget {
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// The work left for the tracer after a guest has received descriptors. An `O_PATH` descriptor arrives
-    /// queued on a temporary socket and must be extracted. A seekable file needs `lseek` to be intercepted.
+    /// The setup that the tracer must finish before the guest can use the descriptors that it has received.
+    /// For example, the tracer must install `O_PATH` descriptors, because seccomp cannot.
     received: afield_trace::Received,
 }
 

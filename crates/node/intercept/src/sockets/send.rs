@@ -241,9 +241,9 @@ impl SyscallSupervisor {
         Ok(())
     }
 
-    /// Determines how to send descriptor `number`, which a guest is passing with `SCM_RIGHTS`. If the deputy
-    /// has the file open, its handle is enough. Any other descriptor needs more preparation, and is recorded
-    /// in the outgoing messages, `letter`.
+    /// Returns the description to send to home for descriptor `number`, which a guest is passing with
+    /// `SCM_RIGHTS`. A descriptor that the deputy holds is described by its handle. Any other descriptor is
+    /// also listed in `letter`, the batch of messages being built.
     fn object_of(
         &mut self,
         tid: i32,
@@ -371,9 +371,11 @@ fn uses_offset(flags: u64) -> bool {
 /// Link target prefixes in `/proc/PID/fd` that identify node-local objects.
 const PRIVATE: [&[u8]; 4] = [b"pipe:[", b"socket:[", b"anon_inode:", b"/memfd:"];
 
-/// Duplicates a guest's node-local pipe, socket or similar descriptor into this process. FUSE files are
-/// rejected, because this process is their FUSE server. It would hang on exit, waiting for itself to answer
-/// the close.
+/// Duplicates a guest's node-local pipe, socket or similar descriptor into the calling process, which is the
+/// FUSE server.
+///
+/// FUSE files are rejected. If the server held one, it would hang on exit, waiting for itself to answer the
+/// close.
 fn copy_of(pid: u32, supervisor: &SupervisorState, number: i32) -> Result<OwnedFd, i32> {
     let leader = supervisor.mount.guests.leader_of(pid);
     let leader = leader.ok_or(libc::ESRCH)?;
@@ -703,8 +705,10 @@ fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply:
     }
 }
 
-/// Asks the sandbox's init to keep the files in an `SCM_RIGHTS` message open. Init holds them until a guest
-/// receives the message. Any file that init cannot hold is reopened by path instead.
+/// Asks the sandbox's init to hold the files that one guest passes to another with `SCM_RIGHTS`.
+///
+/// The message travels through a socket at home, so it carries only placeholders. The receiver gets the real
+/// descriptors from init. Any file that init cannot hold is reopened instead.
 fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
         match supervisor

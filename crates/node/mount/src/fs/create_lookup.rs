@@ -1,12 +1,11 @@
-//! Skips the lookup round trip that precedes an exclusive create.
+//! Saves a round trip to home in exclusive creates, such as `mkdir` or `open` with `O_EXCL`.
 //!
-//! The kernel looks a name up before creating it. If the system call fails on an existing name, the lookup
-//! result is irrelevant, because home reports the conflict in its reply to the create. The lookup is
-//! therefore answered locally with `ENOENT`, and creation takes one round trip.
+//! The kernel looks a name up before creating it. The node answers that FUSE lookup with `ENOENT` without
+//! asking home. If the name does exist, the create still fails at home.
 //!
-//! A FUSE lookup does not state its purpose, so the FUSE server inspects the system call in which the caller
-//! is blocked. The name must be the last component of that call's path. This is certain if the path has only
-//! one component, or resolves to the directory through cached entries without symbolic links.
+//! To recognize such a lookup, the node inspects the system call in which the guest is blocked. The lookup
+//! must be for the last component of that call's path. The node can verify this only if all earlier
+//! components are cached and none is a symbolic link.
 //!
 //! A mount point is never reported as missing, because the kernel would detach the mount for all guests.
 

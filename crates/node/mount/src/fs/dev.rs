@@ -1,15 +1,14 @@
-//! FIFOs and devices in home's tree.
+//! Lets guests open FIFOs and devices at home.
 //!
-//! The node's kernel would open these files itself. A lookup made for `open` therefore returns a regular file
-//! as a proxy, which the deputy opens; all other calls see the real file type. The FUSE server identifies the
-//! call by asking the kernel which system call the thread is blocked in. Such names are never cached.
+//! The node's kernel would open such a file locally, bypassing FUSE. So if a guest thread is blocked in
+//! `open`, the FUSE server answers its lookup with a regular file, and the deputy opens the real file. Other
+//! system calls must see the real file type, so lookups of FIFOs and devices are never cached.
 //!
-//! `fstat` on such a descriptor would show a regular file. The tracer stops the thread at system call exit
-//! and corrects the result ([`Correction`](crate::session::Correction)), so only these descriptors incur the
-//! cost.
+//! `fstat` on the new descriptor would show a regular file. The node corrects that result with ptrace
+//! ([`Correction`](crate::session::Correction)). Other descriptors do not incur this cost.
 //!
 //! Shells open `/dev/tty` on every start. Once home has reported that a guest has no controlling terminal,
-//! that open fails locally.
+//! that open fails without a round trip.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
@@ -122,11 +121,13 @@ pub fn is_special(mode: u32) -> bool {
     matches!(mode & libc::S_IFMT, libc::S_IFIFO | libc::S_IFCHR | libc::S_IFBLK)
 }
 
-/// Adjusts home's FUSE lookup reply for a special file, such as a FIFO or device.
+/// Adjusts home's FUSE lookup reply for a FIFO or device file.
 ///
-/// The reply is made uncacheable. If the guest is opening the file, the type is also changed to a regular
-/// file, so that the `open` goes through FUSE to home. `directory` is the parent directory if the name looked
-/// up was `tty`.
+/// The node's kernel would open such a file without asking FUSE. So if the guest is opening the file, the
+/// reply describes a regular file instead, and the `open` reaches home. The reply is always made uncacheable.
+///
+/// For a lookup of the name `tty`, pass its parent as `directory`, so that the node can recognize later
+/// lookups of `/dev/tty`.
 pub fn present(shared: &Arc<Shared>, inner: u32, directory: Option<u64>, entry: &mut EntryReply) {
     const FOR_ALL: u32 = 0o666;
     let (major, minor) = TERMINAL_DEVICE;

@@ -1,15 +1,13 @@
-//! Uses descriptors that a home on the same machine hands over: guests' sockets
-//! ([`streams`](super::handles)), and files that are read sequentially.
+//! Lets a node on home's own machine use home's descriptors directly. Home passes descriptors for guests'
+//! sockets (see [`streams`](super::handles)) and for files that guests read sequentially.
 //!
-//! A file is handed over after eight sequential reads of at least 64 KiB each, if it is read-only and home
-//! sends invalidations for it. The node's FUSE server then reads directly from home's page cache
-//! (`RWF_NOWAIT`) and forwards cache misses to home as before. It closes its descriptor before it asks home
-//! to close the file.
+//! The node asks for a file's descriptor after eight sequential reads of at least 64 KiB each. The file must
+//! be open read-only, and home must be watching it for changes. The node then reads with `RWF_NOWAIT`, and
+//! forwards only page cache misses to home. It closes its descriptor before asking home to close the file.
 //!
-//! A direct read never returns older data than home would have: home's invalidations drop the node's cached
-//! pages, and wait for page reads in progress. For this to hold, a file is not read directly while the server
-//! has unconfirmed writes to it, or after home has reported a change, since home may have stopped watching
-//! it.
+//! Direct reads must not return stale data. When home reports a change, the node waits for page reads in
+//! progress and drops its cached pages. It also stops reading the file directly, since home may no longer be
+//! watching it. Nor does the node read a file directly while home has yet to confirm a write to it.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -146,9 +144,11 @@ impl LocalHome {
         std::mem::take(&mut state.connections)
     }
 
-    /// Checks whether a FUSE read continues a sequential scan of a file. After enough such reads, flags
-    /// `request` so that home passes the file's descriptor to the node. Call before sending home a read that
-    /// uses a shared memory buffer.
+    /// Detects sequential reads of a file when home and the node are the same machine. After enough such
+    /// reads, flags `request` to ask home for the file's descriptor, so that the node can read the file
+    /// directly.
+    ///
+    /// Call before sending home a FUSE read that uses a shared memory buffer.
     pub fn follow(&self, request: &mut Request<'_>) {
         let Some(state) = &self.state else { return };
         let RequestHeader { unique, node, .. } = request.header;

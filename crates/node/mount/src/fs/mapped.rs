@@ -1,18 +1,18 @@
-//! Orders stores to shared writable mappings before a guest's later operations.
+//! Sends a guest's stores to shared file mappings home before the guest's next externally visible operation.
 //!
-//! The kernel writes dirty mapped pages back at its own discretion, on `msync` and on unmapping. But a
-//! process that a guest communicates with must see the guest's earlier stores. So while such a mapping may
-//! exist, dirty pages are sent home before any externally visible operation: the sandbox's init calls
-//! `syncfs` (the FUSE server's own process must hold no file in the sandbox's root), and the FUSE server
-//! forwards the resulting writes. Without such mappings this costs nothing.
+//! The kernel may delay writeback, but a process that a guest communicates with must see the guest's earlier
+//! stores. So while a writable shared mapping may exist, the node first flushes dirty pages with `syncfs`.
+//! The sandbox's init makes that call, because the FUSE server must hold no file open in the sandbox's root.
 //!
-//! Forwarded system calls wait for the flush in the seccomp notification handler. A file request cannot wait
-//! on the FUSE server thread, which must serve the writeback, so it is held until a dedicated thread has
-//! flushed. Requests are not held if they have no visible effect, or if they may lock pages or block
-//! writeback until they are answered: writes and other changes to files that may be mapped.
+//! Forwarded system calls wait for the flush in the seccomp notification handler. FUSE requests are queued
+//! for a separate thread, because the FUSE server's thread must stay free to serve the writeback. Two kinds
+//! of FUSE request do not wait:
 //!
-//! Home truncates a written page at the file's current end, so the rest of the page never reaches the file,
-//! even if its size has changed at home.
+//! - Requests that have no visible effect.
+//! - Changes to files that may be mapped. These can block writeback until they are answered, so waiting could
+//!   deadlock.
+//!
+//! Writeback never extends a file: home discards the part of a page that lies beyond the file's current end.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,34 +1,31 @@
-//! The FUSE server for the sandbox's root file system.
+//! The FUSE server for the root file system that guests see.
 //!
-//! Each request is dispatched to a driver by its inode ID:
+//! Each request is dispatched to a module by its inode ID:
 //!
-//! | IDs | driver | inodes |
+//! | IDs | module | inodes |
 //! |---|---|---|
 //! | below [`PROC`] | [`home`] | home's tree; requests are forwarded to home |
 //! | [`PROC`] | [`proc`] | `/proc` entries that depend on the caller |
 //! | [`SPECIAL`] | [`handles`], created by [`dev`] | FIFOs and devices in home's tree, opened by the deputy |
 //! | [`HANDLE`], [`HIDDEN`] | [`handles`] | the objects behind inherited descriptors, and their directory |
 //!
-//! A FUSE mount is a single file system, whereas home has several. There are therefore several mounts, all
-//! served here ([`connections`]).
+//! Home has several file systems, so this server serves several FUSE mounts ([`connections`]). [`coherent`]
+//! manages the node's caches of home's files.
 //!
-//! [`coherent`] manages the node's caches of home's tree.
+//! **Closed files.** Once a guest has exited, its locks must be free and the programs that it wrote must be
+//! executable. But the kernel sends `RELEASE` asynchronously. A single thread therefore reads the FUSE
+//! devices, and the requests read before a guest exits are sent before the exit is reported. Home closes
+//! locked or writable files in the order received.
 //!
-//! **Closed files.** The kernel sends `RELEASE` asynchronously. These requests keep their order on the link:
-//! one thread reads the FUSE devices, everything read before a guest exits is sent before the exit is
-//! reported, and home closes locked or writable files in link order. So once a guest has exited, its locks
-//! are free and the programs that it wrote can be executed.
+//! **Working directories.** A deputy has the same working directory as its guest. On `chdir`, the kernel's
+//! last FUSE request checks search permission. The node flags that request, and home changes the deputy's
+//! directory before replying. The node answers `getcwd` itself only if home would report a change to any
+//! component of the path. `chroot` runs in the deputy first, so that home's kernel decides whether it is
+//! allowed.
 //!
-//! **Working directories.** A deputy has the same working directory as its guest. The kernel's last request
-//! before changing directory is a check for search permission; the session flags that request, and home has
-//! the deputy change directory before it replies. `getcwd` is answered on the node while every path component
-//! is watched, and by the deputy otherwise. `chroot` is executed first by the deputy, whose kernel decides,
-//! and then on the node. A job may start in a directory that is no longer reachable by path: until its
-//! program runs, its lookups follow a path that home has resolved from both ends.
-//!
-//! **Inspecting processes.** During `execve`, the kernel closes descriptors and waits for the FUSE server on
-//! each, while blocking reads of much of that process's `/proc/PID`. So no thread that serves FUSE requests
-//! may read `stat`, `maps`, `exe` or `fd/N` of a process that may be in `execve` (see `deferred`).
+//! **Inspecting processes.** A thread that serves FUSE requests must not read `stat`, `maps`, `exe` or `fd/N`
+//! in `/proc/PID` if that process may be in `execve`. The read could deadlock: `execve` blocks such reads
+//! while it closes descriptors, and each close waits for the FUSE server. Use `deferred` instead.
 
 pub mod coherent;
 pub mod contents;
@@ -149,7 +146,10 @@ pub enum Outcome {
 /// A handler for FUSE requests. Each implementation serves one range of inode IDs, such as those of home's
 /// file tree.
 pub trait Driver {
-    /// Serves a request. Must not wait for home or access guest memory.
+    /// Serves a FUSE request from the node's kernel.
+    ///
+    /// Must not wait for home, because one thread reads all FUSE requests. Must not access guest memory,
+    /// because a page fault could need that same thread.
     ///
     /// # Errors
     /// Returns the positive errno to reply with.
@@ -398,9 +398,8 @@ impl Files {
         }
     }
 
-    /// Returns the inode whose mapped pages the pending FUSE request `unique` transfers. This covers page
-    /// reads and writeback, but only for files that a deputy holds open. Returns `None` for any other
-    /// request.
+    /// Returns the inode that the pending FUSE request `unique` pages in or writes back. Returns `None`
+    /// unless the request is paging I/O on a memory-mapped file that a deputy holds open.
     pub fn pages_of(&self, unique: u64) -> Option<u64> {
         match lock(&self.pending).get(&unique) {
             Some(Pending::Handle(asked)) => asked.pages_of(),

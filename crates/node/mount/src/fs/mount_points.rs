@@ -1,11 +1,14 @@
-//! Helps the sandbox's init process mount home's file systems over separate FUSE connections.
+//! Helps the sandbox's init process recreate home's mounts, with one FUSE connection per file system.
 //!
-//! Init needs to reach the same directory of home over two connections. It first resolves the directory's
-//! path through the existing mounts, which yields an inode ID `N`. It then looks up the synthetic name
-//! `place-N` over the other connection.
+//! Init recreates a mount in three steps:
 //!
-//! These names are hidden from guests. They are in `/.afield` on the first connection, and in the root
-//! directory on the others.
+//! 1. It resolves the mount point's path, which yields an inode ID `N`.
+//! 2. It looks up the synthetic name `place-N` on the connection of the file system to be mounted. This
+//!    module resolves that name to inode `N`.
+//! 3. It bind-mounts the result on the mount point.
+//!
+//! The synthetic names are hidden from guests. They are in `/.afield` on the first connection, and in the
+//! root directory on the others.
 
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -51,8 +54,8 @@ type Entry = (u64, Box<[u8]>);
 /// that lead to them, and the resulting mount IDs.
 #[derive(Debug, Default)]
 pub struct MountPoints {
-    /// Maps each inode on the path to a mount point to its parent and name. Entries are recorded while the
-    /// sandbox's init process resolves these paths.
+    /// The parent directory and name of each component of the mount points' paths, by inode. Entries are
+    /// recorded while the sandbox's init process resolves these paths.
     found: Mutex<HashMap<u64, Entry>>,
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
@@ -150,10 +153,9 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request is part of mounting home's file systems in the sandbox.
-    ///
-    /// This covers lookups of `place-N`, the synthetic name of a mount point. It also covers requests on the
-    /// root directory of any FUSE connection but the first; those directories exist only for such lookups.
+    /// Returns whether a FUSE request concerns the synthetic directory entries used to mount home's file
+    /// systems in the sandbox. This includes requests on root directories that exist only to hold those
+    /// entries.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,

@@ -125,9 +125,10 @@ impl PageSnapshots {
         }
     }
 
-    /// Updates a file's page snapshots with the data of a guest's `write`. Otherwise the page cache would
-    /// differ from the snapshots, and writeback would mistake the data for a store through `mmap` and send it
-    /// home again.
+    /// Applies a guest's `write` to the saved copies of a file's pages.
+    ///
+    /// At writeback, the node compares each page with its saved copy to find stores made through `mmap`.
+    /// Without this update, the written data would look like such a store and be sent home again.
     pub fn written(&self, node: u64, offset: u64, data: &[u8]) {
         let mut state = lock(&self.state);
         let Some(pages) = state.files.get_mut(&node) else {

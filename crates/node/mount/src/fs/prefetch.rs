@@ -1,13 +1,13 @@
 //! Answers FUSE requests with prefetched replies, which home sends before the kernel asks.
 //!
-//! At most 16 Ki replies and 16 MiB are cached, for 30 seconds. They pass through the same code as ordinary
-//! replies, in the order sent.
+//! The node caches at most 16 Ki replies and 16 MiB, for 30 seconds. The replies are processed like ordinary
+//! ones, in the order sent.
 //!
-//! A prefetched reply is discarded if it was queued during a cache invalidation. Ordinary replies have
-//! overtaken it, so it may report a file as missing that a guest has since created.
+//! A prefetched reply is discarded if the node has already processed newer replies. It might otherwise report
+//! a file as missing that a guest has since created.
 //!
-//! After an asynchronous write to a file, prefetched replies about that file are rejected until the kernel
-//! forgets the inode.
+//! After a guest writes to a file without waiting for home, prefetched replies about that file may be stale.
+//! The node rejects them until the kernel forgets the inode.
 
 use std::sync::Arc;
 

@@ -1,18 +1,19 @@
-//! Write-behind: completes writes to home's files as soon as they are queued on the link.
+//! Write-behind: lets a guest's file writes return before home has executed them.
 //!
 //! Home executes such a write before any later request from this node, so any process that learns of the
-//! write sees its data. Only errors are delayed: home reports a failure before any later reply, and the next
-//! call on the file returns it. Each open file reports an error on its inode once, at a write, `fsync` or
-//! `close`.
+//! write sees its data. If the write fails, home reports the error before any later reply. Each open file of
+//! the inode then returns the error once, from a write, `fsync` or `close`.
 //!
-//! Home grants a write-behind lease per open file. The lease lasts for `LEASE_DURATION` and is renewed along with a
-//! write. All leases expire as soon as home reports low free space or a slow write. Unconfirmed writes are
-//! bounded; beyond the bound, writes are synchronous (except for the writeback of mapped pages, of which the
-//! kernel never has many). The reply to any later FUSE request confirms all earlier writes.
+//! Write-behind requires a lease, which home grants per open file. A lease lasts for `LEASE_DURATION`, and
+//! writes can renew it. All leases expire when home reports low free space or a slow write.
 //!
-//! While the lease is valid, `close` does not wait for home: as on a local file system, only `fsync` reports
-//! a later disk error. Otherwise `close` waits unless all writes to the file are confirmed. `fsync` always
-//! waits, as do writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
+//! A write is *confirmed* once home replies to any later FUSE request. If too many writes are unconfirmed,
+//! new writes wait for home. Writeback of mapped pages is exempt, because the kernel never has many such
+//! writes pending.
+//!
+//! During a lease, `close` does not wait for home, so only `fsync` reliably reports disk errors. Without a
+//! lease, `close` waits until the file's writes are confirmed. `fsync` always waits, as do writes with
+//! `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -435,11 +436,14 @@ impl WriteBehind {
         }
     }
 
-    /// Decides whether a guest's `close` must wait for home.
+    /// Decides whether a guest's `close` must wait for home, so that it can report an error.
     ///
-    /// It must wait if a write error is pending, or if the file has no write-behind lease. Home grants these
-    /// leases only on file systems that report nothing on close. With an expired lease, the `close` also
-    /// waits if any write to the file is unacknowledged.
+    /// The `close` waits in these cases:
+    ///
+    /// - An earlier write failed, and the guest has not seen the error yet.
+    /// - Home has not permitted asynchronous writes to the file. Home permits them only on file systems where
+    ///   `close` itself reports no errors.
+    /// - That permission has expired, and home has not yet acknowledged all writes to the file.
     pub fn closing(&self, handle: u64, now: Instant) -> CloseMode {
         let state = lock(&self.state);
         let Some(file) = state.files.get(&handle) else {
@@ -458,9 +462,10 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether the open file `handle` has a write-behind lease, even an expired one. A valid lease
-    /// lets writes return before home has executed them. Home grants leases only on file systems that do
-    /// nothing on `close`.
+    /// Returns whether the open file `handle` has a write-behind lease, even an expired one.
+    ///
+    /// A lease lets writes return without waiting for home. Even an expired lease shows that the file system
+    /// does nothing on `close`, because home grants leases only on such file systems.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);

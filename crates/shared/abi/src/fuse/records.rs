@@ -275,8 +275,8 @@ records! {
     FlushRequest, 24 {
         /// File handle.
         handle: u64,
-        /// Zero from the kernel; the node may set [`FLUSH_ASYNC`](super::FLUSH_ASYNC) before forwarding the
-        /// request to home.
+        /// Flags of the flush request. The kernel sends zero. The node sets
+        /// [`FLUSH_ASYNC`](super::FLUSH_ASYNC) if the guest's `close` does not wait for home's reply.
         flags: u32,
         /// Padding; zero.
         padding: u32,

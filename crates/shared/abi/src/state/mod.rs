@@ -103,11 +103,12 @@ impl Row {
         text
     }
 
-    /// Checks whether a process with this state may migrate in the given direction.
+    /// Checks whether this kind of process state, such as real-time scheduling, permits migration in the
+    /// direction `route`.
     ///
     /// # Errors
-    /// Returns the [error message](Self::refusal) if the state prevents migration or should not exist on the
-    /// source machine.
+    /// Returns an [error message](Self::refusal) if the state cannot be migrated. State that afield never
+    /// expects to find on the source machine is also refused.
     pub fn check(&self, route: Route, detail: impl Display) -> Result<(), String> {
         match self.outcome(route) {
             Outcome::Carried | Outcome::Reset => Ok(()),

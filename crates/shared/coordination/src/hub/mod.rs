@@ -110,8 +110,7 @@ enum RequestKind {
 pub struct Hub {
     peers: HashMap<Connection, Peer>,
     pending: HashMap<Ticket, PendingRequest>,
-    /// The IDs of the service lookups (`find`) that are waiting for a matching service. The next field,
-    /// `reading_log`, holds the `log` requests that are waiting for an event.
+    /// The IDs of the `find` requests that are waiting for a matching service to be registered.
     finding: BTreeSet<Ticket>,
     reading_log: BTreeSet<Ticket>,
     locks: LockTable,
@@ -124,8 +123,8 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// Creates a coordination server without clients. `seed` determines the service ids, and its Lamport
-    /// clock continues from `clock`.
+    /// Creates a coordination server without clients. `seed` seeds the generator of random ids for the
+    /// services that clients register. `clock` is the initial value of the server's Lamport clock.
     pub fn new(seed: u64, clock: u64) -> Self {
         Self {
             peers: HashMap::new(),

@@ -49,8 +49,9 @@ impl Node {
         self.hub.add_tokens(now, first..self.tokens);
     }
 
-    /// Passes a client's request to the simulated lock server. If the client asks to raise its fencing token
-    /// beyond the server's reserved range, a higher range is reserved first, as on a real node.
+    /// Passes a client's request to the simulated lock server. The server issues fencing tokens from a
+    /// preallocated range. If the client asks for a token beyond that range, the server first gets a higher
+    /// range, as on a real node.
     fn hear(&mut self, now: Now, connection: Connection, text: &str) {
         let line = Line::new(text);
         if line.verb() == "raise"

@@ -13,8 +13,8 @@ use crate::sys::memory::{self, Span};
 const RECORDS: usize = 1024;
 const RECORDS_BYTES: u64 = (RECORDS * crate::arch::RECORD_BYTES) as u64;
 
-/// Locations of the scratch memory and the vDSOs in the process being restored. They are set up separately
-/// from the mappings in the image.
+/// The address ranges that a restore sets up separately from a process's saved mappings. They hold working
+/// memory for injected system calls, this kernel's vDSO, and possibly a copy of the source machine's vDSO.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Layout {
     /// Scratch memory for injected system calls: the code that runs a batch, its list of calls, and their
@@ -66,9 +66,9 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     free_range
 }
 
-/// Returns whether a restore must add [an extra page](crate::origin) even if the vDSO is unchanged. That page
-/// normally redirects vDSO calls to a different kernel. But it also records the program's original CPU, and
-/// keeps the CPU-time clocks from restarting at zero.
+/// Returns whether a restored process needs a new [page of migration data](crate::origin), even if its vDSO
+/// needs no patching. The page describes the CPU on which the program started. It also holds the offsets that
+/// keep the CPU-time clocks from restarting at zero.
 fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.

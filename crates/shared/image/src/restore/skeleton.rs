@@ -1,8 +1,8 @@
 //! The minimal program that a process executes to get an empty address space, into which an image is then
 //! restored.
 
-/// A one-page static x86-64 ELF program that exits immediately. It never runs; executing it only gives a
-/// process a minimal address space.
+/// A one-page static x86-64 ELF program. A process calls `execve` on it only to get an almost empty address
+/// space, so the program's code never runs.
 pub const SKELETON: &[u8] = &program();
 
 const ADDRESS: u64 = 0x10_0000;

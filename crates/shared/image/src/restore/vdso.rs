@@ -1,12 +1,14 @@
 //! Redirects a migrated process's vDSO calls to its new kernel.
 //!
-//! The program has stored pointers into its original vDSO, so that vDSO stays in place as ordinary memory.
-//! Each function that reads kernel data is patched to jump to a trampoline in the [origin
-//! page](crate::origin). Later moves only rewrite that page. Other functions (SGX, robust futexes) keep their
-//! original code, even if the new kernel lacks them.
+//! A program keeps pointers into the vDSO that it started with, so that vDSO stays in place as ordinary
+//! memory. The first migration patches each function that reads kernel data to jump to a trampoline, which
+//! leads to the current kernel's vDSO. The trampolines are in [a page that afield adds to the
+//! process](crate::origin), and later migrations update them there. Other functions (SGX, robust futexes)
+//! keep their code, even if the new kernel lacks them.
 //!
-//! Every move also copies the source machine's vDSO code, because a signal handler or system call may return
-//! into the middle of it. The copy's data pages hold zeros, which makes the code fall back to system calls.
+//! A signal handler or system call may still return into the vDSO of the machine that the process has just
+//! left. Each migration therefore copies that vDSO's code too. Its data pages are left zeroed, which makes
+//! the code fall back to system calls.
 
 use std::ops::Range;
 
@@ -111,10 +113,10 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Copies the source machine's vDSO into the restored process. On the first move, the copy is patched to
-    /// call this kernel's vDSO.
+    /// Copies the source machine's vDSO into the restored process, if the process needs it. If this is the
+    /// vDSO that the program started with, its functions are patched to call the current kernel's vDSO.
     ///
-    /// This step also works in a dry run, which does not restore the process's memory contents.
+    /// The process's other memory contents need not have been restored.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {

@@ -42,9 +42,8 @@ const SAMPLES_MAX: usize = 64;
 /// [`PROBE_INTERVAL`] apart.
 const SAMPLES_EARLY: usize = 16;
 
-/// Minimum spacing of bandwidth measurements, as a multiple of the last timed frame's size. Measuring is
-/// costly because the timed frame is sent uncompressed. This spacing limits such frames to `1 / PROBED_PART`
-/// of the link's time and of its compressible traffic.
+/// Limits bandwidth measurements to `1 / PROBED_PART` of the link's time and of its compressible traffic.
+/// Measurements are costly because each one sends a frame uncompressed.
 const PROBED_PART: usize = 16;
 
 /// The start time and byte counts of one measurement of the link's bandwidth.

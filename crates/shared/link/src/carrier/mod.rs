@@ -196,8 +196,8 @@ struct Inner {
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Carrier {
-    /// Runs home's side of the handshake for a new session with a node. `stream` must be ready for that
-    /// handshake. `dial` is used to reconnect.
+    /// Starts a new session with a node by running home's side of the session handshake. `stream` must be an
+    /// established connection to the node, with any TLS handshake complete. `dial` is used to reconnect.
     pub fn begin_at_home(
         stream: Arc<dyn ByteStream>,
         limits: Limits,

@@ -100,8 +100,10 @@ impl Groups {
         self.0.iter().filter_map(quota).reduce(f64::min)
     }
 
-    /// Returns the effective memory limit and usage of the process's cgroups, including their ancestors. The
-    /// result combines the lowest limit with the smallest amount of free memory.
+    /// Returns the effective memory limit and usage of the process's cgroups, including their ancestors.
+    ///
+    /// The limit is the lowest of any of these cgroups. The usage is that limit minus the free memory of the
+    /// cgroup that has the least left.
     pub fn memory(&self) -> Option<Memory> {
         let memory = |group: &PathBuf| {
             let least = |files: &[&str]| files.iter().filter_map(|file| field(group, file, 0)).min();

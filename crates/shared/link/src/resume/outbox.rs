@@ -32,8 +32,8 @@ struct QueuedFrame {
     /// The reassembly id that each fragment of this frame carries. It lets the peer separate the fragments of
     /// interleaved bulk data frames. In-order frames use 0.
     slot: u32,
-    /// Number of in-order frames that were queued before this frame. A bulk data frame must not overtake
-    /// them, so it waits until that many have reached the send buffer.
+    /// Number of non-bulk frames that were queued before this frame. If this frame carries bulk data, it
+    /// waits until that many have reached the send buffer, so that it cannot overtake them.
     after: u64,
     /// Whether the frame was queued for in-order delivery rather than as bulk data. Only such frames are
     /// counted in `ordered_in` and `ordered_out`.
@@ -298,8 +298,9 @@ impl Outbox {
         }
     }
 
-    /// Decides whether the next fragment to send comes from an in-order frame or from bulk data. Bulk data
-    /// has one queue per process; the chosen queue is rotated to the front of `streams`.
+    /// Chooses the queue that sends the next fragment. There is one queue for frames that must stay in order,
+    /// and one per receiving process for bulk data. If a bulk queue is chosen, it is rotated to the front of
+    /// `streams`.
     fn next(&mut self) -> Next {
         let ordered = match self.ordered.front() {
             None => Next::Nothing,

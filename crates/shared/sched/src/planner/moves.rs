@@ -1,12 +1,11 @@
-//! Decides when to migrate a running program.
+//! Decides when to migrate a running program, so that a build does not finish on its slowest nodes while home
+//! is idle.
 //!
-//! Long programs are placed wherever capacity was free when they started. When a machine becomes free, the
-//! program that suffers most on its current machine migrates there if the gain is large enough. Its remaining
-//! work is estimated from its profile and its CPU time so far, and the cost from earlier migrations. The last
-//! programs of a build thus do not finish on the slowest nodes while home is idle.
+//! When a CPU becomes free, the planner considers the programs that are slowed down by their current machine.
+//! The one with the longest estimated time left migrates, if the time saved justifies the cost.
 //!
 //! To prevent oscillation, only one program migrates at a time, only to a free CPU, and never back to its
-//! previous machine. Its cooldown doubles after each migration.
+//! previous machine. The minimum time between a program's migrations doubles after each one.
 
 use std::time::Duration;
 

@@ -11,8 +11,8 @@ use super::{NodeId, Planner, Site, Ticket, TrackedProgram, compute_seconds};
 /// machine and applying the copy's file changes at home.
 const COPY_SECONDS: f64 = 0.5;
 
-/// Assumed number of round trips to home for a second copy of a slow program. The copy starts with no cached
-/// file lookups.
+/// Assumed number of round trips to home that a program makes when it starts with no cached file lookups.
+/// Used to estimate whether a slow program would finish sooner if started again on another machine.
 const COPY_ROUND_TRIPS: f64 = 200.0;
 
 /// Minimum speedup for starting a second copy of a slow program on another machine. The speedup is the
@@ -27,7 +27,7 @@ const AGE_MIN: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SecondCopy {
     pub original: Ticket,
-    /// Identifies the CPU reservation for the slow program's second copy. Pass it to [`Planner::forget`] to
+    /// The CPU reservation for a speculative duplicate of a slow program. Pass it to [`Planner::forget`] to
     /// release the CPU.
     pub reservation: Ticket,
     /// The machine on which to start the second copy of the slow program.

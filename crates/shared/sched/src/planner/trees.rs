@@ -27,8 +27,8 @@ const ENTRIES_MAX: usize = 4096;
 
 /// The programs that a compiler driver such as `cc` executes.
 ///
-/// They are normally placed together with the driver. If the user pins one of them to home (`stay`) or to
-/// nodes (`go`), each is placed separately.
+/// They normally run on the driver's machine. If the user has chosen a location for one of them but not for
+/// the driver, each is scheduled separately.
 const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld";
 
 /// Build tools, which stay at home even on their first run. If one ran on a node, all programs of its build
@@ -47,9 +47,9 @@ const GENERAL_LAUNCHERS: &str = "sh ash bash dash ksh zsh busybox npm node perl 
 /// one after another, so it and its children can be placed on one machine.
 #[derive(Debug, Default)]
 pub(super) struct Drivers {
-    /// Counts, for each command, the runs in which it behaved like `cc`. In such a run, the command executes
-    /// a few children one after another. After enough of these runs, the command and its children are placed
-    /// on one machine. The key is `Program::kind`, a hash that similar command lines share.
+    /// Counts, for each command, the runs in which it executed a few children one after another, as `cc`
+    /// does. After enough such runs, the command and its children are placed on one machine. The key is
+    /// `Program::kind`, a hash that similar command lines share.
     runs: HashMap<u64, u32>,
     /// The names of programs that must not be scheduled as one unit with their descendants.
     rejected: HashSet<String>,

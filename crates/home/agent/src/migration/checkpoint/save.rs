@@ -1,8 +1,10 @@
-//! Writes checkpoints.
+//! Writes checkpoints of a process or process tree to a file.
 //!
-//! The steps resemble a migration's, but every process of a tree is pre-copied, and the processes resume before
-//! the slow part: the last pages are compressed and flushed to disk afterwards. Between periodic checkpoints the
-//! nodes keep tracking written pages, so that the next one only appends those to the file.
+//! To keep the pause short, most memory is copied while the processes run. The processes also resume before
+//! the last pages are compressed and flushed to disk.
+//!
+//! Nodes track dirty pages between periodic checkpoints, so that the next checkpoint can append just those
+//! pages.
 
 use std::collections::HashMap;
 use std::path::Path;

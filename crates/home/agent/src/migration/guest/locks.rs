@@ -99,8 +99,8 @@ struct Lock<'a> {
 }
 
 impl<'a> Lock<'a> {
-    /// Parses a line such as `1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF`. Blocked requests are marked
-    /// with `->`.
+    /// Parses a line of `/proc/locks`, such as `1: POSIX  ADVISORY  WRITE 1234 08:01:5678 0 EOF`. A blocked
+    /// lock request, which the kernel marks with `->`, is parsed like a held lock.
     fn read(line: &'a str) -> Option<Self> {
         let mut words = line.split_whitespace().skip(1).filter(|word| *word != "->");
         let kind = words.next()?;

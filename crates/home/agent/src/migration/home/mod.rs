@@ -269,8 +269,10 @@ impl Group<'_> {
     }
 }
 
-/// Returns whether a descriptor refers to a directory. Programs that walk directory trees compare device
-/// numbers, which differ at home.
+/// Returns whether a descriptor has the `O_DIRECTORY` flag.
+///
+/// afield does not migrate a guest home merely for speed while it has a directory open. The directory's
+/// device number would change, which can break a program that is walking a directory tree.
 fn is_directory(descriptor: &Descriptor) -> bool {
     match descriptor.object {
         Inherited::File { flags, .. } | Inherited::Path { flags, .. } => {

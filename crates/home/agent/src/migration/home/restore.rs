@@ -1,9 +1,9 @@
 //! Restores a guest into its deputy's process when the guest migrates home.
 //!
-//! The deputy executes the guest's program, and the agent, as its tracer, replaces the new memory and threads
-//! with the guest's. This is irreversible, and can fail on the executable, on address space for the mappings
-//! or on the process limit. A child of the deputy therefore does a dry run first ([`DryRun`]), with the
-//! deputy's credentials and limits but without the memory contents.
+//! The deputy executes the guest's program. Home's daemon then uses ptrace to restore the guest's memory and
+//! threads. These steps are irreversible and can fail, for example if the threads exceed the process limit. A
+//! child of the deputy therefore does a dry run first ([`DryRun`]), with the deputy's credentials and limits
+//! but without the memory contents.
 
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
@@ -60,9 +60,11 @@ pub(super) struct DryRun {
     pid: i32,
     /// The deputy's credentials. The guest must have the same ones after being restored at home.
     pub(super) credentials: Credentials,
-    /// The channel to the deputy's child in which afield tests a guest's restore. The child writes its pid
-    /// when ready and waits for one byte. It then executes the guest's program, or writes an errno if that
-    /// fails.
+    /// The channel to a child of the deputy. afield restores the guest into that child as a dry run for
+    /// migrating home.
+    ///
+    /// The child writes its pid when ready and waits for one byte. It then executes the guest's program, or
+    /// writes an errno if that fails.
     channel: OwnedFd,
 }
 
@@ -150,8 +152,8 @@ impl DryRun {
         restore_image(id, image, parts, fill).map(drop)
     }
 
-    /// Kills the dry-run process and reaps all its threads. This process is a child of the deputy, used to
-    /// test the guest's restore.
+    /// Kills the child that the deputy forked to test restoring the guest at home, and reaps all the child's
+    /// threads.
     fn end(&self) {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
         let threads = threads.into_iter().flatten().flatten();

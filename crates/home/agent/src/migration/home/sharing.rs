@@ -50,9 +50,9 @@ impl SharedFiles {
         }
     }
 
-    /// Provides the shared open file for one descriptor of a process migrating home. The file is opened for
-    /// the first process that needs it, and duplicated for later ones. Returns `None` if the process's deputy
-    /// provides the file itself.
+    /// Opens a file that is shared among processes migrating home together. The first process that needs the
+    /// file gets a new descriptor, and later ones get duplicates. Returns `None` if `object` is one that the
+    /// process's deputy provides itself.
     pub(super) fn open(
         &mut self,
         source: &Session,

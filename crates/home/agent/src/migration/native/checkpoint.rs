@@ -169,8 +169,8 @@ impl Native {
         Ok((Snapshot { guest, image }, Box::new(resolve)))
     }
 
-    /// Passes the process's memory to `sink` in chunks. During pre-copy, this covers the pages of the current
-    /// round. After `describe`, it covers all pages that remain to be copied.
+    /// Passes the process's memory to `sink` in chunks. While the process runs, `sink` gets the pages of the
+    /// current pre-copy round. Once the process is stopped and captured, `sink` gets all remaining pages.
     pub fn read(&mut self, sink: &mut Sink<'_>) -> Result<(), String> {
         let (pages, mut chunk) = (self.pages.as_mut().ok_or("it is not stopped")?, Vec::new());
         while pages.next(CHUNK_BYTES_MAX, &mut chunk).map_err(read_error)? {

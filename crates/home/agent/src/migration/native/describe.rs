@@ -131,9 +131,11 @@ impl Captured {
         Ok(guest)
     }
 
-    /// Like [`describe`](Self::describe), but for the pre-copy phase, while the process still runs. The
-    /// result lists only descriptors whose file offset is kept at home. The node needs their numbers early,
-    /// to build the guest's seccomp filter.
+    /// Describes a running process for the pre-copy phase of its migration to a node.
+    ///
+    /// The result lists only descriptors whose file offset is kept at home, plus a few placeholders for files
+    /// opened during pre-copy. The node needs these descriptor numbers early, to build the guest's seccomp
+    /// filter.
     pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
         let mut guest = self.describe(0)?;
         if guest

@@ -131,9 +131,13 @@ impl<'a> Natives<'a> {
         }
     }
 
-    /// Returns the job that process `pid` joins when it migrates from home to a node. If the parent is a
-    /// guest or is part of the same migration, this is the parent's job. Otherwise a new job is created. A
-    /// new job is also created if the process or its parent runs under `--spread`.
+    /// Returns the job that process `pid` joins when it migrates from home to a node.
+    ///
+    /// The process gets a new job unless both of these conditions hold, in which case it joins its parent's
+    /// job:
+    ///
+    /// * The parent is a guest, or is part of the same migration.
+    /// * Neither process runs under `afield run --spread`.
     fn job_of(&self, pid: u32) -> Arc<Job> {
         let supervisor = self.agent.supervisor_above(pid);
         let job = |parent| match self.described.get(&parent) {
@@ -146,8 +150,9 @@ impl<'a> Natives<'a> {
         parents.unwrap_or_else(|| Job::new(pid, supervisor))
     }
 
-    /// Transfers a process's migration history to its deputy's record after the process leaves home. For a
-    /// process of a `--spread` job, also starts monitoring whether it would run faster back at home.
+    /// Stores a process's migration history in `deputy` after the process has moved from home to a node. If
+    /// afield distributes the job's processes over nodes (`--spread`), also starts monitoring whether the
+    /// process would run faster at home.
     fn follow(&self, deputy: &DeputyEntry) {
         let ((last, count), (place, name, environment)) = (self.agent.returned.take(deputy.pid), self.route);
         lock(&deputy.status).moves = (last, count);

@@ -1,33 +1,31 @@
-//! Prefetch: sends replies to requests that a node is expected to make. Predictions come from a program's
-//! earlier requests on any node, or from its executable (`program`). Replies are assembled in a `round`.
+//! Prefetching: home sends replies to FUSE requests that a node is expected to make.
 //!
-//! Each prefetched reply comes from an ordinary request executed with the service's credentials, so the usual
-//! invariants hold: lookups are counted, handles are open, and cacheable inodes are watched. Only replies
-//! that stay valid until invalidated are sent. The node releases those it does not use.
+//! Home executes each predicted request like a real one, with the file server's credentials. Lookup counts
+//! therefore rise, file handles are opened, and cacheable inodes are watched for changes. The node releases
+//! what it does not use. Only replies that stay valid until invalidated are sent.
 //!
-//! A node gets no invalidations for its own changes, and accounts for them itself. If such a change runs
-//! while a batch is being assembled, the batch is directly followed by invalidations for the inodes it
-//! covers.
+//! A node normally gets no invalidations for its own changes to files. But a change made while home prepares
+//! replies could make them stale, so home then follows those replies with invalidations.
 //!
-//! Triggers:
+//! These events trigger prefetching:
 //!
-//! * Executing a program replays its earlier requests on any node: lookups (including negative ones),
-//!   symlinks, opens, listings and the chunks it read. Traces are recorded by program path for each `execve`
-//!   and persisted in a file (`files.asked`), which holds paths and requests but no results. For a program
-//!   without a trace, the interpreter, libraries and loader cache are derived from its ELF file.
-//! * Starting a job prefetches the path to its working directory. Looking up a symlink prefetches its target
-//!   and the path to it. A listing prefetches the targets of its symlinks, unless reading them would update
-//!   their atime.
-//! * A lookup prefetches the listing of its directory, with attributes if there are at most 192 entries.
-//!   Entries changed in the last two seconds have no attributes, because getting them may require an open
-//!   that a watcher would see. The listing also answers all negative lookups.
-//! * Repeating a query (ACLs, xattrs, symlink targets, birth times) on several files in a directory
-//!   prefetches it for all files there that the node knows (`siblings`).
-//! * Opening a directory's files sequentially prefetches the following files and their contents (`sequential`).
-//! * Walking a tree prefetches the listings of the following directories (`walk`).
+//! * Executing a program prefetches what that program requested in earlier runs on any node. The requests,
+//!   but not their results, are saved in the file `files.asked`. On a first run, home prefetches the ELF
+//!   interpreter, the libraries and `ld.so.cache`.
+//! * Starting a job prefetches the path to its working directory.
+//! * Looking up a symlink prefetches its target and the path to the target.
+//! * Listing a directory prefetches the targets of its symlinks, unless reading them would update their
+//!   atime.
+//! * Looking up a name prefetches the directory's listing, with attributes if there are at most 192 entries.
+//!   Attributes are omitted for files changed in the last two seconds. Home might have to open those files,
+//!   and a program watching them would notice.
+//! * Making the same query, such as `getxattr`, on several files in a directory prefetches it for the other
+//!   files there that the node knows.
+//! * Opening a directory's files in order prefetches the next files and their contents.
+//! * Walking a tree prefetches the listings of the next directories.
 //!
-//! Prefetched replies precede the reply to the triggering request, so they are in place when the caller
-//! continues.
+//! Home sends prefetched replies before it answers the triggering request, so the node has them when the
+//! guest continues.
 
 mod program;
 mod round;
@@ -87,8 +85,8 @@ const DEPTH_MAX: usize = 64;
 /// Size limit for the paths that prefetching records or resolves. Longer paths are skipped.
 const PATH_BYTES_MAX: usize = 4096;
 
-/// The `open` flags that are compatible with prefetching. An open with any other flag is not recorded for
-/// later runs, because guests could not share its FUSE file handle.
+/// The `open` flags that are compatible with prefetching. An open with any other flag is never prefetched,
+/// because guests could not share its FUSE file handle.
 const SHARED_FLAGS: u32 = OFlags::NONBLOCK
     .union(OFlags::DIRECTORY)
     .union(OFlags::NOFOLLOW)

@@ -112,8 +112,8 @@ impl RequestList {
         }
     }
 
-    /// Adds the lookups, open and reads of a file to the predicted requests. Returns its canonical path if it
-    /// exists.
+    /// Predicts that a starting program will look up, open and read `path`, and records those requests for
+    /// prefetching. Returns the file's canonical path, or `None` if the file does not exist.
     fn file(&mut self, path: &[u8], executes: bool) -> Option<Vec<u8>> {
         let canonical = self.resolve(path)?;
         self.add(&canonical, Operation::Open { executes });

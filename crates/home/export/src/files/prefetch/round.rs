@@ -47,8 +47,8 @@ pub(super) struct Round<'a> {
     resolved: HashMap<Box<[u8]>, Option<u64>>,
     /// The inode ID of the executable, if a guest's `execve` triggered this prefetch.
     pub(super) program: Option<u64>,
-    /// Recorded requests that could not be replayed, for example because the file is gone. They are removed
-    /// from the program's history.
+    /// The predicted file accesses that could not be prefetched, for example because the file is gone. Home
+    /// removes them from its record of the program's past accesses, so that they are not predicted again.
     pub(super) obsolete: HashSet<Arc<TraceEntry>>,
     reply: Vec<u8>,
 }
@@ -325,8 +325,8 @@ impl<'a> Round<'a> {
 
     /// Prefetches the listing of the directory with inode ID `node`.
     ///
-    /// If the number of entries is within the range `attributes`, each entry's attributes are included. A
-    /// larger directory is sent as names only, up to a size limit. A smaller one is not sent.
+    /// `attributes` is the range of entry counts for which the listing includes file attributes. With more
+    /// entries, only the names are sent, up to a size limit. With fewer, nothing is sent.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.inodes.get(node) else { return };

@@ -1,21 +1,16 @@
-//! Prefetches the files that follow an opened file in its directory. This helps programs that read files in
-//! order, such as a compiler reading headers. The next files are then already open, and their contents are on
-//! the node.
+//! Prefetches files for programs that read a directory's files in order. Home opens the next files in advance
+//! and sends their contents to the node. Both `readdir` order and name order, as in a shell glob, are
+//! recognized.
 //!
-//! Programs traverse a directory either in `readdir` order, which is also inode ID order, or in name order,
-//! as in shell globs. The prefetcher uses whichever order puts the opened file closely after the previous
-//! one.
-//!
-//! The number of prefetched files adapts. If the node requests a file just past the prefetched ones, it has
-//! read them, and the number doubles. Any other request halves the number. Once it is large, merely opening a
-//! directory prefetches its first files. At the end of a directory, prefetching continues in the next sibling
-//! directory if the previous sibling was also read, as in a tree search.
-//!
-//! The node reports which prefetched files were opened ([`FileService::record_prefetch_hits`]). Home records
-//! them, and sends them immediately when the program next starts on a new node.
+//! The *window* is the number of files to prefetch. It doubles when the node requests a file just past the
+//! prefetched ones, and halves on an out-of-order request. With a large window, opening a directory already
+//! prefetches its first files. If a program is walking a tree, prefetching continues into the next directory.
 //!
 //! In a small directory, opening a second file prefetches all files. Programs often need most files of such a
 //! directory, for example a locale's, but read them in arbitrary order.
+//!
+//! The node reports which prefetched files a program opened ([`FileService::record_prefetch_hits`]). Home
+//! sends those files immediately when the program next starts on a new node.
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -43,13 +38,14 @@ const FILES_MAX: usize = 256;
 /// If a directory has at most this many entries, opening a second file in it prefetches all its files.
 const SMALL_DIRECTORY_MAX: usize = 32;
 
-/// Maximum distance, in directory entries, between two opened files that still counts as sequential access,
-/// since a program may read only files of one type.
+/// Maximum distance, in directory entries, between two opened files that still counts as sequential access.
+/// Gaps are allowed because a program may skip files, such as all but `*.c`.
 const GAP_MAX: usize = 16;
 
-/// Threshold for prefetching a directory's first files as soon as a guest opens the directory. Home
-/// prefetches more files at a time while a guest keeps reading files in order. Once that number reaches this
-/// threshold, home expects the pattern to continue.
+/// Size of the prefetch window, in files, at which home expects sequential access to continue.
+///
+/// The window grows while a guest reads files in order. From this size on, home prefetches a directory's
+/// first files as soon as a guest opens the directory.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
@@ -95,8 +91,8 @@ pub(super) struct SequentialState {
     several: HashSet<u64>,
     /// Prefetched files that no guest is known to have opened.
     unused: HashMap<u64, PrefetchedFile>,
-    /// Files that prefetch passed over, such as empty or large ones. Opening them does not change how many
-    /// files are prefetched.
+    /// Inode IDs of the files that prefetch passed over, such as empty or large ones. Opens of these files
+    /// are ignored when detecting whether a guest reads a directory's files in order.
     skipped: HashSet<u64>,
 }
 
@@ -127,10 +123,11 @@ impl SequentialState {
         last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
-    /// Records that a guest has opened `file`, and returns how many following files to prefetch.
+    /// Records that a guest has opened `file`, and returns how many of the next files in `directory` to
+    /// prefetch. The number grows while the guest opens files in sequence.
     ///
-    /// An open is sequential if `file` comes shortly after the directory's [last](Self::last) used file, in
-    /// `readdir` order or in name order. `follows` says which order matched, and is `None` if neither did.
+    /// `follows` is the order (by `readdir` or by name) in which `file` comes shortly after the
+    /// [last](Self::last) file used. It is `None` if `file` is out of sequence.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories

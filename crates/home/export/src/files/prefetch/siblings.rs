@@ -1,9 +1,8 @@
-//! Prefetches the per-file queries that typically follow a directory listing: symlink targets, birth times,
-//! and the absence of ACLs or xattrs.
+//! Prefetches metadata for programs that query every file in a directory, as `ls -l` does.
 //!
-//! When a query is made for some files, it is prefetched for all files in that directory that the node knows.
-//! The same applies to attributes: the first read of a file changes its atime, so later readers request them
-//! again.
+//! When a node makes the same query for several files, home also sends the answers for the directory's other
+//! files that the node knows. This covers symlink targets, birth times, and the absence of ACLs or xattrs. It
+//! also covers `GETATTR`, which the node repeats after a read has changed a file's atime.
 
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
@@ -100,12 +99,10 @@ impl Series {
         is_due
     }
 
-    /// Adjusts the backoff after home has prefetched the metadata of a directory's files. Such a prefetch
-    /// covers only the files that the node knows so far, so home repeats it. The backoff is the number of
-    /// metadata queries to skip before the next prefetch.
+    /// Sets how many metadata queries must pass before home prefetches this directory's metadata again.
     ///
-    /// `count` is the number of new files just found. If `count` is below `USEFUL_SCAN_MIN`, the backoff
-    /// doubles; otherwise the backoff is reset to zero.
+    /// `count` is the number of new files that the latest prefetch covered. If `count` is below
+    /// `USEFUL_SCAN_MIN`, the delay grows exponentially. Otherwise the delay is reset to zero.
     fn answered(&mut self, count: usize) {
         self.backoff = match count >= USEFUL_SCAN_MIN {
             true => 0,

@@ -42,8 +42,7 @@ pub enum Operation {
     Extended(Box<[u8]>),
     /// Prefetch the file's 64 KiB chunks with indices `first..end`.
     Pieces(u32, u32),
-    /// Prefetch the directory's listing, so that the node can answer lookups in it. Recorded when one of the
-    /// program's lookups made home send that listing.
+    /// Prefetch the directory's listing, so that the node can look up names in it without asking home.
     Names,
 }
 

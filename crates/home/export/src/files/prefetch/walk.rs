@@ -1,13 +1,10 @@
 //! Prefetches directories for programs that walk a tree, such as `find` and `tar`. Home opens and lists the
 //! next directories before the node requests them.
 //!
-//! Such a program opens a directory, then its subdirectories, then its siblings. Prefetching starts after two
-//! steps in this order.
-//!
-//! If the node requests the directory right after the last prefetched one, it has used them all, and home
-//! prefetches twice as many. A request for another nearby directory leaves the number unchanged. Such
-//! requests also come from programs that import packages, which open only a few directories, in arbitrary
-//! order.
+//! Prefetching starts after two steps of what looks like a depth-first walk. The number of prefetched
+//! directories doubles whenever the node requests the directory right after the last prefetched one. Other
+//! requests do not raise the number. They may come from a program that needs only a few directories, such as
+//! Python importing packages.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Instant;

@@ -39,8 +39,8 @@ impl Promotion {
     /// Blocks guests in an injected system call so that their descriptors can be replaced. Seccomp can
     /// install descriptors only during an intercepted call.
     ///
-    /// This affects every guest that holds a pipe, socket or file being moved to home. The sending guest is
-    /// skipped, since it is already blocked.
+    /// This affects every guest that holds a pipe, socket or file being moved to home. The guest that made
+    /// `call` is skipped, since it is already blocked.
     pub(super) fn inject_waits(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();

@@ -1,43 +1,34 @@
-//! Promotion: moves a node-local object to home when a guest passes it to a non-guest process there.
+//! Moves a pipe, socket pair or similar object from the node's kernel to home's. This *promotion* is needed
+//! when a guest passes the object with `SCM_RIGHTS` to an ordinary process at home.
 //!
-//! For a pipe, socket pair or eventfd, the guests that hold it are stopped and all their descriptors for it
-//! are located. The sender's deputy creates an object with the same contents, and the descriptors are
-//! redirected to it. Threads that were about to read, write or poll do so at home when they resume. If
-//! undiscovered references may exist, nothing changes and the call fails.
+//! A pipe, socket pair or eventfd is promoted in five steps:
 //!
-//! An open file of home's tree is promoted in the same way, so that its holders at home and on the node share
-//! one offset.
+//! 1. The node pauses all guests that hold the object or watch it with epoll ([`afield_trace`]). It also
+//!    pauses guests that ran while it read their descriptor tables, since they may have renumbered a
+//!    descriptor.
+//! 2. The node finds all references to the object in descriptor tables, socket queues and epoll instances.
+//! 3. The sender's deputy creates an object with the same size, flags and contents. The other guests'
+//!    deputies get duplicates.
+//! 4. The node replaces all guests' descriptors together, so a shared open file description stays shared. If
+//!    any replacement fails, all are undone.
+//! 5. The guests resume, and their interrupted system calls are restarted or completed.
 //!
-//! Fully sealed memfds, timerfds and signalfds are simply copied. Any other memfd becomes a file at home, and
-//! guests that had it mapped map that file instead ([`afield_mount::fs::handles`] explains how the memory stays
-//! coherent).
+//! Step 2 can miss references in an unreceived message, an AIO context or a per-thread descriptor table. If
+//! such a reference may exist, nothing changes and the guest's `sendmsg` fails with `EOPNOTSUPP`. The same
+//! happens if one end of the object has several open file descriptions. `afield run -v` shows the reason.
 //!
-//! The steps are:
+//! Step 4 uses `SECCOMP_ADDFD_FLAG_SETFD`, which needs a thread that is blocked on a seccomp notification. If
+//! a guest has no such thread, the node injects a dummy system call (`TAKE_DESCRIPTORS`).
 //!
-//! 1. All guests that hold the object, or an epoll instance that watches it, are quiesced ([`afield_trace`]):
-//!    their threads are stopped or blocked on home. Guests that ran while the descriptor tables were read are
-//!    quiesced too, since a descriptor may have moved to another number.
-//! 2. References are searched for in descriptor tables (`/proc`, `kcmp`), in-flight descriptors, socket
-//!    queues (`scm_fds` in `fdinfo`) and epoll instances. If a reference may exist elsewhere (an unreceived
-//!    message with descriptors, `io_setup`, a per-thread descriptor table), or an end has several open file
-//!    descriptions, nothing changes and the call fails with `EOPNOTSUPP`; `afield run -v` shows the reason.
-//! 3. The contents are copied: a pipe's with `tee`, an eventfd's from `fdinfo`, a socket's by peeking at its
-//!    queue. The sender's deputy creates an object with the same size, flags and contents (`HandleOp::Make`),
-//!    and the agent gets duplicates for the other guests' deputies (`HandleOp::Share`).
-//! 4. All guests' descriptors are replaced in one step (`SECCOMP_ADDFD_FLAG_SETFD`), so a shared open file
-//!    description stays shared. If any replacement fails, all are undone.
-//! 5. The threads resume. The kernel restarts most calls itself. The tracer restarts `epoll_wait`,
-//!    `sigtimedwait` and `semop`, which fail with `EINTR` after any stop, and completes an interrupted write
-//!    with further calls.
+//! Some objects have further rules:
 //!
-//! The kernel installs descriptors only in a process that has a thread blocked on a seccomp notification.
-//! That holds for the sender and for every thread that waits for home. In each other guest, one thread
-//! executes a pseudo system call (`TAKE_DESCRIPTORS`) at an instruction in its vDSO, and its registers are
-//! restored afterwards. A thread inside a restartable sequence continues at the abort handler.
-//!
-//! Both ends of a `socketpair` are promoted, regardless of which guests hold them. Credentials on queued
-//! messages cannot be recreated, so they are detected (by setting `SO_PASSCRED` briefly) and the promotion is
-//! refused. The new pair gets the queued messages, the non-default options and any pending error.
+//! - Both ends of a socket pair move, with their queued messages, options and pending errors. Promotion is
+//!   refused if a queued message carries credentials, because those cannot be recreated.
+//! - A file that a guest opened through FUSE is reopened at home by the same steps, so that all its holders
+//!   share one offset.
+//! - Timerfds, signalfds and fully sealed memfds are simply copied.
+//! - Any other memfd becomes a file at home, which guests map in its place. [`afield_mount::fs::handles`]
+//!   explains how that memory stays coherent.
 
 mod contents;
 mod cpu_snapshot;
@@ -83,8 +74,8 @@ use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 
 /// A node-local pipe, socket or similar object that a guest is passing with `SCM_RIGHTS`.
 ///
-/// `index` is the descriptor's position in the message, and `number` is its number in the sender.
-/// `placeholder` identifies the duplicate that the node keeps for the receiver.
+/// `index` is the descriptor's position in the message, and `number` is its number in the sender. The node
+/// duplicates the descriptor to keep the object open in transit; `placeholder` is that duplicate's ID.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct LocalObject {
     pub(super) index: usize,
@@ -92,15 +83,14 @@ pub(super) struct LocalObject {
     pub(super) placeholder: u64,
 }
 
-/// The handles of pipes, sockets and similar objects newly recreated at home. A guest is passing the
-/// originals to a process at home with `SCM_RIGHTS`.
+/// The result of recreating a guest's pipes, sockets or similar objects in home's kernel. They must exist
+/// there before the guest can pass them to a process at home with `SCM_RIGHTS`.
 pub(super) struct Promoted {
-    /// For each object that was moved to home: its index in the `SCM_RIGHTS` message, and the handle of its
-    /// replacement.
+    /// The descriptors of a guest's `SCM_RIGHTS` message that were recreated at home. Each entry holds the
+    /// descriptor's index in the message and the ID of the new open file at home.
     pub(super) handles: Vec<(usize, u64)>,
-    /// The handles of home's copies of sealed memfds, timerfds and similar objects. A guest is passing these
-    /// objects with `SCM_RIGHTS`. Guests keep the originals, so only the outgoing message refers to the
-    /// copies.
+    /// The handles of the objects that were copied to home for an `SCM_RIGHTS` message, such as sealed
+    /// memfds. The sending guest keeps using the originals, so these handles must be closed after the send.
     pub(super) copies: Vec<u64>,
 }
 
@@ -171,12 +161,14 @@ pub(super) fn begin(
     );
 }
 
-/// Queues a move of pipes, files and socket pairs to home. A guest is passing them to a process there with
-/// `SCM_RIGHTS`.
+/// Queues a move of pipes, files and socket pairs to home, so that a guest can pass them to a process there
+/// with `SCM_RIGHTS`.
 ///
-/// `things` lists the pipes and files. For each socket in `sockets`, the whole pair is moved. `passed` gives
-/// each descriptor's index in the message and its number in the sender. `promises` identifies the duplicate
-/// descriptors that the node holds for the receiver.
+/// * `things` lists the pipes and files.
+/// * `sockets` lists the sockets. Each moves together with its peer.
+/// * `passed` gives each descriptor's index in the message and its number in the sender.
+/// * `promises` holds the IDs of the node's duplicates of those descriptors, which keep the objects open in
+///   transit.
 fn enter(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -411,9 +403,10 @@ impl Promotion {
         });
     }
 
-    /// Restarts a move of pipes, sockets or files to home. Called when a guest was not ready, before any
-    /// descriptor has been replaced. The replacements already created at home are closed. If the deadline has
-    /// passed, the move fails instead.
+    /// Restarts a move of guests' pipes, sockets or files to home, after a temporary failure. Closes whatever
+    /// the failed attempt created at home. If the deadline has passed, the move fails instead.
+    ///
+    /// The failed attempt must not have replaced any guest's descriptor.
     fn retry(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         if Instant::now() > self.deadline {
             return self.fail(supervisor, call, Refusal::Busy);
@@ -437,8 +430,8 @@ impl Promotion {
         Some(copy.map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error))))
     }
 
-    /// Recreates at home the pipes, socket pairs and other objects being moved, one at a time, starting at
-    /// index `thing`.
+    /// Asks the deputy to recreate guests' pipes, socket pairs and similar objects at home. Works through
+    /// `self.objects` one at a time, starting at index `thing`.
     fn make(mut self, supervisor: &Arc<SupervisorState>, call: Call, thing: usize) {
         if thing == self.objects.len() {
             return self.share(supervisor, call, 0);
@@ -510,9 +503,11 @@ impl Promotion {
         memory::copy(supervisor, call, (number, &link), Box::new(then));
     }
 
-    /// Records that home has opened a replacement for a file that guests have open. `thing` is the original's
-    /// index in `self.objects`, and `handle` identifies the replacement. Then starts recreating the next
-    /// object at home.
+    /// Records that home has reopened a guest's file as `handle`, so that processes at home can share the
+    /// file's offset.
+    ///
+    /// `thing` is the file's index in `self.objects`, the list of files, pipes and sockets being moved to
+    /// home. The move then continues with the next entry.
     fn made_file(
         mut self,
         supervisor: &Arc<SupervisorState>,
@@ -607,8 +602,8 @@ impl Promotion {
         Ok(request)
     }
 
-    /// Returns whether any guest other than the sender has `end` open. `end` is a file, or one end of a pipe
-    /// or socket pair, that the sender is passing to home.
+    /// Returns whether `end`, which one guest is passing to home, is also open in another guest. `end` is a
+    /// file, or one end of a pipe or socket pair.
     fn is_shared(&self, end: &End) -> bool {
         self.holdings_of(end).any(|holding| holding.pid != self.turn.pid)
     }
@@ -620,11 +615,11 @@ impl Promotion {
             .filter(move |holding| (holding.object, holding.end) == of)
     }
 
-    /// Makes the files just recreated at home available to other guests' deputies. So far, only the sending
-    /// guest's deputy has them open.
+    /// Asks home to share the files in `self.ends`, from `index` on, with the deputies of other guests that
+    /// use them.
     ///
-    /// For each file that another guest uses, home is asked to keep a duplicate descriptor. Starts at entry
-    /// `index` of `self.ends`.
+    /// These files, such as pipe ends, have just moved from the node to home. So far, only the deputy that
+    /// recreated them there has them open.
     fn share(mut self, supervisor: &Arc<SupervisorState>, call: Call, index: usize) {
         let Some(end) = self.ends.get(index).copied() else {
             return self.inject_waits(supervisor, call);

@@ -64,8 +64,9 @@ impl Promotion {
         Ok(found)
     }
 
-    /// Restores signal-driven I/O on files that have moved to home. `raising` lists the `fcntl` operations
-    /// that set the signal owner and `O_ASYNC` there. Calls `then` once all have succeeded.
+    /// Restores signal-driven I/O after guests' pipes or sockets on the node have been replaced by ones at
+    /// home. `raising` lists the `fcntl` operations that set the signal owner and `O_ASYNC` on the
+    /// replacements. Calls `then` once all have succeeded.
     pub(super) fn enable_async(
         self,
         supervisor: &Arc<SupervisorState>,

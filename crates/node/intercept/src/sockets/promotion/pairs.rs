@@ -1,8 +1,8 @@
-//! Captures the state of UNIX socket pairs, including queued data in both directions, without consuming it.
+//! Captures the state of UNIX socket pairs, without consuming their queued data.
 //!
-//! Messages are peeked in sequence with `SO_PEEK_OFF`. The kernel skips an empty message that has been peeked
-//! before. To detect that, the kernel's memory accounting for the queue must equal the charge for messages of
-//! the observed lengths.
+//! Messages are peeked in sequence with `SO_PEEK_OFF`. This can miss a message, because the kernel skips an
+//! empty one that has been peeked before. A capture therefore fails unless the peeked messages account for
+//! all of the queue's buffer usage.
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 

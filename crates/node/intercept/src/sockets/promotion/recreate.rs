@@ -1,7 +1,7 @@
-//! Copies timerfds, signalfds and `epoll` instances by creating an object with the same settings at home.
+//! Recreates a timerfd, signalfd or `epoll` instance at home when a guest passes it to a process there.
 //!
-//! A copy is sufficient: a signalfd returns the reader's own signals regardless of its creator, and a sender
-//! rarely uses a timer after passing it on.
+//! The new object only copies the original's settings. That is sufficient: a signalfd returns the reader's
+//! own signals regardless of its creator, and a program rarely uses a timer after passing it on.
 
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;

@@ -70,11 +70,11 @@ impl Refusal {
         })
     }
 
-    /// Returns whether a failed move of a pipe, socket or file is worth retrying. Some obstacles soon
-    /// disappear, for example when queued data is read or a process calls `execve`.
+    /// Returns whether to retry after failing to move a guest's pipe, socket or file from the node to home.
+    /// Some obstacles, such as unread data, soon disappear.
     ///
-    /// Even an unsupported file type is worth a retry, because the wrong file may have been inspected.
-    /// Another thread may have closed the descriptor and reused its number.
+    /// Even an unsupported file type is worth a retry. Another thread may have reused the descriptor number,
+    /// so that the wrong file was inspected.
     pub(super) fn is_temporary(self) -> bool {
         matches!(
             self,

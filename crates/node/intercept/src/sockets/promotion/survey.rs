@@ -1,9 +1,9 @@
-//! Finds all references to objects that are being moved to home. If other references may exist, the move is
-//! refused.
+//! Finds guests' references to a pipe, socket or file that is about to be replaced by an equivalent at home.
+//! The replacement is refused if the search may have missed a reference.
 //!
-//! `/proc` shows each descriptor table, each epoll interest list, and the number of descriptors queued on
-//! each socket. Guests have no other way to obtain descriptors, because `pidfd_getfd` and `io_uring` are
-//! unavailable in the sandbox.
+//! The search reads `/proc`, which shows descriptor tables, epoll interest lists, and the number of
+//! descriptors queued on each socket. This suffices because guests cannot use `pidfd_getfd` or `io_uring` to
+//! obtain descriptors.
 
 use std::collections::BTreeSet;
 
@@ -16,8 +16,9 @@ use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
 use crate::SupervisorState;
 
-/// A pipe, socket pair or other open file that is being replaced. All guests' descriptors for it will be
-/// redirected, usually to an equivalent at home.
+/// A pipe, socket pair or other open file that must be replaced, usually by an equivalent at home. This is
+/// needed, for example, when a guest passes it to a process at home. Every guest's descriptors for it are
+/// redirected to the replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Object {
     /// A pipe, identified by inode.
@@ -72,8 +73,8 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// The index of this descriptor's file among those being replaced, usually by equivalents at home. For a
-    /// pipe or socket pair, `end` says which end the descriptor refers to.
+    /// The pipe, socket or file that this descriptor refers to. The value is an index into the list of
+    /// objects whose descriptors the node is replacing, usually in order to move those objects to home.
     pub(super) object: usize,
     pub(super) end: usize,
 }
@@ -104,8 +105,8 @@ pub(super) struct Mapping {
     pub(super) protection: u32,
 }
 
-/// Guests' references to the pipes, sockets or files being replaced, usually by ones at home. A reference is
-/// a descriptor, an epoll registration or a memory mapping.
+/// Guests' descriptors, epoll registrations and memory mappings that refer to a set of pipes, sockets or
+/// files. These references must be updated when the objects are replaced, for example to move a pipe to home.
 #[derive(Debug, Default)]
 pub(super) struct References {
     pub(super) holdings: Vec<DescriptorRef>,
@@ -115,15 +116,12 @@ pub(super) struct References {
     pub(super) pids: BTreeSet<u32>,
 }
 
-/// Finds guests' references to the pipes, sockets or files in `things`. A reference is a descriptor, an epoll
-/// registration or a memory mapping.
+/// Finds guests' descriptors, epoll registrations and mappings that refer to `things`. These pipes, sockets
+/// or files are about to move to home, so each reference must be replaced.
 ///
-/// `still` lists the guests that are already paused. Fails if one of them has a reference that cannot be
-/// replaced.
-///
-/// The result also lists running guests to pause and scan again. These include guests with an irreplaceable
-/// reference, which they may soon drop. They also include guests that ran during the scan, and so may have
-/// renumbered or passed on a descriptor.
+/// `still` lists the guests that are already paused. The scan fails if one of them has a reference that
+/// cannot be replaced. Running guests can change their references at any time, so the result lists those to
+/// pause and scan again.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,

@@ -39,8 +39,9 @@ impl Promotions {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a move of pipes, sockets or files to home. `call` is the guest's send call that passes them
-    /// with `SCM_RIGHTS`. `begin` starts the move once all earlier operations in the queue have finished.
+    /// Queues a move of pipes, sockets or files from the node to home, so that a guest can pass them with
+    /// `SCM_RIGHTS`. `call` is the guest's blocked system call. `begin` is called to start the move once all
+    /// earlier operations in the queue have finished.
     pub(super) fn enter(
         &self,
         supervisor: &SupervisorState,
@@ -72,8 +73,8 @@ impl Promotions {
         }
     }
 
-    /// Returns whether thread `tid` is blocked in an `SCM_RIGHTS` send, awaiting a move to home. The passed
-    /// pipes, sockets or files must be recreated there before the send can proceed.
+    /// Returns whether thread `tid` is blocked in an `SCM_RIGHTS` send until the pipes, sockets or files that
+    /// it is passing have been recreated at home.
     pub fn is_sender(&self, tid: i32) -> bool {
         self.state().senders.contains_key(&tid)
     }
@@ -114,8 +115,11 @@ impl SupervisorState {
         });
     }
 
-    /// Has the tracer inject system calls into one thread of each listed guest, which must be paused. `then`
-    /// receives the threads that remain blocked in an injected call.
+    /// Asks the tracer to inject system calls into one thread of each listed guest. The guests must be
+    /// paused.
+    ///
+    /// An injected call may block in seccomp, so that descriptors can be installed in the guest. The callback
+    /// `then` receives the threads that are blocked in this way.
     pub(super) fn inject_calls(
         self: &Arc<Self>,
         calls: Vec<(u32, Vec<InjectedCall>)>,
@@ -138,17 +142,19 @@ pub fn acquire_guard(supervisor: &Arc<SupervisorState>, limit: Duration) -> Opti
     turns.recv_timeout(limit).ok()
 }
 
-/// A guard for the exclusive right to pause guests and replace their descriptors. Dropping the guard resumes
-/// the guests and closes any unused replacement files and sockets at home.
+/// A guard for the exclusive right to pause guests, for example to move their pipes and sockets to home.
+///
+/// Dropping the guard resumes the guests. It also closes anything that was opened at home for the move but
+/// never installed in a guest.
 pub struct QuiesceGuard {
     pub(super) supervisor: Arc<SupervisorState>,
     pub(super) pid: u32,
     pub(super) tid: i32,
-    /// Handles of the replacement pipes, sockets and files created at home that are not yet installed in
-    /// guests. They are closed if the move fails.
+    /// Handles of the pipes, sockets and files created at home to replace ones on the node, but not yet
+    /// installed in guests. They are closed if the replacement fails.
     pub(super) made: Vec<u64>,
-    /// The handles of the recreated pipes, sockets and files that several guests use. Home keeps a duplicate
-    /// descriptor for each, so that the other guests' deputies can obtain it.
+    /// Handles of the replacement pipes, sockets and files at home that several guests will share. Home keeps
+    /// a duplicate descriptor of each, to pass to those guests' deputies.
     pub(super) copied: Vec<u64>,
     /// The guest threads that afield has blocked in an injected system call. Seccomp can install replacement
     /// descriptors only during such an intercepted call.
@@ -156,8 +162,8 @@ pub struct QuiesceGuard {
 }
 
 impl QuiesceGuard {
-    /// Creates a guard that resumes the paused guests when dropped. This constructor is for pauses that no
-    /// guest's `SCM_RIGHTS` send has caused, such as for migration.
+    /// Creates a guard for pausing guests on afield's own initiative, for example for a migration. Dropping
+    /// the guard resumes the guests.
     pub(super) fn without_sender(supervisor: &Arc<SupervisorState>) -> Self {
         Self {
             supervisor: Arc::clone(supervisor),
@@ -180,8 +186,8 @@ impl QuiesceGuard {
         still.recv_timeout(limit).is_ok()
     }
 
-    /// Resumes the guest threads that are blocked in an injected system call. They were blocked because
-    /// seccomp can install descriptors only during an intercepted call.
+    /// Resumes the guest threads that were blocked so that their descriptors could be replaced. Each waits in
+    /// a dummy system call, because seccomp can install a descriptor only during an intercepted call.
     pub(super) fn release_waiters(&mut self) {
         for waiting in self.waiting.drain(..) {
             if let Err(error) = waiting.listener.answer(waiting.notification, Answer::Result(0)) {

@@ -130,11 +130,11 @@ impl Coherence {
         lock(&self.state).predict_attributes(request)
     }
 
-    /// Updates the node's caches for a FUSE `SETATTR` answered without waiting for home. Cached replies about
-    /// the file are now stale, and are dropped.
+    /// Invalidates the node's cached replies about a file, for a FUSE `SETATTR` answered without waiting for
+    /// home.
     ///
-    /// `attributes` is what the node expects the `SETATTR` to produce. This prediction is cached only if it
-    /// still holds.
+    /// `attributes` is the predicted result of the `SETATTR`. It is cached, unless the attributes on which
+    /// the prediction was based have since changed or been invalidated.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

@@ -1,23 +1,19 @@
-//! Caches inode attributes for which home sends invalidations. Does no I/O.
+//! Caches the attributes of home's inodes on the node. Does no I/O.
 //!
-//! The kernel requests attributes more often than they change: after any read, which may have changed the
-//! access time; for a directory, after a guest has created or removed an entry; for a file, after a guest has
-//! written to it. In these cases, cached attributes remain valid as follows.
+//! The kernel requests attributes more often than they change, for example after every read. A cache entry is
+//! dropped when home reports a change or a guest makes one. Guests' reads and writes are special cases:
 //!
-//! | [`Validity`] | valid until home reports a change, a guest makes one, or |
+//! | [`Validity`] | Meaning |
 //! |---|---|
-//! | `UntilInvalidated` | (no further condition: home guarantees that reads do not change them, [`ATTRIBUTES_ATIME_STABLE`]) |
-//! | `UntilRead` | a read is sent to home |
-//! | `Size` | (no further condition, but a guest has written since: only the size, which is tracked here, is accurate) |
-//!
-//! The size suffices for reading a file that is being written, where the kernel revalidates its page cache on
-//! every read.
+//! | `UntilInvalidated` | The entry survives reads, since they will not change the access time ([`ATTRIBUTES_ATIME_STABLE`]). |
+//! | `UntilRead` | The entry is dropped when a read is sent to home. |
+//! | `Size` | Only the size is accurate, for example after a guest's write. The kernel needs no more to validate its page cache. |
 //!
 //! Attributes that arrive during a guest's read may predate that read, so only their size is used.
 //!
-//! The reply to a guest's own change carries the post-operation attributes of each affected inode
-//! ([`afield_link::post_op`]). The session accepts them unless another request that changes the inode was
-//! sent or answered between that request and its reply.
+//! When a guest changes an inode, home's reply carries the new attributes ([`afield_link::post_op`]). The
+//! node ignores them if another change to the inode was sent or answered in the meantime, since they may be
+//! stale.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -92,8 +88,8 @@ impl AttributeCache {
         holds.then_some(known.attributes)
     }
 
-    /// Returns a file's cached attributes, of which only the size may be accurate. The size is all that the
-    /// kernel needs to validate its page cache.
+    /// Returns a file's cached attributes, so that the kernel can validate its page cache. The kernel needs
+    /// only the size for that; the other attributes may be stale.
     pub fn for_page_cache(&self, node: u64, now: Instant) -> Option<Attributes> {
         let known = self.of.get(&node)?;
         (now.saturating_duration_since(known.since) < LIFETIME).then_some(known.attributes)
@@ -120,9 +116,8 @@ impl AttributeCache {
         }
     }
 
-    /// Caches `attributes` for inode `node`, but marks only the file size as valid. A guest's `SETATTR` or
-    /// read may have changed the other attributes at home. [`written`](Self::written) marks cached attributes
-    /// in the same way after a write.
+    /// Caches `attributes` for inode `node`, but marks only the file size as accurate. Use this when other
+    /// attributes, such as timestamps, may differ at home.
     pub fn set(&mut self, node: u64, attributes: &Attributes, now: Instant) {
         self.insert(node, attributes, Validity::Size, now);
     }

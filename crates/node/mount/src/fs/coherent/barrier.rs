@@ -1,10 +1,14 @@
-//! Holds back frames that follow an invalidation until the node's kernel has applied it.
+//! Delays messages from home until the node's kernel has applied an earlier cache invalidation.
 //!
-//! Invalidating names and pages blocks on kernel locks, which guests' requests may hold until they get their
-//! replies. A dedicated thread therefore notifies the kernel ([`Barrier::run`]). If it takes longer than an
-//! uncontended invalidation would, the gate closes: replies to file requests still reach the kernel, but the
-//! tracer stops their callers before they return to user mode, and all other frames are queued. Once the
-//! kernel has applied the invalidation, the queued frames are delivered in order and the guests resume.
+//! An invalidation can block on a kernel lock that a guest holds while it waits for a FUSE reply. Delaying
+//! that reply would deadlock. Invalidations therefore run on a dedicated thread ([`Barrier::run`]). While an
+//! invalidation is blocked:
+//!
+//! * FUSE replies still reach the kernel, but the guests that receive them are stopped before they return to
+//!   user mode.
+//! * All other messages are queued.
+//!
+//! When the invalidation finishes, the queued messages are delivered in order and the guests resume.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -23,8 +27,8 @@ use crate::session::{Shared, TracerCommand};
 /// are queued until the invalidation finishes.
 const WAIT: Duration = Duration::from_micros(500);
 
-/// Maximum number of frames from home that are queued during a cache invalidation. Home cannot send this many
-/// without new requests from this node.
+/// Maximum number of frames from home that may wait for the node's kernel to finish a cache invalidation.
+/// Exceeding it is a protocol error, because a correct home never sends this many frames unasked.
 const WAITING_MAX: usize = 1 << 16;
 
 /// The queue in which frames from home wait while the node's kernel is invalidating its file caches.
@@ -62,8 +66,8 @@ impl Gate {
         self.invalidations.extend(notices);
     }
 
-    /// Removes and returns the queued kernel cache invalidations. They accumulate while an earlier
-    /// invalidation is holding up the frames from home.
+    /// Removes and returns the queued kernel cache invalidations. The node must apply them before it resumes
+    /// delivering messages from home.
     pub fn take_invalidations(&mut self) -> Vec<Invalidation> {
         std::mem::take(&mut self.invalidations)
     }
@@ -87,9 +91,9 @@ impl Gate {
 struct Progress {
     /// True once the node's kernel has applied the latest batch of file cache invalidations.
     done: bool,
-    /// True if no thread is waiting for the current kernel cache invalidations to finish. Messages from home
-    /// are being queued instead. The thread that applies the invalidations must restart message delivery when
-    /// it is done.
+    /// True if the wait for the kernel to invalidate its file caches has timed out. Messages from home must
+    /// not overtake the invalidation, so the node now queues them. The invalidating thread must resume their
+    /// delivery when it finishes.
     detached: bool,
 }
 

@@ -50,11 +50,11 @@ pub(super) enum ReplyEffect {
     /// The reply says whether home has agreed to close an idle file temporarily. If so, home reopens the file
     /// on its next use. The field is home's file handle.
     Suspended(u64),
-    /// Home's FUSE reply supplies an unshared handle for a file already open on the node. The `u64` is the
-    /// node's own handle for the file.
+    /// The reply carries home's handle for a file that a guest has already opened. No other `open` will share
+    /// that handle. The `u64` identifies the guest's open file on the node.
     ///
-    /// This happens when home reopens a file for locking, or when a guest's `open` has returned without
-    /// waiting for home.
+    /// This happens when the guest's `open` returned without waiting for home, or when home reopens the file
+    /// so that the guest can lock it.
     ExclusiveOpen(u64, OpenKey),
 }
 

@@ -1,13 +1,13 @@
 //! Keeps the node's caches of home's file tree coherent.
 //!
-//! The node's kernel caches names, attributes, contents and listings until home invalidates them. Home sends
-//! each invalidation before any frame from which a guest could learn of the change
-//! ([`afield_link::invalidation`]), and no later frame is delivered until the kernel has applied it
-//! ([`barrier`]).
+//! The node's kernel caches names, attributes, contents and listings until home invalidates them. When a file
+//! changes, home sends an invalidation before any message that could reveal the change to a guest
+//! ([`afield_link::invalidation`]). Guests see those later messages only after the kernel has applied the
+//! invalidation ([`barrier`]).
 //!
-//! Regardless of its caches, the kernel sends a request when a file is opened or closed and when a symbolic
-//! link is read. The session answers such requests locally while home's earlier replies remain valid
-//! ([`opens`], [`query_cache`]).
+//! Despite its caches, the kernel sends a FUSE request to open or close a file and to read a symbolic link.
+//! The node answers these requests itself while home's earlier replies remain valid ([`opens`],
+//! [`query_cache`]).
 //!
 //! | module | purpose |
 //! |---|---|
@@ -22,7 +22,7 @@
 //! | `status` | cache of birth times; no I/O |
 //! | `state` | all caches combined, and change counters |
 //! | `effects` | effect of each request on the caches |
-//! | `file_handles` | translation of session-local file handles into home's |
+//! | `file_handles` | translation of node-local file handles into home's |
 //! | `replies` | handling of home's replies and invalidations |
 //! | `async_setattr` | attribute changes that are certain to succeed |
 //! | `creations` | write-behind for creations in new directories |
@@ -690,9 +690,9 @@ impl Coherence {
 
     /// Returns whether the reply to FUSE request `unique` may overtake an unfinished cache invalidation.
     ///
-    /// Most replies may, because the waiting thread can hold kernel locks that the invalidation needs. The
-    /// exception is a blocking file lock request (`SETLKW`): its thread holds no kernel locks and must not be
-    /// disturbed.
+    /// Most replies may, because the waiting thread can hold kernel locks that the invalidation needs.
+    /// Delaying those replies could deadlock. A thread that waits for a file lock (`SETLKW`) holds no kernel
+    /// locks, so its reply stays in order.
     pub fn may_overtake(&self, unique: u64) -> bool {
         lock(&self.state)
             .sent

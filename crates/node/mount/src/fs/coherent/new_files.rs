@@ -1,15 +1,16 @@
 //! Caches the contents of small files that guests have created. Does no I/O.
 //!
-//! The kernel caches written data by page and reads partially written pages back from the server. A program
-//! that seeks back in its output, or reads what another has just written, would therefore wait for home to
-//! return data that came from this node. The node knows a file's entire contents if the file was empty when
-//! home opened it for a guest, home reports changes by other writers, and all writes are executed in the
-//! order sent.
+//! The node's kernel reads partially written pages back through FUSE. Without this cache, a guest would wait
+//! for home to return data that was just written on this node.
 //!
-//! The limits are 1 MiB per file and 32 MiB in total. The owner can also open such a file for reading without
-//! waiting, if its mode and attributes allow it: the open is sent to home in order with the writes
-//! (`OPEN_ASYNC`), and only requests that need home's file handle wait for the reply. The cache is disabled
-//! in a sandbox whose guests use `inotify`, because they would miss read events.
+//! A file can be cached only if:
+//!
+//! * it was empty when the guest opened it,
+//! * home reports changes by other writers, and
+//! * home executes the node's writes in the order sent.
+//!
+//! The limits are 1 MiB per file and 32 MiB in total. The cache is disabled if guests use `inotify`, because
+//! they would miss read events.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -1,21 +1,21 @@
-//! Caches open files so that guests can open them without a round trip to home.
+//! Caches home's file handles, so that guests can open files again without a round trip.
 //!
-//! Once home has opened an inode for reading and declared its contents cacheable, that handle serves all
-//! later opens of the same kind: permissions and data are the same, and home keeps no offset. Each guest open
-//! gets a node-local handle ([`LOCAL`]), which maps to the shared one until an operation (a lock) needs its
-//! own. A handle invalidated by a change at home or by a guest is not reused, and is closed with its last
-//! user.
+//! Read-only opens of a cacheable file share one handle at home if their flags match. This is safe because
+//! home keeps no file offset. Each open gets a node-allocated handle ([`LOCAL`]) that maps to the shared one.
+//! Locking a file requires an unshared handle. Once a change to the file invalidates a handle, the handle is
+//! not reused, and is closed with its last user.
 //!
-//! An unused file stays open at home for five seconds. Then home closes it, because a process there may be
-//! watching it, and the handle is *suspended*: home keeps an `O_PATH` descriptor and reopens the file when it
-//! is read. A suspended handle is reused like any other until it is invalidated. So a tree that was read once
-//! costs nothing a minute later, and a file that is removed between an open on the node and a read can still
-//! be read.
+//! After five seconds without use, a handle is *suspended*: home closes the file, because a process there may
+//! be watching it. The node can still reuse the handle. Home keeps an `O_PATH` descriptor, so it can reopen
+//! the file on the next read even if the file has been unlinked.
 //!
-//! Handles are not suspended on mounts that a user may want to unmount (only `/`, `/home`, `/opt`, `/srv`,
-//! `/tmp`, `/usr` and `/var` count as permanent), or once half of the file service's descriptors are in use.
-//! If guests watch for reads with `inotify`, no unused file stays open. For each sandbox, the node caches at
-//! most 65,536 handles, of which 4,096 are open at home.
+//! These limits apply:
+//!
+//! * Handles are suspended only on the mounts `/`, `/home`, `/opt`, `/srv`, `/tmp`, `/usr` and `/var`,
+//!   because the `O_PATH` descriptor prevents unmounting.
+//! * No handle is suspended once home's file server uses half of its descriptors.
+//! * No unused file stays open if guests watch for reads with `inotify`.
+//! * Each sandbox caches at most 65,536 handles, of which at most 4,096 are open at home.
 
 use std::collections::{HashMap, HashSet};
 
@@ -73,12 +73,10 @@ pub enum ExclusiveHandle {
     NeedsReopen(OpenKey),
 }
 
-/// The cached file handles that guests have not used recently. Home is asked to close them, either
-/// temporarily or permanently.
+/// The cached open files that home should close because no guest has used them recently.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Idle {
-    /// The handles of idle files that home should close temporarily. Home reopens such a file on its next
-    /// use. It may also refuse the request.
+    /// The handles of idle files that home should close until their next use. Home may refuse to close them.
     pub to_suspend: Vec<HandleToClose>,
     /// The file handles that the node has evicted from its open-file cache. Home must be asked to close them.
     pub closings: Vec<HandleToClose>,
@@ -284,8 +282,10 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the cached file handles that guests have not used recently. Call periodically. A handle is
-    /// returned after more than `most` calls without use, or sooner if the cache is filling up.
+    /// Returns the idle cached file handles that home should close, temporarily or permanently.
+    ///
+    /// Call this function periodically. A handle becomes idle after more than `most` periods without use, or
+    /// sooner if the cache is filling up.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -329,8 +329,8 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts the idle file handle `home` from the cache. Home normally closes an idle file and reopens it on
-    /// demand, but has refused to do so for this one.
+    /// Evicts a file handle from the node's cache, after a request to close the file temporarily at home has
+    /// failed. The argument is home's ID for the handle.
     ///
     /// Returns the handle if no guest uses it, so that the caller can close it permanently.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {

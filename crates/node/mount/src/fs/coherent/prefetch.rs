@@ -550,8 +550,8 @@ impl PrefetchCache {
         self.invalidate(node)
     }
 
-    /// Records that the kernel has forgotten an inode. If a guest had modified the inode, prefetched replies
-    /// about it are now accepted again.
+    /// Clears the "modified by a guest" mark of inode `node`, which the kernel has forgotten. While an inode
+    /// has that mark, prefetched replies about it are rejected as possibly stale.
     pub fn forgotten(&mut self, node: u64) {
         self.modified.remove(&node);
     }

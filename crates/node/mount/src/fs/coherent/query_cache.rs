@@ -1,11 +1,9 @@
-//! Caches per-inode results that the kernel does not cache: access checks and absent extended attributes. A
-//! shell checks access to every candidate executable, and the kernel queries an extended attribute of every
-//! file that it executes.
+//! Caches the results of access checks and of lookups of missing extended attributes. The kernel caches
+//! neither, and both are frequent when a shell searches for and executes programs.
 //!
-//! Read access, execute access and extended attributes depend only on state for which home sends
-//! invalidations. Write access also depends on inode flags, whose changes home's kernel does not report. Home
-//! therefore polls these flags for some directories, and marks those as
-//! [`WRITABLE`](afield_link::post_op::WRITABLE).
+//! A result stays valid until home invalidates it. Write access also depends on inode flags, whose changes
+//! home's kernel does not report. Write checks are therefore cached only for directories whose flags home
+//! polls. Home marks those as [`WRITABLE`](afield_link::post_op::WRITABLE).
 
 use std::collections::HashMap;
 

@@ -52,8 +52,8 @@ pub(super) struct InFlightRequest {
 #[derive(Debug, Default)]
 struct LastEvents {
     by_node: HashMap<u64, u64>,
-    /// An upper bound on the last access time of all inodes missing from `by_node`. It is the value of the
-    /// logical clock when that table was last cleared.
+    /// The logical time at which `by_node` was last cleared. An inode missing from that table is
+    /// conservatively assumed to have been used at this time.
     others: u64,
 }
 

@@ -15,8 +15,8 @@ use super::{QueuedRead, lock};
 /// of a library, saves fetching the data.
 const SYSTEM: &str = "/usr/";
 
-/// Whether the node has its own copy of a file at home. A library in `/usr`, for example, is often identical
-/// on both machines and need not be fetched.
+/// Whether one of home's files is also installed on the node. A library in `/usr`, for example, is often
+/// identical on both machines and need not be fetched.
 #[derive(Debug)]
 enum LocalCopy {
     /// The node may have its own installed copy of the file, at this path relative to [`SYSTEM`].

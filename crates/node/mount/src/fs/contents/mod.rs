@@ -1,22 +1,22 @@
 //! Serves reads of home's files from the node's content cache or from identical files installed on the node.
 //!
-//! If home watches a file's contents, its reply to an open includes the hashes of the file's pieces, or the
-//! whole file. Until home invalidates the contents, reads are served locally where the pieces are available.
-//! Missing data is fetched in whole pieces and cached.
+//! When a guest opens a file that home watches for changes, home sends a hash of each chunk of the file. For
+//! a small file, home sends the data instead. The node serves the chunks that it has until home reports a
+//! change. It fetches and caches missing chunks.
 //!
-//! While a guest has a file open for writing, all reads of it go to home, because home's description may
-//! predate the writes. The written data is cached too (`written`).
+//! While a guest has a file open for writing, all reads of the file go to home, because the hashes may be
+//! stale. The `written` module caches the written data.
 //!
 //! | thread | task |
 //! |---|---|
 //! | FUSE server | serves reads from memory, or passes them on |
 //! | `contents` (two) | serve reads from disk |
 //! | `keeper` | hashes received data and wakes waiting reads |
-//! | `disk` | writes received pieces to disk |
+//! | `disk` | writes received chunks to disk |
 //!
-//! Sequential reads trigger read-ahead, whose window grows from 256 KiB to 8 MiB. Its requests are
-//! asynchronous, and are split so that other traffic can pass. It substitutes for a larger kernel read-ahead,
-//! which an unprivileged user cannot configure.
+//! This module does its own read-ahead, because an unprivileged user cannot enlarge the kernel's. The window
+//! grows from 256 KiB to 8 MiB. Read-ahead requests are asynchronous, and are split so that other traffic can
+//! pass.
 
 mod manifest;
 mod pool;

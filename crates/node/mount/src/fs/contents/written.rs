@@ -1,9 +1,10 @@
-//! Keeps the node from fetching data that its own guests have written.
+//! Caches the file data that guests write, so that the node need not fetch it back from home.
 //!
-//! When the last writer closes a new file, its chunks enter the content cache. Later opens find them by the
-//! hashes that home reports, so the file may be renamed, linked or copied in between. While the file is open
-//! for writing, reads go to home with the hash of the predicted result, and home sends data only if it
-//! differs. This covers linkers, which map a sparse output file or read their output back.
+//! When the last writer closes a new file, the node caches the data by content hash. The data is therefore
+//! found even after the file is renamed, linked or copied.
+//!
+//! A guest, such as a linker, may also read a file that is still open for writing. The node then sends home a
+//! hash of its own copy of the requested range. Home returns data only if the file differs from that copy.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,9 +28,10 @@ use crate::session::Shared;
 /// wrote, and home sends the file's data only if it differs.
 const PREDICTIONS_MAX: usize = 64;
 
-/// File size above which a freshly written file must be reopened at home. Home's reply to the open carries
-/// the new chunk hashes, by which the node finds the data in its cache. A smaller file is not worth the round
-/// trip, so its cached handles stay in use.
+/// File size above which the node drops its cached handles for a file that guests have finished writing.
+///
+/// The next `open` then goes to home and fetches the file's new content hashes. The node needs those hashes
+/// to find the written data in its cache. A smaller file is not worth that round trip.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// Copies of the file data that guests are writing. The node caches this data so that later reads need not
@@ -149,8 +151,8 @@ impl ContentCache {
         lock(&self.written.assembler).forget(node);
     }
 
-    /// Adds chunks of file data that guests have written to the content cache. They are hashed on the calling
-    /// thread, so that a read that follows at once finds them.
+    /// Caches chunks of file data that guests have written. The chunks are hashed on the calling thread, so
+    /// that an immediate read finds them in the cache.
     fn add_written(&self, chunks: Vec<Vec<u8>>) {
         let chunks = chunks.into_iter().map(|chunk| (hash(&chunk), Arc::from(chunk)));
         match self.written.is_storable.load(Ordering::Relaxed) {

@@ -1,7 +1,8 @@
 //! Closes a socket, pipe or file at home when a guest closes its last descriptor for it.
 //!
-//! A separate thread checks `/proc` for other descriptors, because reading an `epoll` instance's entry blocks
-//! while the kernel polls the FUSE server on behalf of that instance.
+//! A separate thread searches `/proc` for the guest's remaining descriptors. On the FUSE server's thread, the
+//! search could deadlock: reading an `epoll` instance's `/proc` entry blocks while that instance awaits a
+//! FUSE poll reply.
 
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -16,8 +17,9 @@ use crate::session::{self, Shared};
 
 type ScanTask = Box<dyn FnOnce() + Send>;
 
-/// The thread that scans guests' descriptor tables. Its queue is bounded by the number of guest threads,
-/// since each blocks in its own `close`.
+/// The thread that checks whether a guest has closed its last descriptor for a file.
+///
+/// A guest's `close` blocks until the check is done, so at most one check per guest thread is queued.
 #[derive(Debug, Default)]
 pub struct DescriptorScanner(OnceLock<Mutex<Sender<ScanTask>>>);
 

@@ -22,16 +22,16 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long a mapped file's cached pages survive paging I/O on other files. The period starts at the file's
-/// first read.
+/// How long after a mapped file's first page read its cached pages are exempt from invalidations caused by
+/// paging I/O.
 ///
-/// Each message from home normally invalidates the mapped pages of files received from processes there, which
-/// may have modified them. Without this grace period, reading one such file's pages would evict those of all
-/// the others.
+/// Processes at home can modify a file that they have passed to a guest. The node therefore normally
+/// invalidates the mapped pages of all such files on each message from home. Without the exemption, the reply
+/// to one file's page read would evict the pages of all the others.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum time to wait for deputies to acknowledge the writeback of mapped pages. A guest waits only for
-/// other guests' deputies. Writeback normally completes as fast as any other request.
+/// Maximum time to wait for deputies to acknowledge the dirty `mmap` pages that the node has sent them. An
+/// acknowledgement normally takes one round trip.
 const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Maximum number of bytes of dirty mapped pages sent to home but not yet acknowledged. Beyond this limit,
@@ -122,8 +122,8 @@ impl MappedObjects {
         self.arrived.notify_all();
     }
 
-    /// Stops waiting for the writeback of mapped pages by the deputy of guest `pid`. Called when the guest is
-    /// being killed.
+    /// Stops expecting acknowledgements for the dirty `mmap` pages sent to the deputy of guest `pid`. Wakes
+    /// the threads that are waiting for them. Called when the guest is being killed.
     pub fn ended(&self, pid: u32) {
         lock(&self.unacknowledged).remove(&pid);
         self.arrived.notify_all();
@@ -153,12 +153,13 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the inodes whose mapped pages must be invalidated before delivering home's next message.
-    /// Processes at home can modify these files without notice. The returned files are recorded as no longer
-    /// cached.
+    /// Returns the inodes whose mapped pages must be invalidated, and records them as no longer cached. Call
+    /// before delivering each message from home: the message could tell a guest that a process at home has
+    /// written to those pages.
     ///
-    /// If the message only completes a page read or writeback, pass that file's inode as `pages`. That file
-    /// then stays cached, as do files first read within `PAGE_GRACE_PERIOD`.
+    /// If the message only completes a page read or writeback, pass that file's inode as `pages`. The result
+    /// then omits that file, and files first read within the last `PAGE_GRACE_PERIOD`. Otherwise, loading one
+    /// page would evict all the others.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();

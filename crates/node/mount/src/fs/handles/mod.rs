@@ -1,20 +1,15 @@
-//! The FUSE driver for home-side objects: inherited descriptors, and special files opened at home.
+//! Gives guests access, through FUSE, to inherited descriptors and special files that are open at home.
 //!
-//! A request becomes an operation for the calling process's deputy, and completes when the deputy replies.
+//! Each open file description appears as an inode in a hidden directory, and uses FUSE direct I/O. The
+//! calling guest's deputy executes the requests on that inode.
 //!
-//! Objects appear as files in a hidden directory, with one inode per open file description, and use FUSE
-//! direct I/O. Pipes, sockets and terminals are opened as streams. Inherited regular files share their offset
-//! with home: `lseek` on the inherited descriptor numbers is intercepted, and a seek through any other
-//! descriptor is detected at the next operation. The node's kernel knows the sizes of these files, so they
-//! can be mapped; the deputy of the mapping process writes dirty pages back.
+//! An inherited regular file shares its offset with home. The node intercepts `lseek` on the inherited
+//! descriptor numbers, and detects a seek through any other descriptor at the next operation. If a guest maps
+//! such a file, its deputy writes the dirty pages back.
 //!
-//! The kernel reports every `close`. The node tracks `dup` and related calls, and searches for the process's
-//! remaining descriptors only if there may be duplicates.
-//!
-//! **Large transfers.** If the node is on home's own machine, `read`, `write`, `send` and `recv` data of 8
-//! KiB or more is placed in memory shared by the FUSE server and the deputies ([`crate::leases`]), and the
-//! frame carries its location. Both sides access that memory only through system calls, so neither has to
-//! trust the other not to change the data. Over TCP, the data travels in frames.
+//! **Large transfers.** If the node runs on home's own machine, reads and writes of 8 KiB or more pass
+//! through shared memory ([`crate::leases`]). The FUSE server and the deputies access that memory only
+//! through system calls, so neither relies on the other to leave the data unchanged.
 
 mod closing;
 mod hidden;
@@ -78,11 +73,10 @@ impl PendingOperation {
         }
     }
 
-    /// Returns the ID of the FUSE request that this deputy operation will answer.
+    /// Returns the ID of the FUSE request that is waiting for this operation, if any.
     ///
-    /// Normally that is `unique`, the operation's own ID. A writeback of mapped pages is sent to the deputy
-    /// under a new ID, so the kernel's original ID is returned. Returns `None` for a writeback that the
-    /// kernel is not waiting for.
+    /// `unique` is the ID under which the operation was sent to the deputy. The two IDs differ only for a
+    /// writeback of memory-mapped pages.
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
@@ -177,8 +171,9 @@ impl OperationKind {
 /// sandbox's root.
 pub const HIDDEN_PROC: &str = "proc";
 
-/// The name of the directory that holds a mount of each additional FUSE connection. It is inside afield's
-/// hidden directory in the sandbox's root.
+/// The name of a directory for FUSE mounts, inside the sandbox's `/.afield`. Home's file systems are served
+/// over separate FUSE connections. The first connection is the sandbox's root, and the others are mounted
+/// here.
 pub const HIDDEN_ROOTS: &str = "roots";
 
 impl Driver for Handles {

@@ -255,9 +255,11 @@ fn learn_size(shared: &Shared, handle: u64, status: &[u8]) {
     }
 }
 
-/// Answers a FUSE attribute request for a file or socket that is open at home. The kernel gets dummy
-/// attributes; `status` holds the real `struct stat`. If `correct` is true, the tracer gives the guest the
-/// real values when its system call returns.
+/// Answers a FUSE attribute request for a file or socket that is open at home. The reply always describes a
+/// dummy regular file.
+///
+/// If `correct` is true, afield then uses ptrace to replace the guest's result with `status`, the real
+/// `struct stat`.
 pub(super) fn give_status(
     shared: &Shared,
     (unique, node): (u64, u64),

@@ -1,14 +1,14 @@
-//! Stream read-ahead and write credit ([`afield_link::streams`]). Reads of data that home has pushed, and
-//! writes within home's credit, need no round trip.
+//! Buffers guests' I/O on streams at home, such as sockets and pipes, to avoid round trips
+//! ([`afield_link::streams`]). Home sends input before guests read it, and lets guests write a limited amount
+//! without waiting.
 //!
-//! A stream's cached state is valid until any request about the stream is sent home, because the reply may
-//! reflect newer kernel state. A stream thus has either cached state or a request in flight. All messages
-//! about one stream are sent in the order in which the operations occurred.
+//! Sending home any request about a stream invalidates the stream's cached state, because the reply may
+//! reflect newer state. Messages about one stream are sent in the order of the operations.
 //!
-//! A read is served locally if all requested data has arrived, or if home had no more at its last update.
-//! After the first sign of a hang-up or error, every write waits for home. The kernel splits a long `write`
-//! into several FUSE requests; if a later one fails, the caller gets a short count, and the next call gets
-//! the error.
+//! The node answers a read itself if all requested data has arrived, or if home last reported having no more.
+//!
+//! After a hang-up or error, every write waits for home. The kernel splits a long `write` into several FUSE
+//! requests. If one after the first fails, the guest gets a short count, and its next call gets the error.
 
 mod flow;
 
@@ -31,25 +31,24 @@ use super::operations::Operation;
 use crate::fs::local_home;
 use crate::session::{MemoryTask, Shared};
 
-/// Maximum size of a direct read from a guest's socket. A node can read sockets directly if home is on the
-/// same machine. `BUFFERS_MAX` and `BUFFER_BYTES_MAX` limit the number and size of the buffers pooled for
-/// such reads.
+/// Maximum size of a socket read that the node performs itself instead of forwarding it to home. Such reads
+/// are possible only if the node and home are on the same machine.
 const DIRECT_READ_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive attempts to switch a guest's socket to direct writes.
+/// Maximum number of consecutive socket writes that are made synchronous in order to let home catch up.
 ///
-/// A node on home's machine may write to the socket itself, but only after home has processed all earlier
-/// messages. Each attempt therefore sends one write through home and waits for the reply. If this many
-/// attempts fail, other traffic is keeping home busy.
+/// A node on the same machine as home may write directly to a guest's socket, but only once home has
+/// processed all of the node's messages. Waiting for the reply to a write achieves that, unless the node
+/// sends other messages meanwhile.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;
 const HUP: u32 = libc::POLLHUP as u32;
 
-/// The read-ahead buffers and write limits of the sockets and pipes at home. They let guests read and write
-/// without a round trip.
+/// The node's state for reading and writing home's sockets and pipes without a round trip. For each one, it
+/// holds the data that home has sent ahead, and the number of bytes that guests may write without waiting.
 #[derive(Debug, Default)]
 pub struct Streams {
     flows: Mutex<HashMap<u64, Arc<Flow>>>,
@@ -199,8 +198,8 @@ impl Streams {
         send()
     }
 
-    /// Caches `ready`, the poll events that a deputy has reported for a socket or pipe. Home also sends poll
-    /// events along with read-ahead data. While those are valid, `ready` is ignored.
+    /// Caches `ready`, the poll events that a deputy has reported for a socket or pipe. Does nothing if the
+    /// node's cached events are already up to date.
     pub(super) fn record_readiness(&self, handle: u64, ready: u32) {
         if let Some(flow) = self.flow(handle) {
             let mut state = lock(&flow.state);
@@ -352,8 +351,8 @@ impl Streams {
         }
     }
 
-    /// Stores the descriptors that home has passed for guests' sockets. The node can then read and write
-    /// those sockets directly. This works only if both are on the same machine.
+    /// Stores the socket descriptors that home has passed to a node on the same machine. The node can then
+    /// read and write those sockets directly on behalf of guests.
     fn take_over(&self, connections: Vec<local_home::Connection>) {
         for (handle, socket) in connections {
             if let Some(flow) = self.flow(handle) {

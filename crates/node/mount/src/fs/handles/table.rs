@@ -60,8 +60,8 @@ pub(super) struct ObjectState {
     /// Sequence number of the latest poll result from the deputy that watches this file or socket. Older
     /// results are ignored.
     pub(super) sample_number: u32,
-    /// The latest unsolicited poll report from each deputy, as pid and sequence number. A reply that arrives
-    /// later may carry an older poll result, which these numbers expose as stale.
+    /// The latest readiness notification from each deputy for this file or socket, as `(pid, sequence
+    /// number)`. The node uses the numbers to detect a stale poll reply that a notification has overtaken.
     last_notifications: [(u32, u32); NOTIFIERS_MAX],
     /// The object is polled edge-triggered (`EPOLLET`), so home must report every arrival of data.
     pub(super) edge: bool,
@@ -100,9 +100,8 @@ impl ObjectState {
         self.last_notifications[0] = (pid, sample.number);
     }
 
-    /// Returns whether a later report has superseded the poll result `sample`. The deputy of `pid` also
-    /// reports poll events without being asked. Such a report supersedes any result with the same or an
-    /// earlier sequence number.
+    /// Returns whether the poll result `sample` is obsolete. It is obsolete if the deputy of `pid` has sent a
+    /// readiness notification with the same or a later sequence number.
     fn was_notified_since(&self, pid: u32, sample: ReadinessSample) -> bool {
         let later = |&(process, number): &(u32, u32)| process == pid && !sample.is_newer_than(number);
         self.last_notifications.iter().any(later)
@@ -238,8 +237,8 @@ impl Handles {
         self.mapped.begin(HANDLE | handle);
     }
 
-    /// Records a change to the file status flags that are set only on the open file at home. `mask` selects
-    /// the bits to take from `flags`.
+    /// Updates the node's record of the status flags of the open file `handle` at home. `mask` selects the
+    /// bits to take from `flags`. Only flags in `HOME_FLAGS`, such as `O_ASYNC`, are recorded.
     pub fn set_flags(&self, handle: u64, flags: u32, mask: u32) {
         self.change(handle, |known| {
             known.flags = known.flags & !mask | flags & mask & HOME_FLAGS
@@ -267,8 +266,7 @@ impl Handles {
         self.change(handle, |known| known.terminal = true);
     }
 
-    /// Marks the socket `handle` as one end of a guest's socket pair. Such a pair moves to home when the
-    /// guest passes one end to a process there.
+    /// Records that `handle` is one end of a guest's socket pair that has been moved from the node to home.
     pub fn mark_pair(&self, handle: u64) {
         self.change(handle, |known| known.pair = true);
     }
@@ -425,11 +423,10 @@ impl Handles {
         });
     }
 
-    /// Records which side answers calls on a guest's message-queue socket. `lent` is true for the node and
-    /// false for home.
+    /// Records whether the node (`lent` is true) or home serves a guest's calls on the socket `handle`.
     ///
-    /// Also discards the socket's cached poll events. When home takes over, waiting processes must therefore
-    /// poll again.
+    /// Also discards the socket's cached poll events. After a switch to home, the caller must wake the
+    /// processes that wait on the socket, so that they poll again.
     pub fn set_served_locally(&self, handle: u64, lent: bool) {
         self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }

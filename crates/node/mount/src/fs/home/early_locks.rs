@@ -29,13 +29,13 @@ use crate::fs::coherent::handle_at;
 use crate::fs::{Request, lock};
 use crate::session::{self, Shared};
 
-/// The timeout of a speculative `flock` when the program's locking behaviour is unknown. Home locks a new
-/// file in advance if the creating program is likely to lock it. The timeout allows for scheduling delays and
-/// page faults before the program's own `flock`.
+/// How long home keeps a new file locked in anticipation of its creator's `flock` call. Applies to programs
+/// that have not yet been seen to lock such a file. The value allows for scheduling delays and page faults
+/// before the call.
 const WAIT_GUESSED: Duration = Duration::from_millis(50);
 
-/// How long home holds a speculative `flock` on a new file, if the creating program has locked such a file
-/// before.
+/// How long to wait for a guest's `flock` on a new file that home has locked for it in advance. After this
+/// time, the lock is released. This timeout applies to programs that are known to lock the files they create.
 const WAIT_KNOWN: Duration = Duration::from_secs(1);
 
 /// Interval between checks for expired speculative locks. Home takes such an `flock` on a new file, expecting
@@ -108,8 +108,9 @@ struct UnclaimedLock {
 /// creates the file, if the guest is expected to request one.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// The guest's first FUSE request on a new file needs no special handling. Either home took no `flock` on
-    /// the file in advance, or this request converts or releases that lock.
+    /// The node need not grant or release a speculative `flock`. Home takes such a lock on a new file if it
+    /// expects the guest to ask for one. Here, either no such lock is held, or the guest's own `flock` call
+    /// converts or releases it.
     Other,
     /// The guest's exclusive `flock` can be granted at once. Home predicted the call and took the lock when
     /// it created the file.
@@ -126,8 +127,8 @@ struct Table {
     /// Predictions of whether a program will `flock` a file right after creating it. Each records what
     /// happened last time with the same executable, access mode and permissions.
     predictions: HashMap<CreatePattern, bool>,
-    /// True while the thread that releases unclaimed `flock` locks is running. Home locks a new file in
-    /// advance if the guest is expected to ask for that lock.
+    /// True while the lock expiry thread is running. Home locks some new files in advance, expecting the
+    /// guest to call `flock`. The thread releases such a lock if the call does not come in time.
     watched: bool,
 }
 
@@ -136,8 +137,8 @@ impl Table {
         self.predictions.get(&way).copied().unwrap_or(way.is_likely())
     }
 
-    /// Returns the timeout for an `flock` that home takes in advance on a new file. The timeout is longer if
-    /// the program locked its previous new file with the same access mode and permissions.
+    /// Returns how long a speculative `flock` on a new file is held if the guest does not ask for it. The
+    /// time is longer if the program locked the last such file that it created.
     fn wait(&self, way: CreatePattern) -> Duration {
         match self.predictions.get(&way) {
             Some(true) => WAIT_KNOWN,
@@ -225,9 +226,10 @@ impl EarlyLocks {
         Some(PendingCreate { way, header })
     }
 
-    /// Starts watching whether a guest calls `flock` on a file that it has just created. Home may have taken
-    /// the lock in advance. If so, a background thread releases the lock unless the guest requests it in
-    /// time.
+    /// Starts watching whether a guest calls `flock` on a file that it has just created.
+    ///
+    /// Home may have locked the file speculatively, so that no other process can lock it first. A background
+    /// thread releases that lock if the guest's `flock` does not come in time.
     pub fn made(&self, shared: &Arc<Shared>, making: PendingCreate, node: u64, open: &OpenReply) {
         let is_locked = open.open_flags & open_reply_flag::LOCKED != 0;
         let begins = self.change(|table| {
@@ -252,9 +254,10 @@ impl EarlyLocks {
         }
     }
 
-    /// Returns true if `request` asks for an `flock` that home has already taken speculatively. Home may take
-    /// such a lock when it creates a file. If the guest first uses the file for anything but `flock`, this
-    /// function releases the lock.
+    /// Claims or releases the exclusive `flock` that home may have taken speculatively on a new file.
+    ///
+    /// The guest's first request on the open file decides. If `request` asks for that lock, this function
+    /// returns true. If `request` is not an `flock` (a write, for example), the lock is released.
     pub fn grants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         if self.unused.load(Ordering::Acquire) == 0 {
             return false;
@@ -293,8 +296,8 @@ impl EarlyLocks {
     }
 }
 
-/// Periodically releases expired speculative locks, until no speculative lock remains. Home takes such an
-/// `flock` on a new file, expecting the creating guest to request it soon.
+/// Periodically releases expired `flock` locks that home took in advance, expecting a guest to request them.
+/// Returns once no lock is waiting for such a request.
 fn watch(shared: &Shared) {
     loop {
         std::thread::sleep(PERIOD);
@@ -320,8 +323,8 @@ fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     is_over
 }
 
-/// Asks home to release a speculative `flock` on a new file. Does not wait, because home releases the lock
-/// before executing any later request.
+/// Asks home to release an `flock` that it took in advance for a guest, and that the guest has not claimed.
+/// Does not wait for a reply, because home releases the lock before executing any later request.
 fn unlock(shared: &Shared, of: &RequestHeader, unasked: &UnclaimedLock) {
     let unique = shared.files.coherent.new_request_id();
     let header = RequestHeader {

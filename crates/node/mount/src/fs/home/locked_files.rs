@@ -1,9 +1,9 @@
 //! Tracks open files that hold `flock` or open file description locks.
 //!
-//! Such a lock belongs to one file handle at home, so transferring a locked descriptor requires finding its
-//! handle. The kernel reveals a descriptor's FUSE handle only in FUSE requests. The sandbox's init, which may
-//! hold the sandbox's files, therefore triggers a request: it tests for a lock at an offset that no program
-//! uses. The FUSE server recognises the offset and records the handle.
+//! Home holds each such lock under a FUSE file handle. To find the locks of a guest's descriptor, the node
+//! needs that handle, which the kernel reveals only in FUSE requests. The sandbox's init therefore triggers a
+//! request: it tests the descriptor for a lock at an offset that no program uses. The FUSE server recognizes
+//! the offset and records the handle.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Mutex;

@@ -145,10 +145,9 @@ impl Home {
         }
     }
 
-    /// Updates the node's per-file state for a FUSE request.
+    /// Updates the node's content cache and its records of open and locked files to reflect a FUSE request.
     ///
-    /// Every request is shown to the cache of file contents. After a lock request, closing the file must wait
-    /// for home. A `RELEASE` drops the open file's state.
+    /// Locked files are recorded because closing one must wait for home's reply.
     fn note(&self, shared: &Shared, request: &Request<'_>) {
         if let Some(contents) = &shared.files.contents {
             if request.opcode == Opcode::Write && self.retained.has(request.header.node) {

@@ -96,8 +96,8 @@ pub struct PendingOpen {
     /// The inode and open flags under which to cache the file handle that home returns, so that later opens
     /// can reuse it. `None` if the handle cannot be shared.
     pub(super) open_key: Option<OpenKey>,
-    /// Set if the request creates a file that the guest may `flock` next. Used to track the lock that home
-    /// may take in advance.
+    /// Set if this open creates a file that the guest may `flock` next. Home may lock such a file as it
+    /// creates it, so that no other process gets the lock first.
     pub(super) create: Option<PendingCreate>,
     /// The time at which the open was requested. Home's reply reflects all writes to files that guests had
     /// closed by then.
@@ -144,8 +144,9 @@ type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 /// Adjusts home's FUSE reply for the kernel, and updates the node's caches.
 ///
 /// `passing` is true if the reply has overtaken an unfinished cache invalidation, and so must not be cached.
-/// Some replies must be delivered by the tracer; for those, returns a function that builds the tracer's
-/// command.
+///
+/// Returns `Some` if the thread that ptraces guests must deliver the reply, for example to correct a `statfs`
+/// result. The returned function wraps the reply in a command for that thread.
 pub fn replied(
     shared: &Arc<Shared>,
     asked: PendingRequest,

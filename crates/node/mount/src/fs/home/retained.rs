@@ -1,15 +1,12 @@
 //! Keeps the data of a job's private temporary files on the node.
 //!
-//! Home has the name, attributes and locks of such a file, but only a hole for its data. The data is in an
-//! unnamed file in the node's temporary directory. Reads are answered from there, and writes go to home without
-//! their data, in the usual order.
+//! Home holds such a file's name, attributes and locks. The node holds the data in an unnamed file, and
+//! reports writes to home in order but without their data. Writes to assembly files (`.s`) are reported in
+//! batches, because gcc makes many small ones.
 //!
-//! gcc's assembly text is such a file in spread jobs. It is written in many small pieces, so home learns only of
-//! the last one before any other request.
-//!
-//! Before anything else can read the file, its data is spilled: copied to home, after which it is an ordinary
-//! file. That happens before a guest leaves the node, before a deputy opens the file, and when the node's disk
-//! is nearly full. Writes go to both copies until home has confirmed the spill, so a failure loses nothing.
+//! The node copies the data to home before a guest leaves the node, before a deputy opens the file, or when
+//! the node's disk is nearly full. Until home confirms the transfer, writes go to both machines, so a failed
+//! transfer loses nothing. Afterwards the file is an ordinary file at home.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -152,9 +149,8 @@ impl RetainedFiles {
         })
     }
 
-    /// Sends a FUSE request to home, keeping temporary file data on the node. Some temporary files are stored
-    /// on the node. A write to one goes into the node's copy, and home normally gets the request without the
-    /// data.
+    /// Sends a FUSE request to home. A write to a temporary file that is stored on the node is applied there
+    /// first, and is normally sent without its data.
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
@@ -286,8 +282,8 @@ impl RetainedFiles {
         false
     }
 
-    /// Holds back the `FUSE_FORGET` for a temporary file whose data is stored on the node. Returns false for
-    /// any other file.
+    /// Delays sending a `FUSE_FORGET` to home if it is for a temporary file whose data is stored on the node.
+    /// The inode ID must stay valid while that data exists. Returns false for any other file.
     ///
     /// Also asks home for the file's link count, so that the node can free the data if the file was deleted.
     pub(super) fn withholds(&self, shared: &Shared, forget: &ForgetOne) -> bool {

@@ -1,9 +1,9 @@
 //! Lets compilers close cached read-only files without waiting for the FUSE server (`FOPEN_NOFLUSH`).
 //!
-//! For such a file, `FLUSH` only serves to release the caller's record locks. Without it, they are released
-//! on `RELEASE`, which is equivalent unless the descriptor was duplicated, inherited or mapped. The choice is
-//! made at `open`, before any lock is requested, so it is limited to programs that do none of this with files
-//! that they lock. (GCC locks the profiles that it reads.)
+//! With that flag, record locks are released when the last reference to the open file goes away, rather than
+//! on every `close`. This matters only if a locked file's descriptor is duplicated, inherited or mapped. The
+//! server cannot foresee that at `open`, so it sets the flag only for known compilers, which do not use
+//! locked files in those ways.
 
 use std::collections::HashMap;
 use std::sync::Mutex;

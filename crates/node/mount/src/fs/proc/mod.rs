@@ -31,9 +31,8 @@ pub use merge::Merged;
 /// The files in `/proc` that describe the node's CPUs and memory.
 pub const NODE_FACTS: [&str; 6] = ["cpuinfo", "meminfo", "stat", "loadavg", "vmstat", "uptime"];
 
-/// The entries of a guest's `/proc/PID` that afield implements as symlinks into the node's procfs. The first
-/// three are symlinks in a real procfs too. The node resolves paths through `cwd`, but home answers a
-/// `readlink` of `cwd`.
+/// The entries of a guest's `/proc/PID` that afield implements as symlinks into the node's procfs. The order
+/// matters: `exe`, `root` and `cwd` must come first, because the code recognizes them by index.
 const NODE_ENTRIES: [&str; 32] = [
     "exe",
     "root",
@@ -87,16 +86,16 @@ const THREAD_SELF: u64 = PROC | 2 << 32;
 /// by `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
-/// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status` or `limits`. The node fetches the
-/// file in one read and merges it with the guest's.
+/// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status`, `io` or `limits`. The node
+/// fetches the file in one read and merges it with the guest's.
 const MERGED_BYTES_MAX: u32 = 16 << 10;
 
 /// Maximum number of tracked inodes for guests' `/proc` entries. On overflow the table is cleared, and the
 /// affected entries show the deputy's data instead of the guest's.
 const KNOWN_MAX: usize = 1 << 16;
 
-/// Maximum number of open `/proc/PID` files with cached text. Only `stat`, `status` and `limits` are cached.
-/// If the cache overflows, later reads regenerate the text.
+/// Maximum number of open `/proc/PID` files with cached text. Only `stat`, `status`, `io` and `limits` are
+/// cached. If the cache overflows, later reads regenerate the text.
 const TEXTS_MAX: usize = 4096;
 
 /// The part of the FUSE server that serves `/proc/self` and guests' `/proc/PID` entries.
@@ -104,10 +103,11 @@ const TEXTS_MAX: usize = 4096;
 pub struct Proc {
     /// Home's inode ID of `/proc`, once it has been looked up.
     root: AtomicU64,
-    /// Guests' `/proc/PID` directories and their `stat`, `status` and `limits` files, by home's inode ID.
+    /// Guests' `/proc/PID` directories and their `stat`, `status`, `io` and `limits` files, by home's inode
+    /// ID.
     known: Mutex<HashMap<u64, ProcInode>>,
-    /// The cached text of open `/proc/PID/stat`, `status` and `limits` files, by home's file handle. The
-    /// cache keeps the text consistent when a guest reads a file in several parts.
+    /// The cached text of open `/proc/PID/stat`, `status`, `io` and `limits` files, by home's file handle.
+    /// The cache keeps the text consistent when a guest reads a file in several parts.
     texts: Mutex<HashMap<u64, Vec<u8>>>,
 }
 
@@ -116,7 +116,7 @@ pub struct Proc {
 enum ProcInode {
     /// The `/proc/PID` directory of the guest with this pid.
     Directory(u32),
-    /// The `stat`, `status` or `limits` file of the guest with this pid.
+    /// The `stat`, `status`, `io` or `limits` file of the guest with this pid.
     File(u32, Merged),
 }
 
@@ -131,8 +131,8 @@ enum Target {
     Known(ProcInode),
 }
 
-/// A pending read of a guest's `/proc/PID/stat`, `status` or `limits`. It waits for the deputy's file from
-/// home, which supplies some of the fields.
+/// A read of a guest's `/proc/PID/stat`, `status`, `io` or `limits` that is waiting for home. The result
+/// combines fields from the guest's `/proc` entry on the node and the deputy's entry at home.
 #[derive(Debug)]
 pub struct MergedRead {
     file: Merged,
@@ -156,8 +156,8 @@ impl MergedRead {
     }
 }
 
-/// The source of the data for a read of `/proc/PID/stat`, `status` or `limits`. The node either asks home or
-/// uses text cached by an earlier read.
+/// The source of the data for a read of `/proc/PID/stat`, `status`, `io` or `limits`. The node either asks
+/// home or uses text cached by an earlier read.
 #[derive(Debug)]
 pub enum Read {
     /// The deputy's `/proc/PID` file must be fetched from home and merged with the guest's.
@@ -205,7 +205,8 @@ impl Link {
 
 impl Proc {
     /// Identifies the `/proc` file or directory that a FUSE lookup asks for. Recognizes `/proc` itself, a
-    /// guest's `/proc/PID`, and a guest's `stat`, `status` and `limits`. Returns `None` for anything else.
+    /// guest's `/proc/PID`, and a guest's `stat`, `status`, `io` and `limits`. Returns `None` for anything
+    /// else.
     pub fn classify_lookup(&self, shared: &Shared, request: &Request<'_>) -> Option<ProcLookup> {
         let name = request.name().ok()?;
         let node = request.header.node;
@@ -257,13 +258,13 @@ impl Proc {
         }
     }
 
-    /// Drops the cached contents of a `/proc/PID/stat`, `status` or `limits` file after its last close.
+    /// Drops the cached contents of a `/proc/PID/stat`, `status`, `io` or `limits` file after its last close.
     pub fn released(&self, handle: u64) {
         lock(&self.texts).remove(&handle);
     }
 
-    /// Recognizes a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns the ID of the
-    /// guest's main thread and the kind of file, or `None` for any other request.
+    /// Recognizes a FUSE read of a guest's `/proc/PID/stat`, `status`, `io` or `limits`. Returns the ID of
+    /// the guest's main thread and the kind of file, or `None` for any other request.
     pub fn merged_file_of(&self, shared: &Shared, request: &Request<'_>) -> Option<(i32, Merged)> {
         if request.opcode != Opcode::Read {
             return None;
@@ -278,8 +279,8 @@ impl Proc {
         Some((register.process(pid)?.leader, file))
     }
 
-    /// Decides how to serve a FUSE read of a guest's `/proc/PID/stat`, `status` or `limits`. Returns `None`
-    /// for other files.
+    /// Decides how to serve a FUSE read of a guest's `/proc/PID/stat`, `status`, `io` or `limits`. Returns
+    /// `None` for other files.
     ///
     /// The reader sees a mix of the deputy's fields and the guest's. `half` is the guest's file, from the
     /// node's kernel. If the read cannot use cached text, `request` is rewritten to fetch the deputy's whole
@@ -435,11 +436,11 @@ fn entry(unique: u64, node: u64) -> Vec<u8> {
     data_reply(unique, &[entry.as_bytes()])
 }
 
-/// Returns the address of the path argument if thread `tid` is in an `lstat`-like call. Such calls do not
-/// follow a symlink in the last path component.
+/// Returns the address of the path argument if thread `tid` is in a call that does not follow a final
+/// symlink, such as `lstat` or `readlink`.
 ///
-/// `readlink` counts as such a call unless `is_link` is true. Pass true for `/proc/PID/exe` and
-/// `/proc/PID/root`, because the node answers `readlink` on them without asking home.
+/// If `is_link` is true, returns `None` for `readlink`. Pass true for links whose target the node reports
+/// without asking home, such as `/proc/PID/exe`.
 fn path_not_followed(tid: i32, is_link: bool) -> Option<u64> {
     let CurrentCall { number, arguments } = current_call(tid)?;
     let keeps = |flags: u64| flags & libc::AT_SYMLINK_NOFOLLOW as u64 != 0;

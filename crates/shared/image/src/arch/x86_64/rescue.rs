@@ -8,9 +8,9 @@ use super::{RESTART, Registers};
 /// tracer dies during an injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Entry offset in the injected machine code for a helper thread's system calls. The tracer creates such
-/// threads in the tracee, so they have no program to return to. If the tracer dies, this entry point makes
-/// the thread exit after its call.
+/// Offset of the injected code that makes one system call and then exits the thread. The tracer uses this
+/// code for temporary threads that it creates in the tracee. Such a thread has no program to return to, so it
+/// must exit if the tracer dies.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [

@@ -1,7 +1,7 @@
-//! Detects threads that are running a signal handler.
+//! Detects threads that are running a signal handler, and so may be unsafe to migrate.
 //!
-//! The frame on the handler's stack holds the interrupted registers in the layout of the CPU on which the
-//! signal was delivered. A kernel with another layout would restore them incompletely.
+//! The signal frame on such a thread's stack holds the interrupted registers in a CPU-specific layout. A
+//! machine with another layout would restore them incompletely when the handler returns.
 
 use crate::image::{Disposition, Thread};
 use crate::maps::Mapping;

@@ -109,9 +109,10 @@ pub(super) fn refuse_rings(pid: u32) -> Result<(), Refusal> {
 }
 
 impl Open {
-    /// Decides which of a process's descriptors stay at home and which the node recreates. Skips the shared
-    /// memory descriptors listed in `shared`. Some open files are tied to the process itself, such as its own
-    /// `/proc` files; their state is added to `image`.
+    /// Decides which descriptors stay at home and which are recreated when process `pid` migrates to a node.
+    /// Skips the shared memory descriptors in `shared`.
+    ///
+    /// Files that the process must reopen itself, such as its own `/proc` files, are recorded in `image`.
     pub(super) fn of(pid: u32, shared: &[Descriptor], image: &mut Image) -> Result<Self, Refusal> {
         let failed = |error: io::Error| format!("reading its descriptors: {error}");
         let tid = pid as i32;

@@ -29,17 +29,18 @@ pub type CreatorId = (u32, u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Deferrable {
     Nothing,
-    /// The process may create files with `O_WRONLY | O_TRUNC` without waiting for home. Without `O_EXCL`,
-    /// such an open succeeds even if the file already exists.
+    /// The process may create files with `O_WRONLY | O_TRUNC` without waiting for home. The node need not ask
+    /// whether the file exists, because such an `open` cannot fail with `EEXIST`.
     Overwrites,
     /// The process is treated as an archive extractor, and may unpack without waiting for home. This covers
-    /// `mkdir`, `symlink`, write-only `O_EXCL` opens, attribute changes and `copy_file_range`. It also covers
-    /// everything that the `Overwrites` level allows.
+    /// `mkdir`, `symlink`, attribute changes, `copy_file_range`, and creating files write-only with `O_EXCL`
+    /// or `O_TRUNC`.
     Unpacking,
-    /// The process may create files with `O_RDWR | O_TRUNC` without waiting for home. It may also do
-    /// everything that the `Unpacking` level allows.
+    /// The process may use every supported way of creating files without waiting for home, including opens
+    /// with `O_RDWR | O_TRUNC`.
     ///
-    /// If the process maps such a file, `/proc/PID/maps` shows a placeholder instead of home's inode number.
+    /// If the process maps a file created by such an open, `/proc/PID/maps` shows a placeholder instead of
+    /// home's inode number.
     Everything,
 }
 
@@ -105,8 +106,8 @@ impl Creators {
     }
 }
 
-/// Returns whether `name` looks like the name of a lock file. Even programs that create files in bulk, such
-/// as `git`, use lock files.
+/// Returns whether `name` looks like the name of a lock file, such as git's `index.lock`. The node must wait
+/// for home when creating such a file, because another process may have created it first.
 pub(super) fn is_lock_name(name: &[u8]) -> bool {
     let name = name.to_ascii_lowercase();
     ["lock", ".lck", ".pid"]

@@ -1,13 +1,13 @@
-//! Write-behind for creations: answers `CREATE`, `MKDIR` and `SYMLINK` in a new directory without waiting for home,
-//! and likewise the attribute changes and small copies that follow ([`afield_link::deferred`]).
+//! Answers FUSE `CREATE`, `MKDIR` and `SYMLINK` in a new directory without waiting for home. Attribute
+//! changes and small `copy_file_range` calls on the new files do not wait either ([`afield_link::deferred`]).
 //!
-//! The node knows every name in a directory that a guest has created, until home reports that another process has
-//! changed it. Home has checked that permissions, layers, quotas and free space allow any creation there. If a
-//! deferred request fails nevertheless, home ends the job before any of its later requests take effect.
+//! The node can predict success because it knows every name in a directory that a guest has just created.
+//! This holds until home reports a change by another process. Home checks access rights, quotas and free
+//! space in advance. If a request fails anyway, home ends the job before any later request takes effect.
 //!
-//! Only home's kernel can choose inode numbers and times. The node's kernel gets placeholders that it may not
-//! cache, so a `stat` waits for the real values. It may not cache a new file's name either, so that opening
-//! the file by name, perhaps to map it, first corrects the inode number that `/proc` shows.
+//! Only home's kernel can choose inode numbers and timestamps. The node's replies contain uncacheable
+//! placeholders, so `stat` waits for the real values. A new file's dentry is not cached either. Otherwise a
+//! guest could open and map the file without a lookup, and `/proc` would show the placeholder inode number.
 
 mod creators;
 mod proc_path;
@@ -138,14 +138,14 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Starts accepting prefetched FUSE replies about inode `node` again. They were rejected while a guest's
-    /// changes to the inode were on their way to home.
+    /// Resumes accepting prefetched FUSE replies about inode `node`, now that home has applied guests'
+    /// changes to it. Replies that home sent before then could be stale.
     ///
-    /// Call only after home has answered a request sent at logical time `changes`. The answer proves that
-    /// home has executed all earlier changes. Does nothing if the inode was modified again after that time.
+    /// `changes` must be the logical send time of a request that home has answered. Does nothing if a guest
+    /// has modified the inode since that time.
     ///
-    /// Do not call if the answer arrived during a cache invalidation, because stale prefetched replies may
-    /// still be queued.
+    /// Do not call this if home's answer arrived during a cache invalidation, because stale prefetched
+    /// replies may still be queued.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
             self.prefetched.forgotten(node);
@@ -155,12 +155,14 @@ impl State {
         }
     }
 
-    /// Handles home's reply to a FUSE request that the node has already answered. The file attributes that
-    /// the node predicted are replaced with the real ones in `all`. `passing` is true if the reply has
-    /// overtaken an unfinished cache invalidation.
+    /// Replaces predicted file attributes with the real ones in `all`. Called when home replies to a FUSE
+    /// request that the node answered with a prediction, to save a round trip.
     ///
-    /// Failures and other unexpected results need no handling here, because home reports them as cache
-    /// invalidations.
+    /// `passing` is true if an earlier cache invalidation is still in progress. The real attributes are then
+    /// not cached.
+    ///
+    /// If the request failed at home or had an unexpected result, home invalidates the node's cache
+    /// separately.
     pub(super) fn confirm_deferred(
         &mut self,
         files: &Files,

@@ -10,8 +10,8 @@ use afield_link::invalidation::Change;
 /// Duration of a lease to create files in a directory without waiting for home. The lease is renewed whenever
 /// home reports ample free space there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long an inode still counts as newly created after its `lease_until` time. Until `lease_until`, guests
-/// may create entries in a new directory without waiting for home.
+/// How long the node's record of a newly created inode stays usable after the record's `lease_until` time.
+/// The node uses these records to answer FUSE requests without asking home.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum total number of inodes and names in the table of newly created files and directories. The table is
 /// cleared on overflow.

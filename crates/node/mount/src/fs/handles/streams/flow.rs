@@ -59,10 +59,10 @@ pub(super) struct State {
     /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
     /// to the socket directly until home reports that none is pending.
     pub(super) written: bool,
-    /// Number of attempts to start writing this socket directly, since the last complete direct write.
+    /// Number of writes made synchronous since a write to this socket last bypassed home entirely.
     ///
-    /// A node on home's machine may write to the socket itself, but only after home has processed all earlier
-    /// messages. To reach that state, each attempt sends one write through home and waits for the reply.
+    /// A node on home's machine can bypass home by writing to a duplicate of the socket. Home must first have
+    /// processed all of the node's earlier messages, and the reply to a synchronous write confirms that.
     pub(super) sync_writes: u32,
     /// The total flow-control credit consumed by asynchronous writes to this socket, pipe or file. Credit is
     /// measured in bytes of buffer space at home. A write that would take the total above `limit` must wait
