@@ -216,7 +216,7 @@ fn processes_of_a_confined_job_communicate() {
         done
         afield run --on node --scratch python3 ipc.py; test ! -e d
         afield run --on node sh -c 'kill 0; sleep 600' || test $? = 143
-        afield run --on node sh -c 'trap "seen=\$i" USR1; for i in $(seq 50); do kill -USR1 0; [ "$seen" = $i ] || exit 1; done'; :"#;
+        afield run --on node sh -c 'trap "seen=\$i" USR1; for i in $(seq 50); do kill -USR1 0; [ "$seen" = $i ] || exit 1; done'"#;
     check(&["python3"], &format!("{LOCAL_IPC}{script}"));
 }
 
