@@ -33,7 +33,9 @@ run() { echo "$1" >&7; N=$((N + 1)); for i in $(seq 400); do [ "$(grep -c done o
 open_of() { fuser "$1" 2> /dev/null | tr -s ' ' '\n' | grep -qx "$2"; }
 shows() { for i in $(seq 200); do open_of "$1" ${2:-$S} && return; sleep 0.1; done; echo "$1 never shown"; }
 hides() { for i in $(seq 200); do open_of "$1" ${2:-$S} || return; sleep 0.1; done; echo "$1 ever shown"; }
-settled() { run "os.fchdir(197); mark($N)"; shows marks/$((N - 1)); }
+# Home may also show the mark's temporary descriptor, if it was open when the node took its sample.
+is_marked() { [ "$(find /proc/$S/fd -lname "*/marks/$((N - 1))" -printf %f)" = 198 ]; }
+settled() { run "os.fchdir(197); mark($N)"; for i in $(seq 200); do is_marked && return; sleep 0.1; done; echo "never settled"; }
 seen() { open_of $1 $S && echo "$1: seen" || echo "$1: not seen"; }
 listed() { lsof -nP -p ${1:-$S} -a -d 0-196 -F ftn | grep -v '^p' | sed 's|/pts/.*|/pts/N|' | tr '\n' ' ' | sed 's/ f/\nf/g' | sed 's/ *$//' | grep -v -e a_inode -e npipe; }
 end() { exec 7>&-; wait $S; echo $?; rm -rf f d marks cmd out server.py "$@"; }
