@@ -33,7 +33,8 @@ const VARIANTS: [(&str, &[&str]); 2] = [
 const WARM_UP_CALLS: usize = 50;
 const CALLS_VIA_HOME: usize = 4;
 
-/// One result row: the call latency and its baselines, in nanoseconds.
+/// One benchmark result: the latency of a request and reply between two nodes, in nanoseconds. For
+/// comparison, it includes the latencies over plain TCP and through home.
 #[derive(Debug, Serialize)]
 struct Figure {
     what: &'static str,

@@ -21,11 +21,11 @@ use crate::{Bench, Failure, command, own_program};
 
 const PAGE_WORDS: usize = 512;
 
-/// Number of random numbers that the checkpointed workload generates between page writes. This limits it to
-/// dirtying roughly 100 MB/s.
+/// How many random numbers the benchmark's workload generates between page writes. This delay limits the
+/// workload to dirtying roughly 100 MB/s.
 const STEPS_PER_PAGE: u32 = 20_000;
 
-/// The interval of periodic checkpoints while the slowdown is measured.
+/// Time between checkpoints while the benchmark measures how much they slow a workload down.
 const INTERVAL: Duration = Duration::from_secs(3);
 
 /// The median results of the checkpoint benchmark, either at home or on a node.
@@ -50,7 +50,8 @@ fn xorshift(state: &mut u64) -> u64 {
     *state
 }
 
-/// Computes in `mebibytes` MiB of memory, and answers each line of input with the amount of work done.
+/// Runs a CPU-bound workload that allocates `mebibytes` MiB and keeps dirtying some of those pages. For each
+/// line of standard input, prints the number of page writes so far.
 pub fn compute(mebibytes: u32) -> io::Result<()> {
     static DONE: AtomicU64 = AtomicU64::new(0);
     let mut state = 1;

@@ -72,7 +72,8 @@ pub struct Cluster {
     /// The simulated link between home and each node.
     pub line: LinkProfile,
     directory: PathBuf,
-    /// Each node's delaying TCP relay and its daemon, in the order in which they are killed.
+    /// The processes of each node: an optional TCP relay that adds latency, and the node daemon. The relay is
+    /// killed first.
     nodes: Vec<(Option<Program>, Program)>,
 }
 

@@ -70,7 +70,8 @@ struct State {
     bytes: usize,
     /// The time at which transmission of the last queued block completes.
     busy_until: Option<Instant>,
-    /// Whether a write to the receiver has failed, so that the queue is no longer drained.
+    /// True once a write to the destination socket has failed. The data in `blocks` will then never be
+    /// delivered.
     broken: bool,
 }
 

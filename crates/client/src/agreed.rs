@@ -110,7 +110,8 @@ impl AgreedLock {
         }
     }
 
-    /// Waits for and handles messages from the lock servers. Returns `true` if `other` is readable.
+    /// Waits for messages from the lock servers and handles them. Also polls the extra connection `other`, if
+    /// given, and returns whether it is readable.
     fn listen(&mut self, other: Option<&Hub>) -> Result<bool, Error> {
         let open = self.hubs.iter().enumerate();
         let open: Vec<_> = open

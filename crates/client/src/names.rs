@@ -15,7 +15,7 @@ pub struct Service {
     pub version: String,
     /// The pid of the process that registered the service.
     pub pid: u32,
-    /// The service's address in a format of its choice, which may be empty.
+    /// The service's address, which may be empty. The service chooses the format.
     pub address: String,
 }
 
@@ -36,8 +36,8 @@ impl Service {
 /// A service lookup query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Wanted {
-    /// Matches by name and version. A version also matches its minor versions, and an empty version matches
-    /// any.
+    /// Matches services by name and version. For example, version `2` matches `2` and `2.1`. An empty version
+    /// matches every version.
     Name(String, String),
     /// Matches the service with this id.
     Id(String),
@@ -51,8 +51,10 @@ impl Hub {
         self.publish_for(&[], name, version, address, None)
     }
 
-    /// Registers a service that is visible only to the homes whose keys are in `homes`, or to all if that is
-    /// empty. Pass the same `id` to register one service with several registries.
+    /// Registers a service that only certain home machines can see. `homes` identifies those machines by
+    /// their authentication keys. An empty list makes the service visible to all.
+    ///
+    /// To register one service with several registries, pass the same `id` to each registry.
     pub fn publish_for(
         &mut self,
         homes: &[String],

@@ -18,8 +18,8 @@ use crate::agreed::Event;
 use crate::mailbox::failure;
 use crate::{AgreedLock, Error, Hub, LineWriter, Lock, LockOptions, Reply, seconds};
 
-/// Number of fencing tokens that home reserves when it acquires the lock from the lock servers. Each
-/// acquisition by a local program uses one.
+/// Number of fencing tokens that home's daemon reserves when it acquires a distributed lock. The daemon uses
+/// one token each time it grants that lock to a program.
 const NUMBERS: u64 = 1 << 20;
 
 /// Idle time after which home returns a cached lock to the lock servers.
@@ -73,8 +73,8 @@ impl TokenLock {
         self.token
     }
 
-    /// Blocks until the lock is lost: either home no longer holds it on a majority of the lock servers, or
-    /// this machine was unreachable from home.
+    /// Blocks until the distributed lock is lost. That happens if home stops holding it on a majority of the
+    /// lock servers, or if home cannot reach the caller's node for too long.
     pub fn wait_until_lost(mut self) -> Error {
         let mut polls = [self.local.connection(), &self.keeper].map(|hub| PollFd::new(hub, PollFlags::IN));
         if let Err(errno) = retry_on_intr(|| poll(&mut polls, None)) {
@@ -166,8 +166,8 @@ struct Keeper<'a> {
     /// The message id of a local program's unanswered request for the distributed lock.
     turn: Option<u64>,
     watch: Option<u64>,
-    /// Whether this home has begun to give up the distributed lock that it holds for its programs. Programs
-    /// that were already waiting still get their turn first.
+    /// Whether this home has begun to release the distributed lock that it holds for its programs. Programs
+    /// that were already waiting for the lock still get to use it first.
     lets_go: bool,
 }
 

@@ -137,8 +137,8 @@ macro_rules! far_cases {
     )* };
 }
 
-/// Like [`cases!`], but by default runs each case as an unprivileged user (`name::tcp_user`). The other
-/// variants run only with `--include-ignored`.
+/// Generates four tests from each `name: case;` entry. By default only `name::tcp_user` runs, which uses an
+/// unprivileged user and a node connected over TCP. The other three need `--include-ignored`.
 #[macro_export]
 macro_rules! user_cases {
     ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
@@ -188,8 +188,8 @@ macro_rules! long_cases {
     )* };
 }
 
-/// Generates four tests from each function that takes a [`Mode`]. The entry `function in name;` produces
-/// `name::tcp_user` and the other variants of [`user_cases!`].
+/// Generates four tests from each `function in name;` entry. Each test calls `function` with a different
+/// [`Mode`]. Only `name::tcp_user` runs by default; the other three need `--include-ignored`.
 #[macro_export]
 macro_rules! modes {
     ($($function:ident in $name:ident;)*) => { $(

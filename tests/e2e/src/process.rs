@@ -150,8 +150,8 @@ impl Process {
         self.inner_pid == Some(1)
     }
 
-    /// Returns whether this process runs the `afield` executable outside the guests' sandbox. This covers
-    /// deputies, the daemons at home and on a node, and the node's process for each home.
+    /// Returns whether `self` is a process that runs the `afield` executable outside the guests' sandbox,
+    /// such as a deputy or a daemon.
     pub fn is_afield(&self) -> bool {
         self.inner_pid.is_none() && self.executable.file_name().is_some_and(|name| name == "afield")
     }

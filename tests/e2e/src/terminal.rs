@@ -594,8 +594,10 @@ impl Pair {
     }
 }
 
-/// Turns functions that take a [`Mode`] into two tests: one with a node over TCP, and one with a local node
-/// that runs only with `--include-ignored`. Attributes apply to the TCP test.
+/// Generates three tests for each listed function, which must take a [`Mode`].
+///
+/// One test uses a node over TCP, and gets any attributes written before the function's name. The other two
+/// use a local node, one of them as an unprivileged user. Those two tests run only with `--include-ignored`.
 #[macro_export]
 macro_rules! sessions {
     ($($(#[$attribute:meta])* $name:ident;)*) => { $(

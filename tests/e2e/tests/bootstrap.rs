@@ -530,18 +530,16 @@ poor_machines! {
     no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
     noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
     remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
-    /// Starting a node reports "No space left" if the ssh host runs out of inodes.
-    ///
-    /// Here the host's cache directory fills up just after afield is installed there. In the next two cases,
-    /// space runs out later in the node's startup.
+    /// Starting a node reports "No space left" if the ssh host runs out of inodes just after afield is
+    /// installed there.
     no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
     no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
     no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];
     read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be created or written", "XDG_CACHE_HOME"];
 }
 
-/// An ssh host with user namespaces disabled gives a clear error. Runs unprivileged only: for root, they
-/// could only be disabled machine-wide.
+/// Starting a node over ssh gives a clear error if the host has user namespaces disabled. The test runs
+/// unprivileged, because disabling user namespaces for root would affect the whole machine.
 #[test]
 fn no_user_namespaces_there() {
     let user = rustix::process::getuid().is_root();

@@ -304,8 +304,8 @@ user_cases! {
     /// A guest sees a file's new size and contents once notified by the writer. The writer runs at home and
     /// keeps working on the file meanwhile.
     lengths: Case::home("for way in kept opened end mapped; do $BIN/lengths home $AF $BIN/lengths read $way; rm file; done").with_program("lengths").seconds(100);
-    /// Home and a guest see each other's file changes once the writer reports them. This holds for every kind
-    /// of change, even if more changes to the same files follow immediately.
+    /// A guest and a process at home see each other's file changes as soon as the writer notifies the reader.
+    /// This holds for every kind of change, even if more changes to the same files follow immediately.
     overtaken: Case::home("python3 overtaken.py; ls").setup(&format!("cat > overtaken.py <<'END'\n{OVERTAKEN}\nEND\n")).tools(&["python3"]).seconds(100);
     said_over_tcp: Case::home("python3 said.py; rm large").setup(&format!("cat > said.py <<'END'\n{SAID_OVER_TCP}\nEND\n")).tools(&["python3"]).seconds(100);
     database: database("delete");

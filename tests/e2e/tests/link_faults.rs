@@ -1,5 +1,8 @@
-//! Links that are cut, stalled, left half-open or corrupted while home's address changes. Jobs only pause. If
-//! reconnecting is impossible, both ends give up and leave nothing behind.
+//! Tests faults on the link between home and a node: cuts, stalls, half-open connections, corruption and
+//! changes of home's address.
+//!
+//! Jobs must continue once the link is restored. If reconnecting is impossible, both ends must give up and
+//! leave nothing behind.
 
 use std::time::{Duration, Instant};
 

@@ -3,8 +3,8 @@
 
 use afield_e2e::{Arena, Case, Mode, Place, check_with};
 
-/// Defines `go PID PLACE...`, which migrates a process to each named machine in turn, and `$far`, the first
-/// node. The native run moves nothing.
+/// Shell helpers for migration tests. `$far` names the node on which guests start. `go PID PLACE...` migrates
+/// a process to each named machine in turn, or does nothing if the script runs without afield.
 const GO: &str = r#"
 far=${AF#*--on }; far=${far%% *}
 go() {

@@ -1,8 +1,10 @@
 //! Tests a home and a node with different kernel builds and CPUs.
 //!
-//! The differences are simulated by changing the vDSO and hiding CPU features. To simulate an instruction
-//! that only the node lacks, the tests use one that is invalid on every CPU. afield handles both alike: the
-//! process migrates before it gets `SIGILL`. For tests on emulated CPUs, see `tests/machines/try`.
+//! The tests simulate the differences by changing the vDSO and hiding CPU features. An always-invalid
+//! instruction stands in for one that only the node lacks. This works because afield migrates the process
+//! before delivering `SIGILL` in either case.
+//!
+//! For tests on emulated CPUs, see `tests/machines/try`.
 
 use std::time::Duration;
 

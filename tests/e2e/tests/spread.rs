@@ -8,8 +8,9 @@ use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, r
 
 use crate::limits::Limit;
 
-/// Builds a case whose script can prefix commands with `$S` to use `--spread`. Once the node is connected,
-/// three programs are sent there: `awk`, the C compiler, and the CPU-bound script `burn`.
+/// Builds a test case from a shell script, in which `$S COMMAND` runs a command with `--spread`. Once the
+/// node is connected, that command's `awk`, C compiler and `burn` subprocesses run on the node. `burn` is a
+/// CPU-bound test script.
 fn spread(script: &str) -> Case {
     const BEGIN: &str = "S=${AF:+\"env AFIELD_GO=awk,burn,cc1 ${AF% --} --spread --\"}; \
         printf '#!/usr/bin/awk -f\\nBEGIN { for (i = 0; i < 1000000; i++) x += i %% ARGV[1]; print x, ARGV[1] }\\n' > burn; chmod +x burn; ";

@@ -350,7 +350,7 @@ fn less(mode: Mode) {
     assert_eq!(pair.end(), Ended::Exit(0));
 }
 
-/// `top` draws the same screen layout as a guest as it does natively. The displayed numbers are ignored,
+/// Tests that `top` draws the same screen layout on a node as at home. The displayed numbers are ignored,
 /// since they vary between runs.
 fn top(mode: Mode) {
     let session = Session::bash().variable("HOME", "/nonexistent").only_layout();

@@ -39,7 +39,8 @@ cases! {
 }
 
 /// Script in which a guest sets modes, times and owners on files while writing them. Both the guest and home
-/// check the results. Note that reads at home do not invalidate a guest's cached atime.
+/// check the results. The guest ignores a file's atime once home has read the file, because its cached value
+/// may then be stale.
 const SET_ATTRIBUTES: &str = r#"
 mkfifo to from; cat > guest.py <<'END'
 import os, sys

@@ -123,11 +123,11 @@ cmp native remote
     );
 }
 
-/// Tracing home's afield daemon must not make a guest's program run at home too.
+/// Running `strace -f` on home's afield daemon must not make a guest's program run at home too.
 ///
-/// Writes to a running guest's executable must fail with `ETXTBSY`. The daemon therefore executes the file in
-/// a child that it keeps stopped with ptrace. Under `strace -f`, the child already has a tracer, so the
-/// daemon cannot stop it. The child must then not execute the file.
+/// The daemon normally executes the program in a child that it keeps stopped with ptrace. This makes writes
+/// to the executable fail with `ETXTBSY` while the guest runs. Under `strace -f` the daemon cannot trace the
+/// child, so the child must skip the `execve`.
 #[test]
 fn a_traced_agent_does_not_run_the_program_at_home() {
     check(
@@ -158,8 +158,8 @@ extra=$(($(cost many.c) - $(cost none.c)))
     );
 }
 
-/// A compiler's record locks are released when it closes the file. For other programs the FUSE `FLUSH`
-/// request releases them, but afield skips that request for compilers.
+/// A compiler's record locks are released when it closes the file. Compilers are a special case, because
+/// afield lets them close files without the FUSE `FLUSH` request that normally releases locks.
 #[test]
 fn a_compiler_releases_record_locks_on_close() {
     check(

@@ -30,8 +30,10 @@ pub fn check(name: &str, place: Place, script: &str, expected: &str) {
     arena.expect_clean();
 }
 
-/// Generates tests that compare a script's output with a fixed text. Each entry `name: script => output;`
-/// produces `name::tcp` and `name::embedded`. The latter runs only with `--include-ignored`.
+/// Generates tests that compare a script's output with a fixed text.
+///
+/// Each entry `name: script => output;` produces two tests. `name::tcp` uses a node reached over TCP.
+/// `name::embedded` uses a node that `afield run` starts locally, and runs only with `--include-ignored`.
 macro_rules! transcripts {
     ($($(#[$attribute:meta])* $name:ident: $script:expr => $expected:expr;)*) => { $(
         mod $name {

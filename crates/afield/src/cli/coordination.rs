@@ -125,7 +125,7 @@ pub enum MailCommand {
         /// Wait until it is received
         #[arg(long)]
         received: bool,
-        /// Do not wait; the message may be lost
+        /// Exit without waiting for confirmation; the message may be lost
         #[arg(long, conflicts_with_all = ["received", "wait", "no_wait"])]
         unacknowledged: bool,
         /// The mailbox

@@ -104,9 +104,9 @@ fn grants(options: &Options) -> afield_agent::Grants {
 
 /// Returns a closure that reloads the configuration and lists the known nodes.
 ///
-/// If the reload fails, the closure reuses its last list, so that guests can still migrate off a node that is
-/// shutting down. That list omits nodes with `restrict = true`, because their access limits cannot be read
-/// either.
+/// If the reload fails, the closure returns the nodes of the last valid configuration, so that guests can
+/// still migrate. Nodes with `restrict = true` are then omitted, because their access limits cannot be
+/// loaded.
 fn known_nodes(options: &Options) -> impl Fn() -> Vec<(Place, String)> + use<> {
     let options = options.clone();
     let last_valid = Mutex::new(Vec::new());

@@ -46,9 +46,11 @@ fn file_stem(name: &str) -> String {
         .collect()
 }
 
-/// Resolves a pid given by the user, if it names a process restored from a checkpoint or the `afield restore`
-/// that waits for one. Sets `pid` to the restored process's own pid, and points `options` to the afield
-/// daemon that serves it.
+/// Redirects an afield command to a process that was restored from a checkpoint.
+///
+/// `pid` may name the restored process or its `afield restore` command. Other pids are left unchanged. On
+/// return, `pid` is the restored process's own pid, and `options` selects the afield daemon that serves the
+/// process.
 ///
 /// If the restored process has its own namespaces, this function forks and returns only in a child inside
 /// them.
@@ -170,8 +172,8 @@ fn schedule(
     }))
 }
 
-/// If `--checkpoint-every` is given, asks home's daemon to checkpoint this process periodically. Called
-/// before this process starts running `command`.
+/// Asks home's daemon for periodic checkpoints of the calling process, if `--checkpoint-every` is given. Call
+/// this before starting `command`.
 pub fn begin_periodic(
     periodic: &Periodic,
     command: &[std::ffi::OsString],
@@ -252,8 +254,10 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
     )))
 }
 
-/// Resumes a job from its last periodic checkpoint after a failure of its node or of home's daemon. The
-/// calling process was the deputy of the job's first process. Returns only on failure.
+/// Resumes a job from its last periodic checkpoint, after its node or home's daemon has failed. Returns only
+/// on error.
+///
+/// Must run in the process that was the job's first deputy.
 pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failure> {
     let why = choice
         .reason

@@ -152,8 +152,8 @@ fn accept(invitation: &Invitation, name: &str, restrict: bool, settings: &Settin
     Ok(())
 }
 
-/// Tests a node by running a no-op job on it. As with any job, the user sees ssh prompts, batch system
-/// messages and errors. A termination signal fails the test instead of killing this process.
+/// Tests a node by running a no-op job on it. The user sees any ssh prompts, batch system messages and
+/// errors. If `SIGINT`, `SIGTERM` or `SIGHUP` arrives, kills the job and returns an error.
 fn run_test_job(node: &str, options: &Options) -> io::Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     for (option, path) in [

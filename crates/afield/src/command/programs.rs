@@ -11,7 +11,8 @@ use super::output;
 use crate::config::Settings;
 use crate::failure::Failure;
 
-/// Maximum number of programs in the table. JSON output lists all.
+/// Maximum number of programs shown when listing their recorded resource usage as text. JSON output has no
+/// limit.
 const ROWS_MAX: usize = 40;
 
 /// Lists the recorded resource usage of programs.

@@ -12,7 +12,7 @@ use super::coordination::Authority;
 use crate::config::Options;
 use crate::failure::Failure;
 
-/// Interval between attempts to register with an unreachable node.
+/// Interval between attempts to register a service name with an unreachable node.
 const RETRY_PERIOD: Duration = Duration::from_secs(2);
 
 /// The servers on which a command registers or looks up service names. These are either home's daemon or a
@@ -46,9 +46,11 @@ impl Registries<'_> {
         Ok(Authority::new(self.options, reached.unwrap_or(last)))
     }
 
-    /// Registers a service with each registry for the lifetime of this process, and returns the service's id.
-    /// With a single registry, also returns the connection to it, which must stay open for the service to
-    /// remain registered.
+    /// Registers a service with each name registry in `self` until the calling process exits. Returns the
+    /// service's id.
+    ///
+    /// If there is only one registry, also returns the connection to it. Closing that connection unregisters
+    /// the service.
     pub fn publish(
         &self,
         homes: &[String],

@@ -17,8 +17,8 @@ use crate::config::{Options, Settings, Source, Target};
 use crate::failure::{EXIT_INTERNAL, Failure, NOT_EXECUTABLE, NOT_FOUND, error_text};
 use crate::sys;
 
-/// Turns this process into `command`, running on the configured node. If `queue` holds a priority, first
-/// waits in the job queue and runs the command on a machine with free capacity.
+/// Implements `afield run`, which runs `command` on the configured node. If `queue` holds a priority, the
+/// command instead waits in the job queue for a machine with free capacity.
 pub fn run(
     command: Vec<OsString>,
     reports: &ReportOptions,

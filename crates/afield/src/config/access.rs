@@ -19,16 +19,17 @@ pub enum NodeAccess {
         words: Vec<String>,
         /// Number of nodes that can be started with this launch command.
         count: u32,
-        /// Idle timeout, in seconds, of the nodes that this command launches. Home releases a node that has
-        /// had no job for this long.
+        /// Idle timeout, in seconds, of the nodes launched by the command `words`. Home releases a node that
+        /// has had no job for this long.
         idle_seconds: u32,
     },
 }
 
 impl NodeAccess {
-    /// Returns how to reach the node by ssh or by a launch command. Returns `None` for a TCP address, which
-    /// is unusable without the node's trusted key. If the command launches several nodes, `instance` selects
-    /// one, counting from 1.
+    /// Returns the ssh URL or launch command through which the node is reached. If the command launches
+    /// several nodes, `instance` selects one, counting from 1.
+    ///
+    /// Returns `None` for a plain TCP address, because connecting to one also requires the node's public key.
     pub fn place(&self, instance: u32) -> Option<Place> {
         match self {
             Self::Address(url) if is_ssh(url) => Some(Place::Ssh(url.clone())),

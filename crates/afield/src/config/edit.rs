@@ -10,7 +10,8 @@ use toml::de::{DeTable, DeValue};
 use super::spelling::{fold_case, quote_sizes};
 use super::{ConfigError, file};
 
-/// Appends a table for the node `name`. The values of `keys` are in TOML syntax.
+/// Adds the node `name` to the configuration file at `path`. `keys` lists the node's settings, with values in
+/// TOML syntax.
 pub fn add_node(path: &Path, name: &str, keys: &[(&str, String)]) -> Result<(), ConfigError> {
     files::change_with(path, OthersAccess::Anything, |text| {
         Ok((with_node(path, text, name, keys)?, ()))

@@ -149,7 +149,8 @@ fn line_of(text: &str, offset: usize) -> usize {
     1 + text.bytes().take(offset).filter(|byte| *byte == b'\n').count()
 }
 
-/// The dotted name of the innermost key whose name or value covers a byte offset.
+/// Returns the dotted name of the innermost TOML key whose name or value covers byte `offset` of the
+/// configuration file.
 fn key_at(table: &DeTable<'_>, offset: usize) -> Option<String> {
     table.iter().find_map(|(key, value)| {
         let name = key.get_ref();
@@ -198,8 +199,9 @@ impl File {
 }
 
 impl Node {
-    /// Returns the file, network and signal access configured for a node with `restrict = true`, or `None`
-    /// for any other node. Fails if those keys are given without `restrict`.
+    /// Returns the file, network and signal permissions configured for an untrusted node (`restrict = true`).
+    /// Returns `None` for any other node. Fails if the configuration sets such permissions but omits
+    /// `restrict`.
     fn rights(&self) -> Result<Option<NodeRights>, Invalid> {
         // Without this check, `network = false` alone would look like a restriction and have no effect.
         let unset = || {

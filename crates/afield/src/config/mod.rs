@@ -220,7 +220,7 @@ pub enum Target {
     Home,
     /// Run on this node.
     Node(Place),
-    /// Run on any of the nodes that one launch command provides. Holds the first such node and their count.
+    /// Run on any node of a configured pool. The fields are the pool's first node and the number of nodes.
     Any(Place, u32),
 }
 

@@ -7,7 +7,8 @@ use toml::de::{DeTable, DeValue};
 
 use super::file::{Entry, Invalid};
 
-/// Tables whose keys are names that the user has chosen, and therefore keep their case.
+/// The configuration file's TOML tables whose keys are user-chosen names. Such keys are not converted to
+/// lower case.
 const TABLES_OF_NAMES: [&str; 1] = ["node"];
 
 /// The smallest nonzero byte count that the configuration accepts without a unit such as `MB`.

@@ -1,5 +1,7 @@
-//! The configuration of job isolation: the `[layers]` table, with options such as `hide` for all jobs, and
-//! what nodes with `restrict = true` may access at home.
+//! Configuration settings that limit access to home.
+//!
+//! The `[layers]` table holds isolation options for all jobs, such as `hide`. Per-node settings say what an
+//! untrusted node (`restrict = true`) may access.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -29,7 +31,8 @@ impl TryFrom<PathBuf> for ConfiguredPath {
     }
 }
 
-/// The `[layers]` table, which applies to every job in addition to the options of `afield run`.
+/// The `[layers]` table of the configuration file, with isolation settings such as paths to hide. The
+/// settings apply to every job, in addition to the options of `afield run`.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Layers {
@@ -58,7 +61,7 @@ pub struct NodeRights {
     pub signals: bool,
 }
 
-/// Writes the keys of a table in the syntax of the configuration file.
+/// Writes each field of `table` as a `key = value` line in TOML syntax.
 pub(super) fn show(formatter: &mut fmt::Formatter<'_>, table: &impl Serialize) -> fmt::Result {
     let table = toml::Table::try_from(table).unwrap_or_default();
     table
@@ -113,7 +116,8 @@ impl Settings {
         })
     }
 
-    /// Returns rules that keep a confined job from afield's sockets, key, configuration and stored data.
+    /// Returns rules that protect afield's own files from a confined job. The rules make the configuration
+    /// read-only, and hide afield's sockets, private key and stored data.
     pub fn protected(&self) -> Rules {
         let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
         let (runtime, key) = (self.runtime(), self.key());

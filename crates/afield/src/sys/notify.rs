@@ -106,8 +106,8 @@ pub fn answer(listener: &OwnedFd, id: u64, value: i64) -> io::Result<()> {
     check(unsafe { libc::ioctl(listener.as_raw_fd(), IOCTL_SEND, &raw const response) }).map(drop)
 }
 
-/// Replies to a seccomp notification by installing a copy of `source` in the calling process as the call's
-/// result.
+/// Answers seccomp notification `id` by installing a duplicate of `source` in the intercepted process. The
+/// intercepted system call returns the new descriptor number.
 pub fn answer_with_descriptor(listener: &OwnedFd, id: u64, source: &impl AsFd) -> io::Result<()> {
     let request = AddDescriptor {
         id,

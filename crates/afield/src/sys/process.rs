@@ -170,8 +170,7 @@ pub fn fork_as(pid: i32) -> io::Result<Option<i32>> {
     Ok((pid != 0).then_some(pid as i32))
 }
 
-/// Sets this process's `/proc/PID/cmdline` to `title` with `PR_SET_MM_MAP`, the same mechanism that deputies
-/// use.
+/// Sets the calling process's `/proc/PID/cmdline` to `title`, using `PR_SET_MM_MAP`.
 pub fn set_title(title: &[u8]) -> io::Result<()> {
     /// `struct prctl_mm_map`.
     #[repr(C)]

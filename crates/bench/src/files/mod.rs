@@ -73,7 +73,8 @@ impl<'a> Files<'a> {
         name.baselines().iter().copied().chain(sshfs).collect()
     }
 
-    /// Measures the baselines and then afield. Returns the times in nanoseconds.
+    /// Runs benchmark `name` and returns the times in nanoseconds. Their order is: plain TCP copy (streaming
+    /// benchmarks only), native, sshfs (if set up), afield.
     pub fn measure(&self, name: Name) -> Result<Vec<f64>, Failure> {
         let mut values = Vec::new();
         if name.is_stream() {

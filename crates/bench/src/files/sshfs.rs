@@ -1,10 +1,9 @@
-//! The sshfs baseline, the usual way to use local files from another machine: the workload runs natively on
-//! an sshfs mount of home's directory, over a connection with the same delay as the node's link.
+//! Runs benchmark workloads on an sshfs mount, for comparison with afield. The ssh connection has the same
+//! delay as the link between home and the node.
 //!
-//! The machine's ssh setup is not used. The server handles one connection and exits, and keys and
-//! configuration live in a temporary directory. When run as root, sshd requires a system directory for
-//! privilege separation, which may be missing and which a benchmark should not create. An unprivileged sshd
-//! needs none, so root runs it in a user namespace that maps root to `nobody`.
+//! The benchmark starts its own sshd for one connection, with temporary keys and configuration. As root, sshd
+//! would need a system directory for privilege separation, which may be missing and which a benchmark should
+//! not create. Root therefore runs sshd as `nobody` in a user namespace.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read as _};
@@ -23,7 +22,8 @@ use crate::cluster::Program;
 
 const FUSE_DEVICE: &str = "/dev/fuse";
 
-/// Timeout for the mount to appear. At the maximum delay, logging in takes about twenty seconds.
+/// Timeout for the sshfs mount to appear. At the highest simulated link latency, the ssh login takes about
+/// twenty seconds.
 const MOUNT_TIME_MAX: Duration = Duration::from_secs(60);
 /// Time that a child process is given to exit before it is killed.
 const END_TIME_MAX: Duration = Duration::from_secs(5);
@@ -68,7 +68,8 @@ pub struct Sshfs {
     exported: PathBuf,
     /// The socket on which connections to sshd are accepted.
     listener: TcpListener,
-    /// The address that ssh connects to: the delaying relay's, if there is one.
+    /// The address that ssh connects to. If network delay is simulated, this is the address of the relay that
+    /// adds the delay.
     address: SocketAddr,
     _relay: Option<Program>,
     server: PathBuf,

@@ -12,8 +12,8 @@ use crate::work::{BATCH, batches};
 
 /// Number of client connections, each with one request in flight.
 const CONNECTIONS: usize = 16;
-/// Durations of the request and accept benchmarks. The latter is shorter so that a native run does not
-/// exhaust the ephemeral ports.
+/// Duration of the request benchmark. `ACCEPTS_TIME` is shorter, because opening connections at native speed
+/// for this long could exhaust the ephemeral ports.
 const REQUESTS_TIME: Duration = Duration::from_secs(1);
 const ACCEPTS_TIME: Duration = Duration::from_millis(500);
 /// Number of untimed warm-up requests per connection.

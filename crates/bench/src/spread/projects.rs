@@ -10,7 +10,8 @@ use ring::digest::{SHA256, digest};
 use crate::project::Project;
 use crate::testbed::run;
 
-/// Number of functions per generated file, which makes each take almost a second of CPU time to compile.
+/// Number of functions per generated source file. A file of this size takes almost a second of CPU time to
+/// compile.
 const FUNCTIONS: usize = 100;
 
 /// Number of files of a CMake project that `--trial` compiles.

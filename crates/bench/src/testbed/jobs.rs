@@ -1,4 +1,5 @@
-//! Runs commands, singly or in large numbers. Every wait ends on a termination signal or after a time limit.
+//! Runs benchmark commands, singly or in large numbers. Functions that wait for a command fail after a time
+//! limit, or when the benchmark receives a termination signal.
 
 use std::io::{self, PipeReader, PipeWriter, Read as _};
 use std::process::{Child, Command};

@@ -48,7 +48,7 @@ impl Wire {
         lock(&self.state).line = line;
     }
 
-    /// Returns the number of bytes carried from the first device, and from the second.
+    /// Returns the number of bytes that the simulated link has carried from each of its two TUN devices.
     pub fn bytes(&self) -> [u64; 2] {
         lock(&self.state).bytes
     }

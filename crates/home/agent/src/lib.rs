@@ -196,9 +196,10 @@ struct Agent {
     /// same node.
     slots: Slots,
     views: views::Views,
-    /// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
+    /// Tracks the use of nodes that home launches with a command such as `srun`, so that idle ones can be
+    /// shut down.
     instances: Instances,
-    /// Clients that wait for ssh or a launch command to connect to a node.
+    /// The commands, such as `afield run`, that are waiting for home to log in to a node.
     logins: Logins,
     events: Sender<Event>,
     state: Mutex<AgentState>,

@@ -101,8 +101,8 @@ impl Agent {
         }
     }
 
-    /// Spawns a thread that stops the agent once all `afield node --share` processes that use it have exited.
-    /// Does nothing unless that command started the agent.
+    /// Spawns a thread that stops home's daemon once the last `afield node --share` process using the daemon
+    /// has exited. Does nothing unless that command started the daemon.
     pub(crate) fn exit_with_owners(&self) -> io::Result<()> {
         let Ok(owners) = File::open(self.options.runtime.owners_lock()) else {
             return Ok(());

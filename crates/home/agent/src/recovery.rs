@@ -32,9 +32,9 @@ use crate::stats::explain::Job;
 /// individually, so without this limit the build would hang.
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// How long home waits, after a guest closes an inherited descriptor, before asking the node whether the
-/// guest still runs. The deputy closes its own copy only if the guest does. Otherwise the guest may have been
-/// killed, and restarting the job would need the descriptor.
+/// Delay before home checks that a guest is still alive after one of its inherited descriptors has closed.
+/// The close may mean that the guest was killed, and restarting it would need the descriptor. The deputy
+/// therefore keeps the file open until the check succeeds.
 const EXIT_TIME: Duration = Duration::from_millis(50);
 
 /// Delay before home reports that a restartable program died of `SIGKILL` on a node. The signal may mean that
@@ -45,9 +45,10 @@ const KILL_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
-    /// The id by which the node refers to the job's inherited standard error. When a guest's distributed lock
-    /// expires, home blocks the guest's writes. Standard error is exempt, so that the guest can report the
-    /// problem.
+    /// The id by which the node refers to the job's inherited standard error.
+    ///
+    /// Home needs the id to let error messages through while it blocks a guest's other writes, as it does
+    /// after the guest's distributed lock expires.
     pub stderr: OnceLock<u64>,
     /// The pids of the job's processes, used to block their file changes before a restart. Exited processes
     /// are included, because a file that one of them opened may still be open in a descendant.
@@ -394,9 +395,11 @@ fn fence_orphans(session: &Session) {
     orphans.retain(|(_, killed)| killed.elapsed() <= silent);
 }
 
-/// Returns whether a guest may migrate home, and if so disables its job's automatic restart. Returns `false`
-/// if the guest is already gone from its node. In that case the node may have failed, and the deputy may
-/// already be restarting the program.
+/// Returns whether a guest is still on its node and may therefore migrate home. If the guest is gone, the
+/// node may have failed, and the deputy may already be restarting the program.
+///
+/// If the guest may migrate, this also stops afield from automatically restarting its job after a node
+/// failure.
 pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> bool {
     let is_present = || !session.is_over() && session.deputies.contains(deputy);
     if let Some(journal) = deputy.job_record.recovery.journal().filter(|_| is_present()) {
@@ -431,9 +434,10 @@ pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>)
         })
 }
 
-/// Returns whether to reject a guest's operation on a descriptor held at home. Only writes and other file
-/// changes are rejected, and only if the guest is fenced. A guest is fenced, for example, when its
-/// distributed lock expires.
+/// Returns whether to reject a guest's operation on a descriptor held at home.
+///
+/// Only writes and other file changes can be rejected. A guest loses the right to make them when, for
+/// example, its distributed lock expires.
 pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) -> bool {
     let (pid, handle, fence) = (header.pid.get(), header.handle.get(), &session.recovery.fence);
     // A process that has lost a lock must be able to say so, and to reach the lock service.

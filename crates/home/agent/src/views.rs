@@ -25,8 +25,8 @@ use crate::session::SessionError;
 /// Closing the connection revokes the node's access to those jobs' files.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// How often home checks for node connections whose job has ended. A connection that holds an encryption key,
-/// a lock or private files must be closed promptly after its job.
+/// Interval at which home checks for node connections whose jobs have ended. Such a connection must be closed
+/// promptly if home holds an encryption key, a lock or private files for it.
 const JOB_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A function that reads a node's access limits from the configuration file. It returns `None` if the node
@@ -94,9 +94,10 @@ impl Views {
 }
 
 impl Agent {
-    /// Returns the configured access limits of the node at `place`, if any. Home's daemon reads its own
-    /// configuration and the requesting client's; if both set limits, the client's apply. The client's
-    /// `environment` locates its configuration, which is skipped if `environment` is empty.
+    /// Returns the configured limits on what the node at `place` may access at home, if any.
+    ///
+    /// `environment` is the environment of an afield command, such as `afield run`, or empty if there is no
+    /// command. Limits in that command's configuration override those in the configuration of home's daemon.
     fn grant(&self, place: &Place, environment: &[Vec<u8>]) -> Option<Grant> {
         if *place == Place::Embedded {
             return None;
@@ -140,8 +141,10 @@ impl Agent {
         self.view_on(place, view, &[], || None) != *view
     }
 
-    /// Adds the target node's configured access limits to a new job's `request`. If the job has such limits,
-    /// or options such as `--scratch`, also forbids starting it natively at home.
+    /// Adds the target node's configured limits on access to home to a new job's `request`.
+    ///
+    /// If the job has such limits or any other isolation, this also forbids starting it as an ordinary
+    /// process at home, which would bypass the isolation.
     pub(crate) fn apply_view(&self, pid: u32, request: &mut RunRequest) {
         let supervisor = request.supervisor.and_then(|pid| self.supervisor(pid));
         let environment = &request.spawn.environment;
@@ -173,9 +176,12 @@ impl Agent {
         }
     }
 
-    /// Closes the idle connections to nodes that are no longer needed:
+    /// Closes two kinds of idle node connection:
     ///
-    /// - Expired connections that were opened for jobs with options such as `--hide` or `--scratch`.
+    /// - Connections opened for jobs with options such as `--hide` or `--scratch`. These close after
+    ///   `IDLE_TIME_MAX`, or at once if they hold an encryption key, a lock or private files. Some
+    ///   connections to nodes launched by a command such as `srun` are exempt, because those nodes have their
+    ///   own idle timeout.
     /// - Connections that give a node full access to home, if the node is now configured with `restrict =
     ///   true`.
     ///
@@ -219,8 +225,9 @@ impl Agent {
     }
 }
 
-/// Returns whether a node connection with the isolation settings `view` must close when its jobs end. It must
-/// if it holds an encryption key, a lock or private files.
+/// Returns whether a connection to a node must close as soon as its jobs end, given their settings `view`.
+/// This keeps an idle connection from holding on to encryption keys, the `--scratch` lock or a private
+/// `/tmp`.
 fn ends_with_job(view: &View) -> bool {
     view.exclusive.is_some() || view.scratch.is_some() || !view.encrypt.is_empty()
 }

@@ -1,11 +1,13 @@
 //! The layout of a checkpoint file: a header, then a log of compressed records.
 //!
-//! This is a stored format, specified in `docs/checkpoints.md`. Each record belongs to a numbered stream, such
-//! as the memory of one process. The last record is the state, in JSON. Each record's checksum covers its
-//! predecessor's, and the header holds the last one, so no record can be changed, dropped or moved unnoticed.
+//! This on-disk format is specified in `docs/checkpoints.md`. Each record belongs to a numbered stream, such
+//! as the memory of one process. The last record describes the job's state in JSON. Each record's checksum
+//! covers the previous checksum, and the header holds the final checksum, so no record can be changed,
+//! dropped or moved unnoticed.
 //!
 //! A new file gets its name only when it is complete. An incremental checkpoint appends records and then
-//! rewrites the header, which fits in one disk sector. Readers ignore bytes beyond the header's length.
+//! rewrites the header, which fits in one disk sector. The header states the file's valid length, and readers
+//! ignore any bytes beyond that.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -109,7 +111,8 @@ fn in_file<T>(path: &Path, result: Result<T, Cause>) -> Result<T, FileError> {
 pub struct Writer {
     file: File,
     path: PathBuf,
-    /// The file's temporary name, which the first commit replaces with the final one.
+    /// The temporary path of a new checkpoint file. The file is renamed to `path` once it holds a complete
+    /// checkpoint.
     temporary: Option<PathBuf>,
     /// Whether the file was created with `O_TMPFILE`, so that a crash leaves nothing behind.
     is_anonymous: bool,

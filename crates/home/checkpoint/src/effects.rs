@@ -43,8 +43,8 @@ pub struct Effects {
     pub(crate) has_read_input: bool,
 }
 
-/// A job's checkpoint schedule and log of file appends, as read from disk. Home's daemon writes them to a
-/// file, so that the job can resume from its last checkpoint even if the daemon dies.
+/// The contents of the file that lets a job resume from a checkpoint even if home's daemon dies. It holds the
+/// checkpoint schedule, and lists the files that the job opened for appending.
 #[derive(Debug)]
 pub struct ResumeFile {
     pub schedule: Schedule,
@@ -81,8 +81,8 @@ impl ResumeFile {
     }
 }
 
-/// Logs a job's checkpoint schedule and file appends to disk. With this log, the job can resume from its last
-/// checkpoint even if home's daemon dies.
+/// An on-disk log of a job's checkpoint schedule and of the files that the job has appended to. With this
+/// log, the job can resume from its last checkpoint even if home's daemon dies.
 #[derive(Debug)]
 pub struct EffectLog {
     path: PathBuf,
@@ -92,8 +92,8 @@ pub struct EffectLog {
 
 #[derive(Debug, Default)]
 struct LogState {
-    /// The log file for the job's checkpoint schedule and file appends. It lets the job resume even if home's
-    /// daemon dies. `None` until the job's first checkpoint.
+    /// The on-disk copy of the job's checkpoint schedule and of `appends`. It lets the job resume from a
+    /// checkpoint even if home's daemon dies. `None` until the job's first checkpoint.
     file: Option<File>,
     appends: Vec<Append>,
     /// The files opened for appending since the job last stopped for a checkpoint. Only the first such open
@@ -232,7 +232,7 @@ impl ReadWatch {
         Some(Self(instance))
     }
 
-    /// Returns whether no process has read from the pipe since the watch began.
+    /// Returns true if no process has read from the monitored pipe since `self` was created.
     pub fn is_unread(&self) -> bool {
         rustix::io::ioctl_fionread(&self.0) == Ok(0)
     }

@@ -14,7 +14,8 @@ use crate::error::{Context, Error};
 /// A saved pipe, socket pair, eventfd, timerfd or signalfd.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Object {
-    /// The status flags of each end that is open. A pipe's read end comes first.
+    /// The status flags of each end of a pipe or socket pair, or `None` for a closed end. A pipe's read end
+    /// comes first. Other objects, such as an eventfd, have only one end.
     pub ends: [Option<u32>; 2],
     pub contents: Contents,
 }

@@ -21,7 +21,7 @@ pub(crate) enum Address {
 }
 
 impl Address {
-    /// Converts a socket's name. Returns `None` for an unbound socket.
+    /// Converts a socket address to the form stored in a checkpoint. Returns `None` for an unbound socket.
     pub fn new(address: SocketAddrAny) -> Option<Self> {
         if let Ok(address) = SocketAddr::try_from(address.clone()) {
             return (address.port() != 0).then_some(Self::Internet(address));
@@ -163,8 +163,10 @@ fn is_stale(path: &[u8]) -> bool {
         && probe().is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
-/// Returns a socket on which a read fails with `ECONNRESET` and a write with `EPIPE`. A plain end of file
-/// would let a program take partial input for all of it.
+/// Returns a socket on which a read fails with `ECONNRESET` and a write with `EPIPE`.
+///
+/// The socket replaces a connection that cannot be restored from a checkpoint. If reads returned end of file
+/// instead, the program could mistake truncated input for complete input.
 pub(crate) fn reset_connection() -> io::Result<OwnedFd> {
     let (socket, _peer) = std::os::unix::net::UnixStream::pair()?;
     // Closing a socket with unread data resets its peer.

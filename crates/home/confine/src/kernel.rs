@@ -14,10 +14,10 @@ use landlock::{
     RulesetCreatedAttr, RulesetError, RulesetStatus, Scope, path_beneath_rules,
 };
 
-/// Uses Landlock to limit this process to the paths allowed by the rules in `view`. Also forbids executing
-/// programs. Future children inherit these limits. Returns whether the kernel supports Landlock.
+/// Uses Landlock to limit the calling process to the paths allowed by the rules in `view`. Also forbids
+/// executing programs. Future children inherit these limits. Returns whether the kernel supports Landlock.
 ///
-/// The process may still reopen the regular files in `open`, and reach home's daemon through the directory
+/// The caller may still reopen the regular files in `open`, and reach home's daemon through the directory
 /// `runtime`.
 pub fn restrict_self(view: &View, open: &[BorrowedFd<'_>], runtime: &Path) -> Result<bool, RulesetError> {
     let of_job = view.rules.iter().map(|rules| (rules, &[][..]));

@@ -87,8 +87,8 @@ pub fn allows_procedure(name: &str) -> bool {
 pub enum Verdict {
     /// Forward the guest's system call or descriptor operation to its deputy.
     Forward,
-    /// Report success to the guest without forwarding its system call, which has already been performed. For
-    /// example, a `kill` of many processes is performed separately, so that it reaches only the job's own.
+    /// Report success to the guest without involving its deputy. For example, home's daemon performs a
+    /// multi-process `kill` itself, so that no process outside the job is signalled.
     Done,
 }
 

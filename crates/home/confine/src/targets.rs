@@ -21,8 +21,8 @@ pub enum Purpose {
     ReadAttribute,
     ChangeAttribute,
     Watch,
-    /// The path names a file that the guest is sending with `SCM_RIGHTS`. The deputy must open the file with
-    /// these flags.
+    /// The deputy must open the path with these flags. When a guest sends a file's descriptor with
+    /// `SCM_RIGHTS`, the deputy reopens the file by path to get a descriptor at home.
     Open(u32),
     /// The path is the address of a UNIX socket to connect or send to.
     Connect,

@@ -70,9 +70,10 @@ impl Deputy {
         handle & NODE_HANDLE != 0 && lock(&self.handles).get(handle).is_none()
     }
 
-    /// Finishes a guest's forwarded system call, and returns the result for the node. If the call created a
-    /// descriptor, stores it under the id `handle` and returns 0. Also offers a newly connected socket to
-    /// home's daemon for read-ahead.
+    /// Finishes a guest's forwarded system call, and returns the result to send to the node. If the call
+    /// created a descriptor, stores the descriptor under the id `handle` and returns 0.
+    ///
+    /// If the call made or accepted a connection, tells home's daemon that it may read ahead on that socket.
     fn adopt_result(&self, call: &mut Prepared, result: i64, handle: u64) -> i64 {
         match call.take_descriptor() {
             Some(file) => {
@@ -288,7 +289,8 @@ fn set_file_flags(call: &mut Prepared) -> Result<i64, i32> {
     Ok(result)
 }
 
-/// Returns 0 if the kernel's rules allow this process to install a seccomp filter, otherwise a negated errno.
+/// Returns 0 if the deputy may install a seccomp filter, and `-EACCES` otherwise. The kernel requires
+/// `no_new_privs` or `CAP_SYS_ADMIN`.
 fn check_seccomp_permission() -> i64 {
     let gains_nothing = rustix::thread::no_new_privs().unwrap_or(false);
     let is_privileged = rustix::thread::capabilities(None)

@@ -210,11 +210,10 @@ pub(crate) fn socket_name(call: &mut Prepared) -> i64 {
     result
 }
 
-/// Returns whether a guest may reopen a descriptor's file or change the file's attributes. The answer depends
-/// on the descriptor's access mode. The kernel checks only the user's permissions, so it would let a guest
-/// reopen a read-only descriptor for writing.
+/// Returns whether a descriptor's access mode allows a guest to perform `op`. The kernel checks only the
+/// user's permissions, so it would let a guest reopen a read-only descriptor for writing.
 ///
-/// Always true for other operations, and for guests without access limits.
+/// Only `Reopen` and `SetAttributes` are checked, and only for guests with access limits.
 pub(crate) fn is_within_mode(op: HandleOp, operation: &Operation) -> bool {
     if !matches!(op, HandleOp::Reopen | HandleOp::SetAttributes) || !is_confined() {
         return true;

@@ -113,8 +113,9 @@ pub struct Deputy {
     send_lock: Mutex<()>,
     /// The `signalfd` from which the deputy reads its signals.
     signals: SignalDescriptor,
-    /// An eventfd that the deputy increments before it reads signals or epoll events from the kernel. Home's
-    /// daemon then waits for the deputy to forward them, so that later events cannot reach the guest first.
+    /// An eventfd that the deputy increments before it reads signals or epoll events from the kernel. The
+    /// increment makes home's daemon wait until the deputy has forwarded what it read. Otherwise the daemon
+    /// could deliver later events to the guest first.
     events_in_flight: OwnedFd,
     dispositions: Mutex<Dispositions>,
     handles: Mutex<Handles>,
@@ -231,8 +232,10 @@ impl Deputy {
         let _ = channel::send_control(self.channel.as_fd(), id, make().borrow(), descriptor);
     }
 
-    /// Forwards pending signals and poll events to the guest. This preserves ordering: if a process at home
-    /// sends a signal and then data, the guest must get the signal first. The caller must hold `send_lock`.
+    /// Forwards pending signals and poll events to the guest. The caller must hold `send_lock`.
+    ///
+    /// Call this before sending the guest a reply. If a process at home sends a signal and then data, the
+    /// guest must get the signal first.
     fn forward_events(&self) -> Result<(), ChannelError> {
         self.forward_signals()?;
         if !self.readiness.has_events() {
@@ -264,9 +267,8 @@ impl Deputy {
         })
     }
 
-    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. Notifies
-    /// the daemon before and after. In between, the daemon holds back newer events, so that the guest
-    /// receives all events in order.
+    /// Runs `pass_on`, which dequeues signals or epoll events and forwards them to home's daemon. The daemon
+    /// is notified before and after, so that it does not let newer events reach the guest ahead of these.
     fn with_events_in_flight(
         &self,
         pass_on: impl FnOnce() -> Result<(), ChannelError>,

@@ -24,8 +24,8 @@ pub struct LockFiles {
 }
 
 impl LockFiles {
-    /// Closes the descriptors of inode `node`, releasing its locks. Called when the guest closes a descriptor
-    /// of that file.
+    /// Releases the guest's record locks on inode `node`, by closing the descriptors through which the deputy
+    /// took them. Called when the guest closes a descriptor of that file.
     pub fn remove(&mut self, node: u64) {
         self.files.retain(|&(of, _), _| of != node);
     }

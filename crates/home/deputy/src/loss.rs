@@ -34,7 +34,8 @@ impl Loss {
         loss
     }
 
-    /// Restores the terminal, prints what was lost and exits with status 125.
+    /// Restores the terminal and exits the deputy with status 125. The deputy of a job's first process also
+    /// prints why its guest was lost.
     pub fn fail(self) -> ! {
         self.deputy.report_fatal(&self.why);
         process::exit(EXIT_OWN_FAILURE.into())

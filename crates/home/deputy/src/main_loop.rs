@@ -66,8 +66,10 @@ impl MainLoop {
         }
     }
 
-    /// Runs the deputy's main loop until the guest terminates, which also terminates this process. Returns
-    /// only in the deputy of a job's first process, if its node or home's daemon is lost.
+    /// Runs the deputy's main loop. The deputy exits when its guest terminates.
+    ///
+    /// If the node or home's daemon is lost, this function can return, but only in the deputy of the job's
+    /// first process. Other deputies exit.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
         loop {
             match self.step(&deputy) {
@@ -93,8 +95,8 @@ impl MainLoop {
         }
     }
 
-    /// Returns the reason that home's daemon sent before closing its socket to this deputy, if any. Searches
-    /// the unread messages, since a failed send can reveal the close before the reason has been read.
+    /// Returns the message that explains why home's daemon disconnected this deputy, if the daemon sent one.
+    /// That message may still be unread when a failed send reveals the disconnection.
     fn close_reason(&mut self, deputy: &Deputy) -> Option<String> {
         loop {
             while let Ok(Some(frame)) = self.incoming.next_frame() {
@@ -331,7 +333,7 @@ impl MainLoop {
         Ok(Next::Same)
     }
 
-    /// Sets this process's command name and command line to the guest's.
+    /// Sets the deputy's command name and command line to the guest's.
     pub fn set_title(&mut self, deputy: &Deputy, name: &[u8], arguments: &[u8]) {
         self.set_cmdline(deputy, arguments);
         set_comm(name);

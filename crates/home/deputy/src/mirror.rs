@@ -1,11 +1,11 @@
 //! Mirrors the guest's descriptor table in the deputy, so that tools such as `lsof` see the guest's open
 //! files.
 //!
-//! If the deputy already has a file open, it moves its descriptor to the guest's number. A duplicate would
-//! keep the file open after the guest closes it. The guest's other descriptors are shown by `O_PATH`
-//! placeholders, which do not affect locks or count as readers or writers.
+//! Descriptors that the deputy already holds are renumbered to match the guest's. They are not duplicated,
+//! since a duplicate would keep the file open after the guest closes it. The guest's other files appear as
+//! `O_PATH` descriptors, which do not affect locks or count as readers or writers.
 //!
-//! The mirror is only informational, and lags by about a second. If a number is already in use, the file
+//! The mirror is only informational, and lags by about a second. If a descriptor number is taken, the file
 //! appears under a different one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -22,8 +22,8 @@ use crate::high_fds::dup_to_high_fd;
 use crate::run::device_named;
 use crate::{Deputy, move_to_high_fd};
 
-/// Number of descriptor slots that the deputy keeps free for the guest's future opens. The deputy also opens
-/// descriptors merely to show the guest's files to `lsof`, but stops doing so this far below `RLIMIT_NOFILE`.
+/// Number of descriptor slots that the deputy keeps free for the guest's future opens. Descriptors that only
+/// make the guest's files visible to `lsof` may not use these slots.
 const RESERVED_DESCRIPTORS: usize = 64;
 
 /// Makes the guest's open files appear in the deputy's `/proc/PID/fd`, for tools such as `lsof`. The node
@@ -34,11 +34,11 @@ pub struct Mirror {
     /// `O_PATH` descriptors that show the guest's files to tools such as `lsof`. The key is the guest's
     /// descriptor number. The deputy uses the same number if it is free.
     placeholders: BTreeMap<u32, (DescriptorTarget, OwnedFd)>,
-    /// The guest's descriptor numbers that have no matching entry in the deputy's `/proc/PID/fd` yet. For
-    /// each one, the deputy must request an `O_PATH` descriptor from home's daemon.
+    /// The guest's descriptor numbers that the deputy has yet to mirror. The deputy keeps an `O_PATH`
+    /// descriptor for each of the guest's files, so that `lsof` at home lists the files.
     missing: BTreeSet<u32>,
-    /// The guest's descriptor number and file for which the deputy awaits an `O_PATH` descriptor from home's
-    /// daemon. The deputy will keep it open so that `lsof` at home lists the file.
+    /// The deputy's pending request to home's daemon for an `O_PATH` descriptor of a guest's open file. Holds
+    /// the guest's descriptor number and the file's identity.
     requested: Option<(u32, DescriptorTarget)>,
 }
 

@@ -1,10 +1,10 @@
-//! Pushes the readiness of the deputy's open files to the node, so that polling needs no round trip.
+//! Reports the readiness of the deputy's open files to the node, so that polling needs no round trip.
 //!
-//! Tracking starts when the guest first polls a file. From then on every reply to an operation on the file
-//! includes its readiness, and the events that are not ready are watched:
-//! [`FromDeputy::Ready`] is sent when one occurs. The node's view thus
-//! stays current. This applies only to files that guests opened themselves. For other files, another process
-//! at home may consume the input, so the node queries them on every poll.
+//! Reporting starts when the guest first polls a file. From then on, every reply to an operation on the file
+//! includes its poll events. The deputy also sends [`FromDeputy::Ready`] when a new event occurs.
+//!
+//! The node relies on these reports only for files that guests opened themselves. For other files it asks
+//! home on every poll, because another process at home may have consumed the input.
 
 use std::collections::{HashMap, HashSet};
 use std::io;
@@ -33,7 +33,7 @@ pub struct Readiness {
     /// The epoll instance, created on the first poll because most guests never poll a file at home.
     epoll: OnceLock<OwnedFd>,
     watched: Mutex<Watched>,
-    /// The ids of the guest's sockets that home's daemon polls instead of the deputy.
+    /// The IDs of the guest's sockets that the deputy does not poll, because home's daemon polls them.
     delegated: Mutex<HashSet<u64>>,
 }
 

@@ -1,13 +1,12 @@
-//! Migration of a guest to home: its deputy turns back into the program, in the same process.
+//! Migrates a guest to home by turning the deputy process into the guest's program.
 //!
-//! Home's daemon already has the guest's complete image, and sends the list of its open files
-//! ([`RestoreSpec`]). The deputy opens those it lacks and replies; up to here it can still continue as a
-//! deputy. On commit, it moves each file to the program's descriptor number and executes the program. The
-//! daemon, which traces the deputy from then on, replaces the new address space with the guest's memory
-//! (`agent::migration`).
+//! 1. Home's daemon sends the deputy a list of the guest's open files ([`RestoreSpec`]). The deputy opens any
+//!    that it lacks.
+//! 2. The deputy gives each file the descriptor number that the guest uses, and executes the program.
+//! 3. The daemon uses ptrace to replace the new address space with the guest's memory.
 //!
-//! That step is irreversible, so a child process tries it first. If the kernel refuses anything in this
-//! trial, the guest stays on its node.
+//! Steps 2 and 3 are irreversible, so they are first tried on a child process. If that trial fails, the guest
+//! stays on its node.
 
 use std::cmp::Ordering;
 use std::ffi::CString;

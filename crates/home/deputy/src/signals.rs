@@ -138,10 +138,11 @@ impl SignalDescriptor {
         }
     }
 
-    /// Runs `access`, a system call on a terminal, under the guest's job-control signal mask. `catch` says
-    /// which of `SIGTTIN` and `SIGTTOU` to unblock. The mask determines whether a background process is
-    /// signalled, refused or allowed access. The unblocked signals go to a handler instead of the `signalfd`,
-    /// so that they interrupt the call.
+    /// Runs `access`, a system call on a terminal, with the signals in `catch` unblocked and able to
+    /// interrupt the call. Only `SIGTTIN` and `SIGTTOU` are affected.
+    ///
+    /// The deputy must match the guest's mask for these two signals. The kernel uses that mask to decide
+    /// whether a background process may access the terminal.
     pub fn with_job_control<T>(&self, catch: Set, access: impl FnOnce() -> T) -> T {
         let catch = catch & BACKGROUND;
         if catch == 0 {

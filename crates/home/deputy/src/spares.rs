@@ -85,7 +85,7 @@ enum SpareFork {
     Spare(Box<IdleSpare>),
 }
 
-/// The state of a pre-forked deputy that has no guest yet, held in its own process.
+/// The state that a pre-forked deputy keeps while it waits to be assigned a guest.
 struct IdleSpare {
     /// The pre-forked deputy's socket to home's daemon.
     channel: OwnedFd,
@@ -139,8 +139,8 @@ fn fork_spare() -> Result<SpareFork, i32> {
     }
 }
 
-/// Terminates and reaps unused pre-forked deputies. Each first terminates those that it has pre-forked
-/// itself.
+/// Terminates and reaps unused pre-forked deputies. A deputy terminates its own pre-forked children before it
+/// exits.
 fn end(spares: Vec<(u32, OwnedFd)>) {
     let pids: Vec<u32> = spares.iter().map(|(pid, _)| *pid).collect();
     drop(spares);

@@ -99,8 +99,8 @@ impl Terminal {
 }
 
 impl Deputy {
-    /// Restores the modes of the job's terminal if this process is in its foreground group. Otherwise another
-    /// job owns the terminal by now.
+    /// Restores the modes of the job's terminal if the deputy is in the foreground process group. Otherwise
+    /// does nothing, because another job now owns the terminal.
     fn restore_terminal(&self) {
         let Some((saved, terminal)) = self.terminal.as_ref().zip(open_controlling()) else {
             return;

@@ -195,7 +195,8 @@ struct Wait {
     call: Prepared,
     /// The wait options that the guest passed.
     options: u64,
-    /// Argument indices of the options, the status or siginfo, and the rusage.
+    /// The positions of three arguments of the `wait4` or `waitid` call: the options, the status or siginfo
+    /// buffer, and the rusage buffer.
     argument_indices: (usize, usize, usize),
 }
 

@@ -32,9 +32,9 @@ const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 static OURS: OnceLock<Incarnation> = OnceLock::new();
 
 impl Incarnation {
-    /// Assigns this process the next epoch, a count of the starts of home's daemon. Nodes recognize a
-    /// restarted daemon by its higher epoch. The count is stored in the runtime `directory`, and lasts until
-    /// the next reboot.
+    /// Increments the epoch, which counts the starts of home's daemon, and adopts the new value. Nodes
+    /// recognize a restarted daemon by its higher epoch. The count is stored in the runtime `directory`, and
+    /// lasts until the next reboot.
     pub fn become_next(directory: &Path) -> io::Result<()> {
         let next = Self::begin(directory)?;
         // A process keeps its first incarnation.

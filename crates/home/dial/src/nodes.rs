@@ -39,7 +39,7 @@ use crate::pending_sessions::{PendingSession, PendingSessions};
 /// Connect timeout for each of a node's addresses.
 const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Connect timeout for a reconnect. It is shorter because further attempts follow.
+/// Connect timeout for one attempt to reconnect to a node. It is short because a failed attempt is retried.
 const REDIAL_TIME_MAX: Duration = Duration::from_secs(3);
 
 /// How long a node may keep refusing reconnections before home considers it gone. A single refusal proves
@@ -136,7 +136,7 @@ pub enum NodeError {
         node: String,
         /// The node's protocol version.
         theirs: u32,
-        /// The node's afield version, formatted for the message; empty if unknown.
+        /// The node's afield version as it appears in this error's text; empty if unknown.
         version: String,
     },
     /// The node rejected home's connection.
@@ -192,8 +192,8 @@ pub struct Connection {
     pub announced_mounts: MountSnapshot,
 }
 
-/// A function that connects to a node daemon within a timeout. It returns the socket and the expected key, if
-/// known.
+/// A function that connects to a node daemon within a timeout. It returns the socket and, if known, the
+/// fingerprint of the public key that the node must present.
 pub type Connector =
     Box<dyn Fn(Duration) -> Result<(TcpStream, Option<Fingerprint>), NodeError> + Send + Sync>;
 

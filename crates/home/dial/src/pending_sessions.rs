@@ -74,9 +74,8 @@ pub struct PendingSession {
 }
 
 impl PendingSession {
-    /// Registers a node connection that is still being set up. If home's daemon shuts down, it can then close
-    /// the connection and stop the connection's background thread. If shutdown has already begun, that
-    /// happens at once.
+    /// Registers a node connection that is still being set up, so that home's daemon can close it at
+    /// shutdown. Closes the connection at once if shutdown has already begun.
     pub fn set_link(&self, link: &Carrier) {
         let over = {
             let mut state = self.all.lock();

@@ -60,7 +60,8 @@ fn damaged(why: impl ToString) -> ConfigError {
 }
 
 impl Scrypt {
-    /// Derives the cipher that protects the master key from a password.
+    /// Derives a cipher from `password` with scrypt. The cipher protects the master key of an encrypted
+    /// directory.
     fn cipher(&self, password: &[u8]) -> Result<Cipher, ConfigError> {
         let mut key = MasterKey::default();
         if !self.n.is_power_of_two() || self.key_len != key.len() {

@@ -42,8 +42,10 @@ pub struct StoredName {
     pub sidecar: Option<(CString, String)>,
 }
 
-/// Returns the name of the file that holds the encrypted name of `entry`, if `entry` is the hash of a long
-/// name.
+/// Returns the name of the sidecar file for directory entry `entry`, or `None` if the entry needs no sidecar.
+///
+/// If an encrypted file name is too long, gocryptfs names the entry after a hash and stores the full name in
+/// a sidecar file.
 pub fn sidecar_of(entry: &CStr) -> Option<CString> {
     let entry = entry.to_str().ok()?;
     let is_hashed = entry.starts_with(HASHED_PREFIX) && !entry.ends_with(SIDECAR_SUFFIX);
@@ -115,7 +117,7 @@ impl Cipher {
         c_string(self.decrypt_value(BASE64.decode(stored).map_err(|_| Errno::IO)?)?)
     }
 
-    /// Returns the name in the `user` namespace under which an extended attribute is stored.
+    /// Encrypts an extended attribute's name for storage. The result always starts with `user.`.
     pub fn encrypt_xattr_name(&self, plain: &CStr) -> Result<CString> {
         c_string(format!("{XATTR_PREFIX}{}", self.encode(plain, XATTR_IV)?))
     }

@@ -9,8 +9,7 @@ use afield_rpc::endpoint::Remote;
 
 use crate::Journal;
 
-/// The interface through which the lock and message service accesses home's per-user daemon, in which it
-/// runs.
+/// The operations that home's daemon provides to its lock and message-queue service.
 pub trait Agent: Send + Sync {
     /// Returns the directory in which the lock and message-queue service creates its Unix sockets.
     fn runtime(&self) -> &Path;
@@ -21,7 +20,7 @@ pub trait Agent: Send + Sync {
 
 /// Home's connection to one node.
 pub trait Session: Send + Sync {
-    /// Returns the ID of this connection to a node. The ID is unique within this process.
+    /// Returns the ID of this connection to a node. The ID is unique within home's afield daemon.
     fn number(&self) -> u64;
     /// Returns the node's name.
     fn name(&self) -> &str;
@@ -36,6 +35,7 @@ pub trait Session: Send + Sync {
     fn is_over(&self) -> bool;
     /// Keeps a guest whose lock has expired, and its descendants, from changing home's files.
     fn fence(&self, pid: u32);
-    /// Lets a guest change home's files again, because it has been granted a lock.
+    /// Lets guest `pid` change home's files again. A guest loses that right when its lease on a lock expires,
+    /// and regains it when it is next granted a lock.
     fn unfence(&self, pid: u32);
 }

@@ -14,11 +14,11 @@ use afield_link::secure::{Fingerprint, Identity};
 /// Maximum number of distributed locks that this home caches at a time.
 const CACHED_LOCKS_MAX: usize = 256;
 
-/// The distributed locks cached at this home. One thread per lock keeps it acquired until another home wants
-/// it.
+/// The distributed locks cached at this home. Each lock has a thread that holds the lock until another home
+/// asks for it.
 ///
-/// Maps each lock's name at home to a count of client requests. The thread checks the count before exiting,
-/// so that it does not abandon a client that has just arrived.
+/// Maps each lock's name at home to the number of times that programs have requested the lock again. The
+/// thread checks this count before exiting, so that it does not miss a new request.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CachedLocks(Arc<Mutex<HashMap<String, u64>>>);
 

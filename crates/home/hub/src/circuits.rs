@@ -58,11 +58,11 @@ const MARKS_MAX: usize = 4096;
 pub struct CircuitMessage {
     /// The ID of home's connection to the node that sent this report.
     pub session: u64,
-    /// The ID of the connection that `event` concerns. This is either a node-to-node connection or a guest's
-    /// connection to a mailbox (message queue).
+    /// The ID of the connection that `event` concerns.
     ///
-    /// Guests' connections are numbered in pairs. For direct guest-to-guest channel number `n`, the sender's
-    /// ID is `2 * n` and the receiver's is `2 * n + 1`.
+    /// For `Mark`, `PeerLost` and `PeerConnected`, that is a connection between two nodes. Otherwise it is a
+    /// guest's connection to a mailbox (message queue). Guests' IDs come in pairs: `2 * n` for a sender and
+    /// `2 * n + 1` for its receiver.
     pub end: u64,
     pub event: CircuitEvent,
 }
@@ -138,9 +138,9 @@ enum Stage {
     /// Home has asked the sending guest's node to take over that guest's message-queue connection. This is
     /// the first step in letting messages bypass home. The node has not confirmed yet.
     Beginning,
-    /// The sending guest's mailbox (message queue) socket has been served by its node since the given time.
-    /// Home still serves the receiving guest's socket. Once no message is in flight, home hands that socket
-    /// to the receiver's node, so that messages can bypass home.
+    /// A route that lets two guests' messages bypass home is half set up. The sender's node took over the
+    /// sender's socket at the given time. Home will hand the receiver's socket to the receiver's node once no
+    /// message is in flight.
     Front(Instant),
     /// Home is waiting for the receiving guest's node to take over that guest's mailbox connection. This is
     /// the last step in letting messages bypass home. Holds the time at which the wait began.
@@ -287,8 +287,8 @@ impl Circuits {
         waits
     }
 
-    /// Asks the nodes to stop delivering the messages of `client` directly, so that home relays them again.
-    /// Returns `false` if the client does not use direct delivery.
+    /// Asks the nodes to route the message-queue connection `client` through home again. Returns `false` if
+    /// that connection does not bypass home.
     pub fn recall_of(&mut self, client: u64) -> bool {
         self.recall(|circuit| circuit.ends.iter().any(|end| end.client == client))
     }

@@ -24,8 +24,8 @@ const SEND_BUFFER_BYTES: usize = 2 << 20;
 /// determines how the client's packets are interpreted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The client sends explicit requests, such as `lock` or `send`. It is connected to `hub.sock`, the main
-    /// socket of home's lock and message-queue service.
+    /// A connection to `hub.sock`, the main socket of home's lock and message-queue service. The connection
+    /// carries commands such as `lock` and `send`.
     Protocol,
     /// The client sends messages to a mailbox (a named message queue). Each packet that the client writes is
     /// one message.
@@ -47,13 +47,14 @@ pub(super) struct Disconnected;
 /// Tells home's lock and message service what to do with a client's connection after replying.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplyOutcome {
-    /// Home has sent or queued its reply to the client, and need do nothing more.
+    /// The reply has been sent or queued, and its connection needs no further action.
     Sent,
-    /// Home has sent or queued its reply to the client, and should now resume reading from the client's
-    /// socket.
+    /// Home has sent or queued its reply to a program's request, and should resume reading from that
+    /// program's socket.
     ResumeReading,
-    /// Home must close the client's connection. Either the client is not reading, or its socket cannot carry
-    /// this reply. For example, a socket that carries only message bodies has no way to report errors.
+    /// Home's lock and message service cannot deliver a reply to a program, and must close that program's
+    /// connection. Either the program is not reading, or its socket cannot carry that kind of reply. For
+    /// example, a socket that carries only message bodies cannot report errors.
     Close,
 }
 
@@ -64,15 +65,15 @@ pub(super) struct Client {
     /// Pid of the process that connected.
     pub pid: u32,
     pub role: Role,
-    /// The name of the mailbox (message queue) whose socket the client connected to, if any.
+    /// The name of the mailbox (message queue) that `socket` is connected to, if any.
     pub mailbox: Option<Arc<str>>,
     /// Number of inter-process messages that home has relayed from or to this client.
     pub messages: u64,
-    /// The number of messages that home must have relayed for this client before it next tries to switch the
-    /// client to direct node-to-node delivery.
+    /// The value that `messages` must reach before home next tries to switch this message-queue client to
+    /// direct delivery, which bypasses home.
     pub messages_min: u64,
-    /// Home's connection to the node that most recently handled this client's mailbox messages in home's
-    /// place.
+    /// Home's connection to the node to which home last delegated this message-queue client's reads and
+    /// writes.
     pub lent_to: Option<Weak<dyn Session>>,
     /// True if the next message for this client is a duplicate and must not be delivered. The client's node
     /// already delivered that message directly, before home resumed relaying.
@@ -80,10 +81,11 @@ pub(super) struct Client {
     /// A request from this client that home cannot handle yet. The request concerns a mailbox (message queue)
     /// that nodes are serving directly, so they must first hand the queue back.
     postponed: Option<(String, Vec<u8>)>,
-    /// Messages from this client that were still undelivered when direct node-to-node delivery ended. The
-    /// nodes have returned them, and home must now deliver them.
+    /// Messages from this mailbox (message queue) client that home must deliver. They were meant to bypass
+    /// home, but the nodes returned them undelivered.
     packets: VecDeque<Vec<u8>>,
-    /// Home's connection to the client's node, if the client is a guest.
+    /// Home's connection to the node on which this client of the lock and message service runs. `None` unless
+    /// the client is a guest.
     pub session: Option<Weak<dyn Session>>,
     /// True if this client of the lock and message service is a guest whose node is currently unreachable.
     pub is_unreachable: bool,
@@ -97,7 +99,7 @@ pub(super) struct Client {
     is_sending: bool,
     /// The ID of the message that home has delivered to this client, while the acknowledgement is pending.
     unacknowledged: Option<u64>,
-    /// The client disconnected without reading the message delivered to it.
+    /// True if this mailbox (message queue) client disconnected without reading the last message sent to it.
     left_unread: bool,
 }
 
@@ -133,8 +135,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if this client has left the node to which home last delegated its message delivery.
-    /// `session` is home's connection to the client's current node.
+    /// Returns true if a node has delivered mailbox messages directly to this program, and the program has
+    /// since migrated to a different node. `session` is home's connection to the program's current node.
     pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
         let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
         lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
@@ -324,10 +326,10 @@ impl Client {
         }
     }
 
-    /// Returns whether the client disconnected with unread data.
+    /// Returns whether the peer closed its socket without reading all the data sent to it.
     ///
-    /// When the client closes its socket, the kernel signals the hangup, then sets `ECONNRESET`, then drops
-    /// the data. Checking for the data first and the error second therefore finds at least one of them.
+    /// On close, the kernel signals the hangup, then sets `ECONNRESET`, then drops the unread data. This
+    /// function must check for the data before the error, or it could miss both.
     fn has_left_unread(&self) -> bool {
         has_unread(self.socket.as_fd()) || sockopt::socket_error(&self.socket) == Ok(Err(Errno::CONNRESET))
     }

@@ -15,14 +15,15 @@ use super::circuits::{CircuitEvent, CircuitMessage};
 /// Maximum number of queued log events.
 const EVENTS_MAX: usize = 16_384;
 
-/// Maximum backlog of reports from one node before home drops those that only log a guest's reading of a
-/// message. The limit keeps one node from crowding out others.
+/// Maximum backlog of one node's message-queue events before home starts dropping its "message read" events,
+/// which are only logged. The limit keeps one node from crowding out others.
 ///
-/// Reports that affect message delivery have the higher limit `MESSAGES_MAX`.
+/// Events that affect message delivery have the higher limit `MESSAGES_MAX`.
 const PASSED_MAX: usize = 4096;
 const MESSAGES_MAX: usize = 8192;
 
-/// A log event or a node's report, queued for home's lock and message-queue thread.
+/// An input to the thread at home that provides locks and message queues. Each input is an event to log or a
+/// node's report about message delivery.
 #[derive(Debug)]
 pub(super) enum JournalEntry {
     /// A log event: kind, pid and description.
@@ -68,8 +69,9 @@ impl Journal {
         }
     }
 
-    /// Queues a node's report for the thread that runs home's lock and message-queue service. Drops the
-    /// report if too many from that node are already queued.
+    /// Queues a node's event about messages that guests exchange directly, bypassing home. Home's
+    /// message-queue thread handles the event. The event is dropped if too many from that node are already
+    /// queued.
     pub fn push_message(&self, message: CircuitMessage) {
         let most = match message.event {
             CircuitEvent::MessageRead(_) => PASSED_MAX,

@@ -75,7 +75,8 @@ const LISTENER: u64 = 0;
 const JOURNAL: u64 = 1;
 const FIRST_NUMBER: u64 = 2;
 
-/// The current usage of home's lock and message-queue service, published for other threads.
+/// Usage counters of the service that provides locks and message queues at home. The service's thread updates
+/// them for other threads to read.
 #[derive(Debug, Default)]
 pub struct CoordinationUsage {
     /// True while the lock and message-queue service has clients or stored messages. Home's afield daemon

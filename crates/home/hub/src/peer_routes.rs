@@ -1,7 +1,7 @@
 //! Direct node-to-node connections for messages that bypass home.
 //!
-//! Home asks one node to listen and the other to connect, and gives each the other's key. If neither can
-//! reach the other, messages pass through home, which retries much later.
+//! Home asks one node to listen and the other to connect, and tells each node which public key to expect. If
+//! neither node can reach the other, home relays the messages and has the nodes try again later.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};

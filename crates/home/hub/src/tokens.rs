@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use rustix::fs::FlockOperation;
 use rustix::io::retry_on_intr;
 
-/// Initial and maximum number of fencing tokens reserved by one update of the counter file. The number
-/// doubles with each update.
+/// Number of fencing tokens for locks that the first write of the on-disk counter reserves. Each later write
+/// reserves twice as many, up to `BATCH_MAX`.
 const BATCH_FIRST: u64 = 1024;
 const BATCH_MAX: u64 = 1 << 20;
 

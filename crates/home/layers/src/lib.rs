@@ -58,8 +58,8 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     Ok(chain)
 }
 
-/// Fails unless the job's access rules allow `wanted` access to `path`. The user is not notified of a denial
-/// if home itself made the access, for example to prefetch a file.
+/// Fails unless the job's access rules allow `wanted` access to `path`. The user is not notified of denials
+/// that no guest caused, such as a denied prefetch.
 fn check(guard: &Guard, next: Next<'_>, path: &Path, wanted: Access) -> Result<()> {
     match next.pid() {
         0 if guard.access(path) >= wanted => Ok(()),

@@ -20,8 +20,8 @@ use afield_view::{PrivateTmp, View};
 use rustix::fs::{self, FileType, FlockOperation, Mode, OFlags, RenameFlags, Statx};
 use rustix::io::Errno;
 
-/// The jobs' private `/tmp` directories that this process has yet to remove. Each is paired with the path of
-/// its parent directory at home.
+/// The jobs' private `/tmp` directories that home's daemon has yet to remove. Each entry holds the path of
+/// the parent directory, and the private directory itself.
 static STORES: Mutex<Vec<(PathBuf, File)>> = Mutex::new(Vec::new());
 
 const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);

@@ -1,8 +1,5 @@
-//! Messages about process events, such as starts, migrations and exits, for the event log and for the summary
-//! and timeline of `run --spread`.
-//!
-//! Home's afield daemon observes the guests. A job's supervisor, the process that assigns programs to
-//! machines, observes the programs at home. Each of the two reports its events to the other.
+//! Messages that report process events, such as starts, migrations and exits. The events appear in the event
+//! log and in the reports of `run --spread`.
 
 use std::time::Duration;
 

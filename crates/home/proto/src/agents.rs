@@ -23,9 +23,11 @@ pub enum Management {
     Disconnect(Vec<Place>),
 }
 
-/// Returns the runtime directory of each of the user's running daemons. There is one daemon per mount
-/// namespace and root, and the caller's comes first. Each directory is [exact](RuntimeDir::exact): connecting
-/// through it reaches that daemon and no other.
+/// Returns the runtime directory of each of the user's running afield daemons.
+///
+/// Each combination of mount namespace and root directory has its own daemon. The daemon for the calling
+/// process comes first. Each returned directory is [exact](RuntimeDir::exact): it leads to only that one
+/// daemon.
 pub fn all(runtime: &RuntimeDir) -> Vec<RuntimeDir> {
     if runtime.check().is_err() {
         return Vec::new();
@@ -75,8 +77,10 @@ pub fn processes(runtime: &RuntimeDir) -> Result<Vec<Process>, ClientError> {
     Ok(processes)
 }
 
-/// Returns the state of the `known` nodes and of all other nodes in use. All of the user's afield daemons at
-/// home are asked, and the `known` nodes come first. Fails if no daemon is running, unless `known` is empty.
+/// Asks all of the user's afield daemons at home for the state of their nodes. The result lists the nodes in
+/// `known` first, followed by any others in use.
+///
+/// Fails if `known` contains a node but no daemon is running.
 pub fn nodes(
     runtime: &RuntimeDir,
     mut known: Vec<(Place, String)>,

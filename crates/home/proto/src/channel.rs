@@ -317,7 +317,7 @@ impl Outgoing {
         self.held = true;
     }
 
-    /// Sends a frame ahead of all queued frames, and ends the pause begun by `hold`.
+    /// Sends a frame ahead of all queued frames. If `hold` has paused writing to the socket, writing resumes.
     pub fn send_first(
         &mut self,
         socket: BorrowedFd<'_>,

@@ -22,8 +22,8 @@ pub const RESUME_SUBCOMMAND: &str = "resume-job";
 pub enum CheckpointRequest {
     /// Take one checkpoint. Disconnecting cancels it.
     Save(SaveRequest),
-    /// Restore a checkpoint on a node. For each saved process, the client then sends an empty frame with a
-    /// socket attached, which is connected to that process's new deputy.
+    /// Restore a checkpoint on a node. This request is followed by one empty frame per saved process. Each
+    /// frame has a socket attached that is connected to the process's new deputy.
     Restore(RestoreRequest),
     /// Replace or cancel the periodic checkpoints of a process and its descendants.
     Schedule(u32, Option<Schedule>),
@@ -41,14 +41,14 @@ pub struct SaveRequest {
     pub exit: bool,
 }
 
-/// A request to restore a checkpoint on a node. The client has already created the processes that will become
+/// A request to restore a checkpoint on a node. The sender has already created the processes that will become
 /// the deputies.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RestoreRequest {
     /// The absolute path of the checkpoint file.
     pub file: OsString,
-    /// The checkpoint's timestamp, as read by the client. Home's daemon compares it to detect that the file
-    /// has since been replaced.
+    /// The timestamp that the checkpoint in `file` is expected to have. A different timestamp means that the
+    /// file has been replaced, and the restore fails.
     pub taken_us: u64,
     /// The node, and its name as given by the user.
     pub node: (Place, String),

@@ -239,8 +239,10 @@ pub fn freeze(runtime: &RuntimeDir, pid: u32, how: Freeze) -> Result<Frozen, Cli
     }
 }
 
-/// Lists the job queue, after changing the priority of job `pid` or removing it if `change` says so. Returns
-/// `None` if the job to change is not queued. The queue counts as empty if home's daemon is not running.
+/// Applies `change`, such as a new priority, to the queued job `pid`, and lists the job queue.
+///
+/// Returns `None` if the job to change is not queued. The queue counts as empty if home's daemon is not
+/// running.
 pub fn queue(runtime: &RuntimeDir, pid: u32, change: Change) -> Result<Option<Vec<Queued>>, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
         return Ok(matches!(change, Change::Show).then(Vec::new));

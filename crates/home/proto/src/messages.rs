@@ -52,8 +52,8 @@ impl Greeting {
 /// A client's request to home's afield daemon.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Request {
-    /// Run a job. The client becomes the deputy of the job's first process, and this connection becomes its
-    /// channel to home's afield daemon.
+    /// Run a job. The process that sends this request becomes the deputy of the job's first process, and
+    /// keeps using the same connection to home's daemon.
     Run(Box<RunRequest>),
     /// List remote processes. Answered by [`Answer::Processes`].
     Ps,
@@ -137,7 +137,7 @@ pub enum Request {
     /// Take, schedule or restore checkpoints. Answered by [`Reply`](crate::checkpoint::Reply).
     Checkpoint(Box<crate::checkpoint::CheckpointRequest>),
     /// Record the job's side effects in the attached memfd, so that the job can be restarted if its node is
-    /// lost. The client sends this before [`Run`](Self::Run).
+    /// lost. Must be sent before [`Run`](Self::Run).
     Journal,
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
@@ -184,20 +184,21 @@ pub struct RunRequest {
     /// Whether home's daemon may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,
-    /// Whether the client can restart the job as the child of an afield process that will trace it. Sending the
-    /// job's programs from home to the node requires ptrace, which some systems allow only to ancestors.
+    /// Whether `afield run` can start the job as the child of an afield process, if home's daemon asks for
+    /// that. afield may need to ptrace the job, and some systems allow only a process's ancestors to trace
+    /// it.
     pub may_have_parent: bool,
-    /// The job's parent, if that is an afield process. If the job migrates home, this parent sends the job's
-    /// new CPU-bound programs back to the node.
+    /// The job's parent, if that is an afield process. After the job migrates home, the parent sends new
+    /// CPU-bound programs to the node.
     ///
-    /// If this field is set, the client next sends an empty frame with a socket attached. Home's daemon uses
-    /// that socket to tell the parent which processes migrate home.
+    /// If this field is set, the next frame must be empty and have a socket attached. Home's daemon uses that
+    /// socket to tell the parent which processes migrate home.
     pub parent: Option<ParentSupervisor>,
     /// True if a descriptor of the job's working directory is attached to this request. Home's afield daemon
     /// needs the descriptor when the directory cannot be reached by path.
     pub directory: bool,
-    /// The program to start. The sender numbers the program's file handles from 0, and home's daemon
-    /// renumbers them to avoid collisions with other jobs. The daemon also sets the pid to the sender's.
+    /// The program to start. The ids of its inherited open files count from 0; home's daemon renumbers them
+    /// to avoid collisions with other jobs. The daemon also fills in the pid of the requesting process.
     pub spawn: Spawn,
 }
 
@@ -267,8 +268,7 @@ pub enum ToSupervisor {
     /// home, so afield will start it there next time.
     Shares(u32),
     /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see
-    /// usage on a node, so the `RUSAGE_CHILDREN` totals of the guest's ancestors are too low. The recipient
-    /// of this message must add the guest's usage to those totals.
+    /// usage on a node, so afield must add it to the `RUSAGE_CHILDREN` totals of the guest's ancestors.
     Charge {
         /// The pid and start time of the exiting guest, followed by those of each ancestor.
         lineage: Vec<(u32, u64)>,
@@ -360,8 +360,8 @@ pub enum ToDeputy {
     /// The job was [`Refused`](Self::Refused) because ssh must prompt the user in order to reach the node,
     /// and home's daemon cannot show prompts. No further messages follow.
     NeedsPrompt(String),
-    /// The client is itself a guest on the requested node and should execute the program directly. No further
-    /// messages follow.
+    /// The process that asked to start the job is already a guest on the requested node, and should execute
+    /// the program itself. No further messages follow.
     ExecDirectly,
     /// Start the job at home. The program's last run on the node spent too long waiting for replies from
     /// home. No further messages follow.
@@ -369,8 +369,9 @@ pub enum ToDeputy {
         /// How long the program waited for replies from home the last time it ran on the node.
         lost: Duration,
     },
-    /// Tells the client to restart the job as the child of an [afield process](RunRequest::parent). Migrating
-    /// the job home requires ptrace, which this system allows only to ancestors. No further messages follow.
+    /// Tells the command that is starting a job to start it as the child of an [afield
+    /// process](RunRequest::parent). Migrating the job home requires ptrace, and home's kernel lets a process
+    /// trace only its descendants. No further messages follow.
     StartSupervised {
         /// The node that home's afield daemon selected for the job.
         place: Place,
@@ -516,7 +517,7 @@ pub enum ToDeputy {
     /// Tells the deputy to pass an open file's descriptor to home's afield daemon. Answered by
     /// [`FromDeputy::Shared`] (same `id`).
     Share {
-        /// The handle of the open file whose descriptor home's afield daemon needs.
+        /// The ID of the requested file in the deputy's table of open files.
         handle: u64,
     },
     /// Asks the deputy to share a guest's socket or other stream with home's afield daemon. The daemon can
@@ -568,8 +569,8 @@ pub enum ToDeputy {
 pub struct LockRequest {
     /// The FUSE inode ID of the file to which the record lock applies.
     pub node: u64,
-    /// The access mode (`O_ACCMODE` bits) of the descriptor to lock through. The guest may have the same file
-    /// open in several modes.
+    /// The access mode (`O_ACCMODE` bits) of the descriptor on which the deputy must call `fcntl`. The guest
+    /// may have the same file open in several modes.
     pub access: u32,
     /// Whether a descriptor of the file to lock is attached. The deputy is sent the descriptor only once,
     /// because closing a second copy would release all its record locks on the file.
@@ -676,9 +677,11 @@ pub enum FromDeputy {
         /// The inherited file's handle.
         handle: u64,
     },
-    /// Reply to [`ToDeputy::ReadAhead`] (same `id`), with the open file's descriptor and current state. From
-    /// now on, home's afield daemon polls the file and the deputy does not. As an exception, the deputy keeps
-    /// polling a writable file that is not a socket.
+    /// Reply to [`ToDeputy::ReadAhead`] (same `id`). Passes an open file's descriptor and current state to
+    /// home's daemon.
+    ///
+    /// If the file is a socket or is read-only, the daemon takes over polling it. Otherwise the deputy keeps
+    /// polling it.
     ReadAhead(ConnectionSnapshot),
     /// Reply to [`ToDeputy::Lock`] (same `id`): the resulting lock record or an errno.
     Locked(Result<LockRecord, i32>),
@@ -731,9 +734,8 @@ impl FromDeputy {
 pub struct RestoreSpec {
     /// The guest's open descriptors, which the deputy must recreate.
     ///
-    /// The deputy has already received each file to reopen, as an `O_PATH` descriptor in a `RestoreFile`
-    /// message. The file's entry in this list stores that message's index in its `node` field, in place of an
-    /// inode ID.
+    /// Files to reopen are sent to the deputy beforehand, in `RestoreFile` messages. For such a file, the
+    /// entry's `node` field holds the index of that message, not an inode ID.
     pub descriptors: Vec<Descriptor>,
     /// The files that the guest has mapped, encoded like `descriptors`. The deputy opens them at consecutive
     /// descriptor numbers above the guest's own. `afield_deputy::restore::first_mapped` gives the first

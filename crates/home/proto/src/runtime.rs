@@ -53,8 +53,8 @@ pub struct RuntimeDir {
     path: PathBuf,
     /// The reason `XDG_RUNTIME_DIR` was rejected, if it was.
     fallback_reason: Option<String>,
-    /// True if clients must use the daemon in exactly this runtime directory. Normally they choose the daemon
-    /// that shares their mount namespace and root.
+    /// Whether to always use the afield daemon whose socket is in this directory. If false, that daemon is
+    /// used only if it shares the caller's mount namespace and root.
     pub(crate) is_exact: bool,
 }
 
@@ -68,8 +68,8 @@ impl RuntimeDir {
         }
     }
 
-    /// Returns a copy of `self` that selects the daemon in exactly this directory. Normally clients choose
-    /// the daemon that shares their mount namespace and root.
+    /// Returns a copy of `self` that always selects the afield daemon whose socket is in this directory. By
+    /// default, that daemon is used only if it shares the caller's mount namespace and root.
     pub fn exact(&self) -> Self {
         Self {
             is_exact: true,
@@ -96,8 +96,8 @@ impl RuntimeDir {
         &self.path
     }
 
-    /// Returns the runtime subdirectory for this process's mount namespace and root directory. Home runs a
-    /// separate afield daemon for each such combination.
+    /// Returns the runtime subdirectory for the caller's mount namespace and root directory. Home runs a
+    /// separate afield daemon for each combination of the two.
     pub fn of_own_view(&self) -> Self {
         let mut hasher = DefaultHasher::new();
         own_view().hash(&mut hasher);
@@ -130,14 +130,15 @@ impl RuntimeDir {
         fs::read_to_string(self.path.join("view")).map_or(true, |view| view == own_view())
     }
 
-    /// Returns whether process `pid` has the same mount namespace and root as this directory's afield daemon.
+    /// Returns whether process `pid` has the same mount namespace and root as the afield daemon that uses
+    /// this runtime directory.
     pub fn has_view_of(&self, pid: u32) -> bool {
         let theirs = view_of(&pid.to_string(), &format!("/proc/{pid}/root"));
         fs::read_to_string(self.path.join("view")).is_ok_and(|view| view == theirs)
     }
 
-    /// Records this process's mount namespace and root in the runtime directory. Home's afield daemon calls
-    /// this before listening, so that clients can tell whether it sees the same files.
+    /// Records the caller's mount namespace and root in the runtime directory. Home's daemon calls this
+    /// before listening, so that afield commands can check that they see the same files as the daemon.
     pub fn record_view(&self) -> io::Result<()> {
         fs::write(self.path.join("view"), own_view())
     }
@@ -173,9 +174,10 @@ impl RuntimeDir {
         self.path.join("agent.log")
     }
 
-    /// Returns the path of the ssh control socket for `url`. Home's afield daemon cannot show login prompts.
-    /// If one is needed, the client logs in on its terminal, and the daemon reuses that connection through
-    /// this socket.
+    /// Returns the path of the ssh control socket for `url`.
+    ///
+    /// Home's afield daemon cannot prompt for a password. A command such as `afield run` therefore logs in on
+    /// the user's terminal, and the daemon reuses that connection through this socket.
     pub fn ssh_connection(&self, url: &str) -> PathBuf {
         let mut hasher = DefaultHasher::new();
         url.hash(&mut hasher);

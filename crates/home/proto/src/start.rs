@@ -72,8 +72,8 @@ fn error_hint(error: &io::Error) -> &'static str {
     }
 }
 
-/// Connects to home's afield daemon, starting it if necessary. Selects the daemon that shares this process's
-/// mount namespace and root. Returns the socket and the daemon's runtime directory.
+/// Connects to home's afield daemon for the caller's mount namespace and root. If none is running and
+/// `agent_arguments` is given, starts one. Returns the socket and the daemon's runtime directory.
 pub fn connect(
     runtime: &RuntimeDir,
     agent_arguments: Option<&[OsString]>,

@@ -78,7 +78,7 @@ impl Journal {
         }
     }
 
-    /// Records that the program has written `count` tokens to its job server.
+    /// Records that the program has returned `count` tokens to the jobserver of a build tool such as `make`.
     pub fn gave_tokens(&self, count: usize) {
         self.word(Word::Tokens).fetch_sub(count as u64, SeqCst);
     }

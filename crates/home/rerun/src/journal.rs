@@ -25,7 +25,7 @@ const AUTOMATIC_MAX: u64 = 8;
 /// Maximum length of the text that explains why a program cannot run again.
 const REASON_BYTES: usize = 1024;
 
-/// Offset in the memfd at which the program's recorded input and output begin.
+/// Offset of a program's saved input and output in the memfd that records the program's side effects.
 pub(crate) const STREAMS_START: usize = 4096;
 
 /// Offset of the undo log in the memfd that records a program's side effects. Only the part before this
@@ -45,8 +45,8 @@ pub struct Policy {
     pub retries: u32,
 }
 
-/// Says whether a program's side effect forbids every restart or only automatic ones. afield restarts a
-/// program when its node is lost.
+/// How strictly a side effect forbids restarting a program after its node is lost: always, or unless the user
+/// passed `--retry`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Severity {
     /// Running the program again would repeat this side effect. Only `--retry` permits that.
@@ -63,9 +63,8 @@ pub(crate) enum Word {
     /// side effect that the program would repeat (`Severity::Noticeable`).
     NoticeableLength,
     FinalLength,
-    /// A bit mask that shows whether reasons against restarting the program have been recorded. There is one
-    /// bit, and one stored message, per `Severity`. If several processes report a reason, only the first to
-    /// set the bit stores its message.
+    /// A bit mask with one bit per `Severity`. A set bit means that there is a reason of that severity not to
+    /// restart the program. Only the first process to set a bit may store the reason's text.
     ReasonsClaimed,
     /// Number of times that the program has been restarted.
     Attempt,
@@ -142,8 +141,9 @@ impl Journal {
         self.word(word).store(value, SeqCst);
     }
 
-    /// Returns where shared memory stores the reason not to restart the program, as (length field, text
-    /// offset). `severity` selects the reason against automatic restarts or the reason against all restarts.
+    /// Locates the message that explains why the program must not be restarted. Shared memory holds one such
+    /// message per `severity`. Returns the field that stores the message's length, and the offset of its
+    /// text.
     fn reason_slot(severity: Severity) -> (Word, usize) {
         match severity {
             Severity::Noticeable => (Word::NoticeableLength, WORDS_BYTES),

@@ -23,12 +23,10 @@ pub(crate) const STREAMS_MAX: usize = 6;
 /// is restarted. Further bytes are only counted.
 pub(crate) const STREAM_BYTES: usize = 32 << 20;
 
-/// Maximum number of reads or writes per inherited file that are protected against the death of home's
-/// daemon.
+/// Maximum number of reads or writes per inherited file that home's daemon performs in a `vfork` child.
 ///
-/// The daemon performs a guest's I/O and records it, so that the guest can be restarted. If the daemon died
-/// between those two steps, the record would be incomplete. A protected transfer runs both steps in a `vfork`
-/// child, which would survive the daemon. That is too slow for bulk data.
+/// The daemon records a guest's I/O so that the guest can be restarted. A child can finish recording a
+/// transfer even if the daemon dies, but is too slow for bulk data.
 const PROTECTED_TRANSFERS_MAX: u64 = 128;
 
 /// The device and inode number of a file.
@@ -63,14 +61,14 @@ enum Field {
     Role,
     Device,
     Inode,
-    /// Number of bytes that the program has read from or written to this inherited file since it was last
-    /// started.
+    /// Number of bytes that the program's current run has read from or written to this inherited file.
     Position,
     /// Number of bytes that earlier runs of the program transferred on this inherited file. After a restart,
     /// input is replayed and output is skipped up to this position.
     Replay,
-    /// Number of reads or writes on this inherited file that home's daemon has begun but not yet recorded. If
-    /// the daemon dies while it is nonzero, the recorded data may be incomplete.
+    /// Number of reads or writes on this inherited file that home's daemon has begun but not yet logged for
+    /// replay. If the daemon dies while the count is nonzero, the log may be incomplete, so the program is
+    /// not restarted automatically.
     Unrecorded,
     /// Number of reads or writes that home's afield daemon has begun on this inherited file. The count is
     /// reset when the program is restarted.

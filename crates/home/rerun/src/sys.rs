@@ -86,11 +86,10 @@ impl Drop for Mapping {
     }
 }
 
-/// Runs `step` to completion, even if this process is killed meanwhile.
+/// Runs `step` to completion, even if the calling process is killed meanwhile.
 ///
-/// `step` runs in a `vfork` child that shares this process's memory and descriptors, so the descriptors stay
-/// open until it finishes. It must neither allocate nor take a lock, since a killed thread may hold that
-/// lock. Its stack is 64 KiB.
+/// `step` runs on a 64 KiB stack, in a `vfork` child that shares the caller's memory and descriptors. `step`
+/// must neither allocate nor take a lock, since a killed thread may hold that lock.
 ///
 /// Runs `step` directly if no child can be created. Returns `None` if the child was killed.
 pub fn run_to_completion<T, F: FnOnce() -> T>(step: F) -> Option<T> {

@@ -186,7 +186,8 @@ impl Item {
         self.find(path)?.ok_or(Errno::NOENT)
     }
 
-    /// Lists a directory, without `.` and `..`. Other files have no entries.
+    /// Lists this directory's entries, without `.` and `..`. Returns an empty list if this file is not a
+    /// directory.
     pub fn names(&self) -> Result<Vec<OsString>> {
         let mut names = Vec::new();
         if self.is_directory() {

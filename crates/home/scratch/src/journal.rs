@@ -1,9 +1,8 @@
-//! The log of which files at home `--scratch` jobs have copied on write or removed, with the attributes that
-//! those files had at the time.
+//! Logs the files that copy-on-write (`--scratch`) jobs have changed or removed, with the files' original
+//! attributes.
 //!
-//! On disk, each record is one line of JSON, and a later record supersedes an earlier one for the same path
-//! or copy number. Later releases must be able to read these types, so fields may only be added, with
-//! defaults.
+//! Each record is one line of JSON, and supersedes earlier records for the same path or copied file. Later
+//! releases must be able to read the log, so fields may only be added, and must have defaults.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
@@ -148,7 +147,7 @@ pub struct Entry {
 /// the original share this one copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCopy {
-    /// The number that serves as the copy's file name in the copy-on-write store's `copies` directory.
+    /// The number used as this file's name in the `copies` directory of the copy-on-write store.
     pub number: u64,
     /// One of the paths of the original file at home.
     #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
@@ -166,9 +165,10 @@ pub struct FileCopy {
 pub(crate) enum Record {
     Entry(Entry),
     Copy(FileCopy),
-    /// Records that `afield changes --keep` is about to change home's file `id`. If the command is repeated,
-    /// it must not mistake its own change for a conflict. `rewrite` is true if the file is modified in place,
-    /// and false if only its link count changes.
+    /// Records that afield is about to apply a `--scratch` job's change to home's file `id`. Without this
+    /// record, a second attempt would mistake the first attempt's change for a conflict.
+    ///
+    /// `rewrite` is true if the file is modified in place, and false if only its link count changes.
     Touch {
         id: FileId,
         rewrite: bool,

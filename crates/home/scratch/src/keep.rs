@@ -60,9 +60,11 @@ struct Keeper<'a> {
 }
 
 impl Store {
-    /// Applies to home's files the changes that `--scratch` jobs made at or below `paths` (everywhere if it
-    /// is empty), and removes them from the copy-on-write store. With `force`, they overwrite conflicting
-    /// changes at home. Returns the number applied.
+    /// Moves the file changes of `--scratch` jobs from the copy-on-write store to home's real files. Returns
+    /// the number of changes applied.
+    ///
+    /// Only changes at or below `paths` are applied; an empty list selects all. A conflict with a change made
+    /// at home is an error, unless `force` is set.
     pub fn keep(self, paths: &[PathBuf], force: bool) -> Result<usize, Error> {
         let survey = self.survey()?;
         // A path that an interrupted run has already applied is no mistake.
@@ -318,8 +320,8 @@ impl Keeper<'_> {
         Ok(FileId::of(&new.stat))
     }
 
-    /// Logs that a file at home is about to lose one of several hard links. The unlink changes the file's
-    /// ctime, which could later be mistaken for a conflicting change. Call before unlinking any file at home.
+    /// Logs that a file at home is about to lose one of several hard links. Without this record, the file's
+    /// new ctime could be mistaken for a change by another process. Call before unlinking any file at home.
     fn before_unlink(&self, change: &Change) -> io::Result<()> {
         match change.home.filter(|home| home.links > 1 && !home.is_directory()) {
             Some(Snapshot { id, .. }) => self.store.record(Record::Touch { id, rewrite: false }),

@@ -289,8 +289,8 @@ impl Store {
         Ok(copy.fd)
     }
 
-    /// Makes jobs see `copy` at `path` instead of home's original file. `parent` is the containing directory
-    /// in the copy-on-write store, where the link is created.
+    /// Links `copy` into the directory `parent` of the copy-on-write store. Jobs then see `copy` at `path`
+    /// instead of home's original file.
     pub fn link_copy(
         &self,
         path: &Path,

@@ -58,9 +58,10 @@ pub struct Change {
     /// The absolute path at home.
     pub path: PathBuf,
     pub kind: Kind,
-    /// The type of the file that the job added or changed or, for a removal, of home's original.
+    /// The type of the file that the job added, changed or removed.
     pub file_type: FileType,
-    /// The conflicting change at home that applying this change would overwrite, if any.
+    /// How home's file has changed since the `--scratch` job modified its own version, if at all. Applying
+    /// the job's version would overwrite the change at home.
     pub conflict: Option<Conflict>,
     /// The attributes of home's file at this path, or `None` if there was none. They were read when the job's
     /// changes were listed.
@@ -119,23 +120,21 @@ struct Pair {
     path: PathBuf,
     upper: Option<Item>,
     home: Option<Item>,
-    /// The uid and gid to give a `--scratch` job's new file at home. With `None`, the file keeps the owner
-    /// that it has in the copy-on-write store.
+    /// The uid and gid to give a new file when it is committed from the copy-on-write store to home's file
+    /// system. `None` leaves the owner unchanged.
     ///
-    /// Set when root applies a user's changes inside someone else's directory, unless that directory is
-    /// world-writable. As with `sudo make install`, the new file then belongs to the directory's owner and
-    /// not to the user.
+    /// Set when root commits a user's file to someone else's directory that is not world-writable. The file
+    /// then belongs to the directory's owner, as after `sudo make install`.
     new_owner: Option<(u32, u32)>,
 }
 
 struct Surveyor<'a> {
     journal: &'a Journal,
-    /// The uid of the copy-on-write store's owner. Set only if this process runs as root and the store
-    /// belongs to another user.
+    /// The uid of the copy-on-write store's owner. Set only when root inspects another user's store.
     other_user: Option<u32>,
     survey: Survey,
-    /// Directories that were removed at home after being copied into the copy-on-write store. The copies
-    /// themselves are unmodified, so each counts as a change only if a job changed something inside it.
+    /// Directories that no longer exist at home, but have an unmodified copy in the copy-on-write store. Such
+    /// a directory is included in the list of jobs' changes only if a job changed something inside it.
     vanished: Vec<Change>,
 }
 

@@ -135,8 +135,10 @@ impl Flow {
         false
     }
 
-    /// Handles a guest's `shutdown` of a socket that still has buffered data. The write side is shut down
-    /// once that data has been written. Returns the queued write requests, which the caller must fail.
+    /// Handles a guest's `shutdown` of a socket for which home still buffers outgoing data. The write side is
+    /// shut down once that data has been written.
+    ///
+    /// Returns the write requests that home has not yet accepted. The caller must fail them.
     fn end(&mut self, how: Shutdown) -> Vec<DeferredFrame> {
         if how == Shutdown::Both {
             // The connection may already be broken.

@@ -22,9 +22,8 @@ use crate::input::Input;
 use crate::output::Output;
 use crate::readers::OtherReaders;
 
-/// Limit on wasted read-ahead per socket or pipe, in bytes. Above it, home sends the node only readiness and
-/// no data. The node discards read-ahead data when a guest asks for more than the node has, or reads during a
-/// write.
+/// Limit on the read-ahead data that a node discards unread, in bytes per socket or pipe. Above this limit,
+/// home stops sending data in advance and reports only poll readiness.
 const WASTED_BYTES_MAX: usize = WINDOW_BYTES / 2;
 
 /// Maximum number of new bytes that one `MSG_PEEK` read fetches for read-ahead. Each such read also returns
@@ -67,12 +66,13 @@ struct ReportedState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DirectRead {
     No,
-    /// Home will pass the socket's descriptor to the node with the next state update. The node runs on home's
-    /// machine, and will from then on read the socket directly.
+    /// Home is about to pass the socket's descriptor to the node, so that the node can read the socket
+    /// directly. This is possible only if the node runs on home's machine.
     Soon,
-    /// The node reads the socket directly, through its own descriptor. The field is a position in the
-    /// socket's incoming stream. Home counts from that position when it tells the node how many bytes may be
-    /// read.
+    /// The node runs on home's machine and reads the socket through its own descriptor.
+    ///
+    /// The field is the number of bytes that had been consumed from the socket when home last sent the node
+    /// the socket's full state. Home reports available data relative to that offset.
     Since(u64),
 }
 
@@ -115,8 +115,8 @@ pub struct Flow {
     /// Whether the node reads directly from this socket. Only a node on home's machine can, because it needs
     /// its own descriptor.
     here: DirectRead,
-    /// The readiness and the read and write limits last sent to the node; `None` if the node no longer has a
-    /// valid copy of them.
+    /// This open file's state as last sent to the node, such as its poll events and how many bytes guests may
+    /// write without waiting. `None` if the node has no valid copy of that state.
     reported: Option<ReportedState>,
     /// Number of bytes sent to the node as read-ahead that the guest has not yet read.
     pushed: usize,
@@ -130,9 +130,9 @@ pub struct Flow {
     /// Total write credit that the node has used, in bytes. Credit lets guests write without waiting for
     /// home. For a socket, each write is also charged an estimate of the kernel's buffer overhead.
     spent: u64,
-    /// True if home has told the node to discard this file's read-ahead data and cached poll readiness. The
-    /// node's next I/O request on the file clears this flag. Until then, the node may still report that
-    /// guests have read some of that data.
+    /// True if home has told the node to discard this file's read-ahead data and cached poll readiness.
+    /// Reports of earlier reads may still arrive from the node while this flag is set. The node's next I/O
+    /// request on the file clears the flag.
     invalidated: bool,
     /// True if read-ahead and write-behind are disabled for this socket or pipe, for example because other
     /// processes may use it.
@@ -148,9 +148,11 @@ pub struct Flow {
     /// Lengths of the individual writes in `backlog`, for a pipe, terminal or file. A write of up to
     /// `PIPE_BUF` bytes must stay atomic with respect to other writers.
     pieces: VecDeque<usize>,
-    /// Pids of the guests responsible for the unwritten data in `backlog`, initially those that wrote it.
-    /// When such a guest exits and its parent is a guest, the parent is added. If the parent is not a guest,
-    /// the exit is delayed, so that the job cannot end before its output is written.
+    /// Pids of the guests that have unwritten data in `backlog`. Used to keep a job from ending before its
+    /// output is written.
+    ///
+    /// When a listed guest exits, its parent is added to the set if the parent is also a guest. Otherwise
+    /// home delays the exit.
     pub writers: HashSet<u32>,
     /// The requests that deputies must execute before home writes this file's buffered data. This keeps a
     /// guest's output from overtaking its earlier system calls. Each entry is a deputy's pid and the sequence
@@ -478,11 +480,10 @@ impl Flow {
         }
     }
 
-    /// Returns the base position for the node's direct reads of this socket, or `None` if the node does not
-    /// read directly.
+    /// Returns the stream offset from which home counts the readable bytes that it reports to the node.
     ///
-    /// A node on home's machine can read the socket through its own descriptor. Home tells the node how many
-    /// bytes are available, counted from this position in the stream.
+    /// The offset is needed only by a node that runs on home's machine and reads the socket directly. Returns
+    /// `None` for any other node.
     fn taken(&mut self) -> Result<Option<u64>, i32> {
         let taken = match self.here {
             DirectRead::No => return Ok(None),

@@ -46,8 +46,7 @@ impl Input {
         Some((input, pipe))
     }
 
-    /// Grows the internal pipe that receives copies of the data in `pipe`, so that it can hold all of that
-    /// data.
+    /// Grows the buffer used for peeking at `pipe` to at least the capacity of `pipe`.
     fn fit(&mut self, pipe: BorrowedFd<'_>) -> rustix::io::Result<()> {
         let size = fcntl_getpipe_size(pipe)?;
         if size > self.size {

@@ -43,10 +43,10 @@ pub struct Accounting {
 }
 
 impl Accounting {
-    /// Adds resource usage on a node to the totals of a process and its ancestors.
+    /// Adds the resources that a process used on a node to the totals of that process and its ancestors.
     ///
-    /// `lineage` holds the pid and start time of the process, then of its parent, and so on. Every entry
-    /// except the last is charged.
+    /// `lineage` holds the pid and start time of the process, then of its parent, and so on. The last entry
+    /// is not charged; it only identifies the parent of the entry before it.
     pub fn charge(&mut self, lineage: &[(u32, u64)], usage: &Usage) {
         for (&(pid, started), &(parent, _)) in lineage.iter().zip(lineage.iter().skip(1)) {
             if self

@@ -62,9 +62,8 @@ impl Balance {
         self.current.is_some() || self.awaiting_permission.is_some()
     }
 
-    /// Returns true if `process` is restoring a guest that is migrating home. The guest's deputy does this,
-    /// after first testing the restore in a child. An `execve` by either is a step of the migration, not the
-    /// start of a new program.
+    /// Returns true if `process` is the deputy of a guest that is migrating home, or a child of that deputy.
+    /// Such a process calls `execve` as a step of the migration, not to start a new program.
     pub fn brings_home(&self, process: u32) -> bool {
         let current = self.current.as_ref().map(|current| current.order);
         let current = current.filter(|order| order.node.is_none());

@@ -15,8 +15,8 @@ use crate::sys::{self, Notification};
 
 /// Maximum number of `execve` arguments examined when choosing a machine for a program.
 ///
-/// A compiler with `-march=native` needs home's CPU. If the option lies beyond this limit, the compiler may
-/// be sent to a node, which detects the option and sends it home.
+/// It is safe to overlook an option that needs home's CPU, such as `-march=native`. The node also detects
+/// such options, and sends the program back home.
 const ARGUMENTS_MAX: usize = 512;
 
 /// Maximum number of bytes read from a path or argument.
@@ -123,8 +123,8 @@ pub fn read_string(thread: u32, address: u64) -> Option<Vec<u8>> {
     Some(text)
 }
 
-/// Converts another thread's `dirfd` and `path` arguments into a path usable by this process. A relative path
-/// is resolved through `/proc/TID`.
+/// Converts the `dirfd` and `path` arguments of a system call by `thread` into a path that other processes
+/// can use. A relative path is resolved through `/proc/TID`.
 fn path_from_here(thread: u32, directory: i32, path: &[u8]) -> PathBuf {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     if path.is_absolute() {

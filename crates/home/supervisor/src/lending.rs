@@ -1,12 +1,11 @@
 //! Lends a finished job's seccomp listener to later jobs.
 //!
 //! A build server, such as Gradle's daemon, keeps the seccomp filter of the job that started it. A later job
-//! needs that filter's listener to send the server's compilers to nodes.
+//! needs that filter's listener to intercept the server's `execve` calls and run its compilers on nodes.
 //!
-//! The finished job's [standby process](crate::standby) holds the listener, and passes it over a Unix socket
-//! to one job at a time. Other jobs wait in the socket's backlog. When the borrower disconnects, the standby
-//! process answers the notifications again. The socket is abstract, so it vanishes with the standby process;
-//! both sides check the peer's user id.
+//! A [helper process](crate::standby) outlives the finished job and serves the listener between loans. The
+//! helper lends it over a Unix socket to one job at a time, until that job disconnects. The socket is
+//! abstract, so it vanishes with the helper. Both sides check the peer's user id.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io;
@@ -16,10 +15,11 @@ use afield_proto::channel::{self, ChannelError, Incoming, Received};
 use afield_proto::runtime::RuntimeDir;
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Maximum number of seccomp listeners that a job borrows from earlier jobs. A build server can outlive the
-/// job that started it, and only that job's listener can intercept the server's `execve` calls.
+/// Maximum number of seccomp listeners that a job borrows from finished jobs. A build server, such as
+/// Gradle's daemon, keeps the seccomp filter of the job that started it. A later job needs that filter's
+/// listener to intercept the server's `execve` calls.
 ///
-/// This is also the `listen` backlog of the socket through which a listener is lent.
+/// This is also the `listen` backlog of the Unix socket to which borrowers connect.
 const PEERS_MAX: usize = 128;
 
 /// Returns the name prefix of the abstract sockets over which one job passes its seccomp listener to another.
@@ -98,8 +98,8 @@ impl Loan {
         names.into_iter().filter_map(connect).take(PEERS_MAX).collect()
     }
 
-    /// Receives a seccomp listener borrowed from an earlier job, without blocking. Returns `None` if no
-    /// listener is waiting on the socket. Fails if the lending process has exited.
+    /// Receives the seccomp listener for processes that outlived an earlier job, such as a build server. Does
+    /// not block, and returns `None` if the listener has not arrived yet. Fails if the sender has exited.
     pub fn receive(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
         if self.incoming.receive(self.connection.as_fd(), false)? == Received::End {
             return Err(ChannelError::Closed);

@@ -1,17 +1,20 @@
-//! `afield run --spread`: a job runs at home, and each program that it executes is placed on a machine with
-//! free capacity.
+//! Implements `afield run --spread`, which starts a job at home and places each program that the job executes
+//! on a machine with free capacity.
 //!
-//! The *supervisor* is the parent of the job's first process. A seccomp filter notifies it of each `execve`
-//! in the job, and of calls that read resource usage (`accounting`); all other calls run natively. A program
-//! chosen for a node is first executed at home as usual, so that a parent in `vfork` resumes and any error is
-//! the native one. At its first instruction it is made to execute afield instead (`redirect`), which starts
-//! it on the node ([`order`]). Its pid, parent, descriptors and environment are preserved. Placement never
-//! traces a program that is to stay at home.
+//! The *supervisor* process chooses the machines. It is the parent of the job's first process. A seccomp
+//! filter notifies it of the job's `execve` calls, and of calls that read resource usage.
 //!
-//! The job's processes keep the filter for life, and their `execve` would fail if nothing answered the
-//! notification. So a `standby` process answers once the supervisor has exited or been killed. Home's afield
-//! daemon cannot do that, because the daemon may be stopped. A daemon started from within the job would
-//! inherit the filter and pass it to all its guests, so the supervisor starts the daemon first.
+//! A program chosen for a node is first executed at home, so that a parent in `vfork` resumes and `execve`
+//! reports its usual errors. The supervisor then uses ptrace to make the process execute afield, which starts
+//! the program on the node ([`order`]). The pid, parent, descriptors and environment are preserved. Programs
+//! that stay at home start without ptrace.
+//!
+//! The filter cannot be removed, and `execve` would fail if nothing answered it. A `standby` process
+//! therefore answers once the supervisor is gone. Home's afield daemon cannot take that role, because it may
+//! be stopped.
+//!
+//! The supervisor starts that daemon before the job. A daemon started from within the job would inherit the
+//! filter and pass it to all its guests.
 
 mod accounting;
 mod agent;
@@ -141,11 +144,11 @@ fn failed(what: &'static str) -> impl Fn(io::Error) -> SpreadError {
     move |source| SpreadError::Io { what, source }
 }
 
-/// Runs a job at home, choosing a machine for each program that it executes. This process exits with the
-/// job's status.
+/// Starts a job at home, and chooses a machine for each program that the job executes. The calling process
+/// exits with the job's status.
 ///
-/// `execute` runs in a forked child. It executes the first program, or prints an error and returns an exit
-/// code.
+/// `execute` runs in a forked child. It must execute the job's first program, or print an error and return an
+/// exit code.
 ///
 /// The caller must be single-threaded, and must not have changed its inherited signal dispositions, signal
 /// mask or descriptors.
@@ -194,13 +197,13 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     )
 }
 
-/// Starts a job on a node, with the calling process as the job's parent. The job settings in `spread` must
-/// list only that node.
+/// Starts a job on a node, as a child of the calling process. `spread` must list only that node.
 ///
-/// If the job later migrates home, the caller traces the job's programs in order to send them back to the
-/// node. The caller has to be the parent because some systems let only ancestors trace a process.
+/// If the job later migrates home, the caller uses ptrace to send the job's new programs to the node. Some
+/// systems allow ptrace only from an ancestor.
 ///
-/// `execute` runs in a forked child. It turns the child into the job's first deputy, or returns an exit code.
+/// `execute` runs in the forked child, and must either become the job's first deputy or return an exit code.
+///
 /// The caller exits with the job's status, and the job is killed if the caller dies. The preconditions of
 /// [`run`] apply.
 pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<Infallible, SpreadError> {
@@ -228,8 +231,7 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
     serve(spread, (child, job), pass, None)
 }
 
-/// Assigns a running job's programs to machines until the job ends. This process then exits with the job's
-/// status.
+/// Assigns a job's programs to machines until the job ends, then exits with the job's status.
 fn serve(
     spread: Spread,
     (child, job): (u32, Supervised),
@@ -250,7 +252,7 @@ fn serve(
     }
 }
 
-/// The signal mask and `SIGCHLD` disposition that this process inherited. afield changes these settings for
+/// The signal mask and `SIGCHLD` disposition with which afield was started. afield changes these settings for
 /// its own use, and restores them in the job's first process.
 struct InheritedSignals {
     mask: masks::Set,
@@ -258,8 +260,8 @@ struct InheritedSignals {
 }
 
 impl InheritedSignals {
-    /// Forks the job's first process. The child restores this process's original signal settings, closes the
-    /// parent's socket `ours`, runs `first` and exits with its result.
+    /// Forks the job's first process. The child closes the parent's socket `ours`, and runs `first` with the
+    /// caller's original signal settings. The result of `first` is the child's exit code.
     fn fork(ours: UnixStream, first: impl FnOnce() -> u8) -> Result<(u32, UnixStream, Self), SpreadError> {
         let inherited = Self {
             mask: masks::set_blocked(masks::ALL),
@@ -326,8 +328,8 @@ fn take_listener(socket: &UnixStream, runtime: &RuntimeDir) -> Result<OwnedFd, S
     }
 }
 
-/// Returns true if this process already runs under afield. It is then either a guest or a descendant of a
-/// process running the same afield executable.
+/// Returns true if the calling process is a guest, or if one of its ancestors runs the same afield
+/// executable.
 fn is_afield(runtime: &RuntimeDir) -> bool {
     let own = std::process::id();
     if client::ps(runtime).is_ok_and(|guests| guests.iter().any(|guest| guest.pid == own)) {

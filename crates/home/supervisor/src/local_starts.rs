@@ -1,5 +1,5 @@
-//! Stores the list of jobs to start at home instead of on their node. These jobs ran poorly on the node
-//! before. Home's afield daemon and each job's supervisor update the list under a file lock.
+//! Stores the list of jobs that ran poorly on a node and should start at home next time. Several processes
+//! update the list, so updates take a file lock.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;

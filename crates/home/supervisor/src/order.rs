@@ -21,8 +21,9 @@ use crate::{Spread, sys};
 /// path, and the program's own arguments including `argv[0]`.
 pub const SUBCOMMAND: &str = "spread-program";
 
-/// The parameters for starting one of a job's programs on a node. afield receives them as an argument when it
-/// is executed in place of the program. They name the node and say how to fall back to home.
+/// The parameters for starting a program on a node: which node to use, and how to fall back to home.
+///
+/// A process at home executes afield in place of the program, with this value as a command-line argument.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Dispatch {
     /// The node on which to start the program.
@@ -38,18 +39,20 @@ pub struct Dispatch {
     pub retries: u32,
     /// The runtime directory through which to reach home's afield daemon.
     pub runtime: Vec<u8>,
-    /// A token that tells the job's scheduler that the program could not start on its node. The program then
-    /// runs at home, with this token as the unused fourth argument of `execve`. The scheduler intercepts that
-    /// call.
+    /// A marker for the `execve` that runs a program at home after the program has failed to start on a node.
+    /// The marker is passed as the unused fourth argument. The job's scheduler intercepts the call, and so
+    /// learns of the failure.
     pub fallback_token: u64,
-    /// Set if the program is a second copy of a slow compiler. The two run on different machines, and the
-    /// first result is used.
+    /// Set if the program speculatively repeats a compilation that is running slowly on another machine. The
+    /// result of whichever run finishes first is used.
     pub(crate) copy: Option<CopyOrder>,
 }
 
 impl Dispatch {
-    /// Creates the parameters for starting one of a job's programs on the node `place`. They include the
-    /// caller's pid as that of the job's scheduler, so only the scheduler process may call this function.
+    /// Creates the parameters for starting one of a job's programs on the node `place`.
+    ///
+    /// Only the job's scheduler process may call this function, because the result names the caller as the
+    /// scheduler.
     pub(crate) fn new(spread: &Spread, (place, name): &(Place, String), fallback_token: u64) -> Self {
         Self {
             place: place.clone(),

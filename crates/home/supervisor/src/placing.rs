@@ -64,8 +64,8 @@ pub struct Placer {
     /// The file that records programs' resource usage in past runs. The scheduler uses this history to choose
     /// machines.
     file: PathBuf,
-    /// The modification count of the programs' resource usage history when it was loaded. The history is
-    /// written back to disk only if the count has changed.
+    /// The value of the scheduling history's change counter when the history was loaded from `file`. The
+    /// history is saved again only if the counter has advanced.
     changes: u64,
 }
 
@@ -224,7 +224,8 @@ impl Placer {
         self.planner.shares(ticket);
     }
 
-    /// Records that a node rejected a program, and avoids it for `REFUSAL_BACKOFF`.
+    /// Records that node `index` has rejected a program. The scheduler avoids that node for
+    /// `REFUSAL_BACKOFF`.
     pub fn refused(&mut self, index: usize) {
         if let Some(node) = self.nodes.get_mut(index)
             && node.load.is_some()
@@ -286,8 +287,8 @@ impl Placer {
         self.planner.relocated(cost, self.began.elapsed());
     }
 
-    /// Tells the scheduler that its last proposed migration was postponed. The program to be migrated is
-    /// currently blocked.
+    /// Tells the scheduler that its last proposed migration was postponed because the program had no runnable
+    /// thread.
     pub fn postponed(&mut self) {
         self.planner.postponed();
     }

@@ -28,8 +28,8 @@ const SAMPLE_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// Maximum number of program exits collected by one `epoll_wait` call.
 const EXIT_BATCH: usize = 64;
 
-/// Maximum number of a process's ancestors that are searched to find the program that started it. The parent
-/// alone is not enough, since it may be a subshell.
+/// Maximum number of ancestors to examine when looking for the program that started a process. Checking only
+/// the parent is not enough, because the parent may be a subshell.
 const ANCESTORS_MAX: usize = 4;
 
 /// A record of one of a job's running programs, including its machine and resource usage.

@@ -33,9 +33,11 @@ pub struct Undo {
     arguments: u64,
 }
 
-/// Patches a process so that it executes `program` when resumed. The process must be stopped at its ptrace
-/// exec event. `first` is prepended to its arguments. The token `pass` becomes the fourth argument of
-/// `execve`, which exempts the call from the seccomp filter.
+/// Patches process `pid` so that it executes `program` when resumed. The process must be stopped at its
+/// ptrace exec event.
+///
+/// `program` receives the arguments in `first`, followed by the original arguments. `pass` is a random value
+/// that keeps afield's seccomp filter from intercepting this `execve`.
 pub fn redirect(pid: u32, program: &CString, first: &[CString], pass: u64) -> io::Result<Undo> {
     let registers = sys::registers(pid)?;
     if registers.cs != CODE_SEGMENT {

@@ -19,21 +19,19 @@ use afield_proto::place::Place;
 use crate::order::Dispatch;
 use crate::sys;
 
-/// Size of the buffer in which a deputy learns where to restart its program. After losing its node, the
-/// deputy requests another machine from the process that schedules the job's programs.
+/// Buffer size for the scheduler's reply when a deputy asks where to restart its program after a node
+/// failure.
 pub(crate) const ANSWER_BYTES: usize = 64 << 10;
 
-/// Maximum number of attempts to restart a program after its node is lost. Retries matter if the program
-/// cannot run at home and must find another node. Together, the attempts last long enough for home's afield
-/// daemon to restart.
+/// Maximum number of attempts to restart a program after its node is lost. The attempts must last long enough
+/// for home's afield daemon to restart, in case it has failed too.
 const ROUNDS_MAX: u32 = 60;
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// A deputy's request for a machine on which to restart its program after a node failure.
 ///
-/// The job's scheduler intercepts `execve`, so the deputy sends the request as a dummy `execve`. The call's
-/// unused fourth argument holds this value XORed with a number known to both sides, which distinguishes it
-/// from a real `execve`.
+/// The job's scheduler intercepts `execve`, so the deputy sends this request as a dummy `execve` with a magic
+/// number in the unused fourth argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Question {
     /// Asks for the best machine on which to restart the program. That may be a node or home.

@@ -90,8 +90,7 @@ impl ReturnChannel {
         }
     }
 
-    /// Lets the job's first process start. That process is waiting for one byte on the other end of this
-    /// socket. Afterwards that process passes its end of the socket to home's afield daemon.
+    /// Lets the job's first process start, by sending the byte that it is waiting for.
     pub fn release_child(&self) -> std::io::Result<()> {
         rustix::io::write(&self.socket, &[0])?;
         Ok(())

@@ -1,12 +1,11 @@
-//! Runs a second copy of a slow compiler on an idle machine. The result of whichever finishes first is used.
+//! Speculatively repeats a slow compilation on an idle machine, and uses the result of whichever run finishes
+//! first.
 //!
-//! The copy is a separate job with the same arguments, environment and paths, so it produces the same bytes.
-//! Its file changes go to a copy-on-write overlay, and its messages to a file. That output is deleted if the
-//! original ends first or the copy fails.
+//! The second run has the same arguments, environment and paths, so it produces the same bytes. Its file
+//! changes and messages are held back. They are discarded if the second run fails or finishes last.
 //!
-//! If the copy succeeds first, home's afield daemon ends the original as if the original's node were lost.
-//! The original's deputy undoes the original's effects, as for a [rerun](crate::rerun), and then applies the
-//! copy's output.
+//! If the second run wins, afield kills the first and undoes its effects, as for a [rerun](crate::rerun)
+//! after a node failure. afield then applies the second run's output.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsStr, OsString};
@@ -47,9 +46,11 @@ pub struct Invocation {
     path: CString,
     /// The compiler's command-line arguments, each terminated by NUL.
     arguments: Vec<u8>,
-    /// True if the compiler's standard error is a terminal. If so, a duplicate run on another machine can
-    /// replace this run only if it prints nothing. The duplicate prints to a file, so its messages would lack
-    /// terminal formatting such as color.
+    /// True if the compiler's standard error is a terminal.
+    ///
+    /// afield may race a slow compiler against a duplicate on another machine. If this flag is set and the
+    /// duplicate prints diagnostics, its result is discarded. The diagnostics would lack terminal formatting
+    /// such as color.
     has_terminal: bool,
 }
 
@@ -69,7 +70,7 @@ impl Invocation {
 /// The extra parameters for starting a second copy of a slow compiler. They are passed to the copy's deputy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CopyOrder {
-    /// The directory of the copy-on-write overlay that holds the duplicate compiler's file changes.
+    /// The copy-on-write directory that receives the file changes made by a backup run of a slow compiler.
     store: PathBuf,
     umask: u32,
 }
@@ -79,8 +80,8 @@ pub struct CopyOrder {
 #[derive(Debug, Default)]
 pub struct Copies {
     races: Vec<Race>,
-    /// The machines that may no longer run a second copy of a slow compilation to race the original. A
-    /// machine is added when afield itself fails to run such a copy there.
+    /// The machines on which afield failed to run a duplicate of a slow compilation. These machines get no
+    /// further duplicates.
     unusable: Vec<Site>,
 }
 
@@ -89,9 +90,10 @@ pub struct Copies {
 #[derive(Debug)]
 struct Race {
     plan: SecondCopy,
-    /// The pid of the original, slow compiler, against which the second copy races.
+    /// The pid of the slow compiler whose command is being run a second time on another machine.
     process: u32,
-    /// The deputy of a slow compiler's second copy. It is a child of this process, and `None` once reaped.
+    /// The deputy of the duplicate compiler that afield started to race a slow one. `None` once the deputy
+    /// has been reaped.
     child: Option<Child>,
     /// The output directory of a duplicate compiler run, started because the original run is slow. The
     /// subdirectory `layer` holds the duplicate's file changes, and the files `stdout` and `stderr` hold its
@@ -236,9 +238,8 @@ impl Supervisor {
         self.discard_copy(original);
     }
 
-    /// Returns the output directory of the second copy of compiler `process`. afield starts such a copy when
-    /// a compiler is slow, and uses the first result. Returns `None` if the copy has not succeeded, or if an
-    /// earlier call took the result.
+    /// Returns the output directory of a backup run, which repeated the work of the slow compiler `process`.
+    /// Returns `None` if no backup run has succeeded, or if an earlier call already returned the directory.
     pub(crate) fn take_copy_result(&mut self, process: u32) -> Option<OsString> {
         let mut races = self.copies.races.iter_mut();
         let race = races.find(|race| race.process == process && race.has_result)?;
@@ -311,9 +312,10 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     Err("the second copy was not started".to_owned())
 }
 
-/// Completes a slow compilation with the output of a second copy that finished first. Runs in the original
-/// compiler's deputy. Applies the file changes and prints the messages saved in `directory`, then exits with
-/// status 0.
+/// Completes a slow compilation with the results of a duplicate run that finished first. Applies the file
+/// changes and prints the diagnostics saved in `directory`, then exits with status 0.
+///
+/// This function runs in the slow compiler's deputy.
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;

@@ -67,8 +67,9 @@ impl Tool {
         TOOLS.iter().find(|tool| tool.clients.contains(&program))
     }
 
-    /// Returns advice for the user if this build server's compilers cannot be sent to nodes. That happens if
-    /// the server was started outside `afield run --spread`, or if Yama lets only ancestors trace a process.
+    /// Returns advice for the user if afield cannot distribute the programs that this build daemon starts.
+    /// That happens if the daemon was started outside `afield run --spread`, or if Yama lets only ancestors
+    /// trace a process.
     pub fn advice(&self) -> Option<String> {
         let Self {
             name, stop_command, ..

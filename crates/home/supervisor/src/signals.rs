@@ -18,12 +18,12 @@ use afield_home_sys::proc;
 use afield_home_sys::process::{self, Forked};
 use afield_home_sys::signals::{self, Set};
 
-/// Timeout for a reply from the helper process that detects signals sent to the whole process group. The
-/// helper may be stopped.
+/// Timeout for a reply from the helper process that detects group-wide signals. Without a timeout, a stopped
+/// helper would block its caller indefinitely.
 const ANSWER_TIME_MAX: Duration = Duration::from_millis(200);
 
-/// Receives this process's signals and decides which to forward to the job. All signals are blocked and read
-/// from a `signalfd`.
+/// Receives the signals sent to a job's parent process, and decides which to forward to the job. The parent
+/// blocks all signals and reads them from a `signalfd`.
 #[derive(Debug)]
 pub struct Signals {
     descriptor: OwnedFd,
@@ -48,9 +48,9 @@ pub enum Signal {
 }
 
 impl Signals {
-    /// Starts receiving this process's signals through a `signalfd`. Also forks a helper that detects which
-    /// signals were sent to the whole process group. The caller must be single-threaded and have all signals
-    /// blocked.
+    /// Starts receiving the calling process's signals through a `signalfd`. Also forks a helper that detects
+    /// which signals were sent to the whole process group. The caller must be single-threaded and have all
+    /// signals blocked.
     pub fn take() -> io::Result<Self> {
         let (question, answer) = UnixStream::pair()?;
         question.set_read_timeout(Some(ANSWER_TIME_MAX))?;
@@ -115,17 +115,18 @@ impl Signals {
         Some(Signal::GroupDirected)
     }
 
-    /// Returns the signals pending in the signal helper process. The helper blocks all signals and is in this
-    /// process group, so these were sent to the whole group. They are read from `/proc`, because on a busy
-    /// machine the helper could be slow to answer.
+    /// Returns the pending signals of the `witness` process, which detects signals sent to the caller's whole
+    /// process group. The witness is a member of that group and blocks all signals.
+    ///
+    /// This function reads `/proc`, because on a busy machine the witness could be slow to answer a query.
     fn witness_pending(&self) -> Option<Set> {
         let status = proc::read(&format!("{}/status", self.witness)).ok()?;
         let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
         Set::from_str_radix(mask.trim(), 16).ok()
     }
 
-    /// Discards one pending `signal` in the helper process that detects signals sent to the whole process
-    /// group. Waits for the helper to confirm.
+    /// Tells the helper process to discard one pending `signal`, and waits for confirmation. The helper
+    /// blocks all signals, so its pending set shows which ones were sent to the whole process group.
     fn clear_pending(&mut self, signal: i32) -> io::Result<()> {
         self.number = self.number.wrapping_add(1);
         self.witness_socket.write_all(&[self.number, signal as u8])?;

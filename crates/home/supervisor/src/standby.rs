@@ -44,9 +44,10 @@ impl Standby {
         }
     }
 
-    /// Kills the standby process if the job's seccomp filter has no users left. Otherwise the standby process
-    /// stays to answer the filter's notifications after the caller exits. Call this once the caller has
-    /// stopped serving `listener`.
+    /// Kills this standby process if the job's seccomp filter has no users left.
+    ///
+    /// A standby process answers the filter's notifications after the job's scheduler has exited. The
+    /// scheduler calls this function once it has stopped serving `listener`.
     pub fn release(self, listener: BorrowedFd<'_>) {
         if is_unused(listener) {
             process::kill_and_reap(self.0);

@@ -113,8 +113,8 @@ pub fn filter_bytes(pass: u64, address: u64) -> Vec<u8> {
 /// The flags for installing the seccomp filter that intercepts a job's `execve` calls.
 pub const FILTER_FLAGS: u64 = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER | WAIT_KILLABLE_RECV;
 
-/// Installs the seccomp filter in this process and returns its listener. For an unprivileged process this
-/// also sets `no_new_privs`.
+/// Installs a seccomp filter that intercepts the caller's `execve` calls and its queries of children's
+/// resource usage. Returns the filter's listener. Also sets `no_new_privs` if the caller is unprivileged.
 pub fn install_filter(pass: u64) -> io::Result<OwnedFd> {
     let filter = filter(pass);
     let program = libc::sock_fprog {

@@ -15,8 +15,8 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use crate::process::{close_all_but, default_signals, end_with_parent, new_session};
 use crate::signals::{self, Disposition, set_disposition};
 
-/// Resets this process's CPU affinity and resource limits, and names it `afield-agent`. Home's afield daemon
-/// inherits these settings from the job that starts it, but serves later jobs too.
+/// Resets the CPU affinity and resource limits of home's daemon, and names the daemon `afield-agent`. The
+/// daemon calls this because it inherits its settings from the job that starts it, but serves later jobs too.
 pub fn reset_inherited_state() {
     let _ = std::fs::write("/proc/self/comm", "afield-agent");
     let mut all = CpuSet::new();

@@ -1,15 +1,16 @@
 //! System calls that another thread can interrupt without a lost wakeup.
 //!
-//! A worker makes its call through a stub that first checks the worker's flag. The interrupting thread sets
-//! the flag and then sends `SIGNAL`. If the signal arrives between the check and the call, the call would
-//! block anyway, so the handler redirects a thread in that window to the stub's exit. Before the check, the
-//! flag is seen; during the call, the kernel returns `EINTR`; after it, the call's result stands.
+//! A thread checks its cancellation flag just before each call. To interrupt the call, another thread sets
+//! the flag and then sends `SIGNAL`.
+//!
+//! A signal that arrives between the check and the call would normally be lost. In that case, the signal
+//! handler makes the thread skip the call. A call that has already finished keeps its result.
 
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The cancellation signal. It is below the real-time signals available to programs; libc reserves it for
-/// `pthread_cancel`, which afield does not use.
+/// The signal that cancels a thread's blocking system call. Programs cannot use this number: libc reserves it
+/// for `pthread_cancel`, which afield does not call.
 const SIGNAL: c_int = 32;
 
 std::arch::global_asm!(

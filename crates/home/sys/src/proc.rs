@@ -64,7 +64,7 @@ pub fn bytes(entry: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// This process's file mode creation mask. Unlike umask(2), this does not change it.
+/// Reads the calling process's umask from `/proc`, without changing the mask.
 pub fn umask() -> Option<u32> {
     let status = read("self/status").ok()?;
     let mask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;

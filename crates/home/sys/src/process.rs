@@ -280,7 +280,7 @@ pub fn await_end(pid: u32, limit: Duration) {
     }
 }
 
-/// Returns whether this process has no children and is not a subreaper.
+/// Returns whether the calling process has no children and is not a subreaper.
 pub fn is_childless() -> bool {
     let mut adopts = 0;
     // SAFETY: all-zero is a valid `siginfo_t`, and both `info` and `adopts` are valid for writes.
@@ -466,7 +466,7 @@ pub fn read_limit(pid: u32, resource: u32) -> Result<(u64, u64), i32> {
     }
 }
 
-/// Sets a resource limit of this process, clamping both values to the current hard limit.
+/// Sets a resource limit of the calling process. `soft` and `hard` are clamped to the current hard limit.
 pub fn lower_limit(resource: u32, (soft, hard): (u64, u64)) {
     let hard = hard.min(limit(resource).1);
     let limit = libc::rlimit {

@@ -9,14 +9,14 @@ const VARIABLE: &str = "AFIELD_PTRACE_SCOPE";
 /// The capability bit of `CAP_SYS_PTRACE`.
 const CAP_SYS_PTRACE: u64 = 1 << 19;
 
-/// The set of the user's processes that this process may trace.
+/// Which of the user's processes the calling process may trace with `ptrace`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Scope {
     /// This process may trace any process of the same user.
     All,
-    /// This process may trace only its descendants and processes that have opted in. A process opts in by
-    /// naming this process, or an ancestor of this process, as its tracer
-    /// ([`allow_tracer`](crate::signals::allow_tracer)).
+    /// The caller may trace only its descendants and processes that have opted in. A process opts in by
+    /// passing the pid of the caller, or of one of the caller's ancestors, to
+    /// [`allow_tracer`](crate::signals::allow_tracer).
     Descendants,
     /// Tracing is not permitted.
     Nobody,

@@ -30,7 +30,8 @@ pub const CONFINED_VARIABLE: &str = "AFIELD_CONFINED";
 /// equal.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct View {
-    /// The rules of `--read-only`, `--hide` and `--allow`. A path has the least access that any of these sets gives it.
+    /// The sets of access rules from `--read-only`, `--hide` and `--allow`. An access to a path is allowed
+    /// only if every set allows it.
     pub rules: Vec<Rules>,
     /// Denies all sockets except UNIX sockets with a path.
     pub no_network: bool,

@@ -8,7 +8,8 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of temporary file names reserved for nodes with limited access to home.
+/// Maximum total number of names that restricted nodes can reserve for their files in home's shared
+/// directories, such as `/tmp`.
 const NAMES_MAX: usize = 1 << 16;
 
 /// Records which node created each entry in home's shared directories, such as `/tmp`. A node with limited

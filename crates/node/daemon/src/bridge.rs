@@ -1,11 +1,13 @@
 //! Connects an ssh login to the account's node daemon, starting the daemon if necessary.
 //!
-//! A session must outlive the ssh connection, so it cannot run in the remote command. That command only
-//! relays bytes between its standard streams and a daemon, which listens on loopback and exits when idle. The
-//! login authorizes the home: its key is added to the daemon's `authorized_homes`, and it receives the node's
-//! key.
+//! Guests must survive a broken ssh connection, so they run under a daemon, which listens on loopback and
+//! exits when idle. The command that ssh runs, called the bridge, relays bytes between its standard streams
+//! and the daemon.
 //!
-//! Each combination of program version and machine has one directory in the account's cache:
+//! A successful login authorizes home. The bridge adds home's key fingerprint to `authorized_homes`, and home
+//! learns the node's fingerprint.
+//!
+//! Each combination of afield version and machine has one directory in the account's cache:
 //!
 //! | file | purpose |
 //! |---|---|
@@ -284,11 +286,12 @@ pub struct DaemonConnection {
     daemon: i32,
 }
 
-/// Relays bytes between standard input and output and the node daemon, until either side closes.
+/// Copies standard input to the node daemon, and the daemon's output to standard output, until either side
+/// closes.
 ///
-/// On `SIGTERM`, `SIGUSR1` or a system shutdown, tells the daemon to evacuate its guests, since a batch
-/// system may signal only this process. Relaying continues meanwhile, because homes need the connection to
-/// migrate their guests.
+/// On `SIGTERM`, `SIGUSR1` or a system shutdown, tells the daemon to evacuate its guests. A batch system
+/// might not signal the daemon itself. Copying continues, because home needs the connection to migrate the
+/// guests.
 pub fn relay(way: &DaemonConnection) -> io::Result<()> {
     let DaemonConnection { stream, daemon } = way;
     let daemon = *daemon;

@@ -41,8 +41,8 @@ const HOMES_MAX: usize = 1024;
 /// processes to kill after a crash. `None` until `enable` is called.
 static JOURNAL: Mutex<Option<(Journal, String)>> = Mutex::new(None);
 
-/// Makes this process and its children keep crash-recovery records in `directory`. Also kills the per-home
-/// server processes left behind by dead node daemons, and returns their number.
+/// Makes the node daemon and its children keep crash-recovery records in `directory`. Also kills the server
+/// processes that dead node daemons left behind, and returns their number.
 pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     let journal = Journal::open(directory)?;
     let ended = journal.recover()?;
@@ -50,16 +50,19 @@ pub fn enable(directory: &Path) -> Result<usize, JournalError> {
     Ok(ended)
 }
 
-/// Records the authenticated key of the home that this process serves.
+/// Sets the public key fingerprint that identifies the connected home in the node's crash-recovery records.
+/// The home must already be authenticated.
 pub fn set_home_key(key: &str) {
     if let Some((_, known)) = &mut *JOURNAL.lock().unwrap_or_else(PoisonError::into_inner) {
         key.clone_into(known);
     }
 }
 
-/// Records on disk that this process serves `home`, for cleanup after a crash. `epoch` increases each time
-/// that home's afield daemon starts. Processes that still serve an earlier epoch of the same home are killed
-/// first. Returns `None` if `enable` has not been called.
+/// Records on disk that the calling process serves `home`, for cleanup after a crash. Returns `None` if crash
+/// recovery is not enabled.
+///
+/// `epoch` increases with each start of home's afield daemon. Processes that still serve an earlier epoch of
+/// `home` are killed first.
 pub fn enter(home: u64, epoch: u64) -> Result<Option<Registration>, JournalError> {
     let kept = JOURNAL.lock().unwrap_or_else(PoisonError::into_inner);
     let Some((journal, key)) = &*kept else {
@@ -180,7 +183,8 @@ impl Owner {
         (&self.key, self.home) == (&other.key, other.home)
     }
 
-    /// Returns a fixed-length file name for this home. The key is hashed because its length varies.
+    /// Returns a fixed-length file name for this home. The name consists of a hash of the home's key
+    /// fingerprint, followed by the home's ID.
     fn name(&self) -> String {
         // FNV-1a.
         let hash = self.key.bytes().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {

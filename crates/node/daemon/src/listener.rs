@@ -209,7 +209,8 @@ impl Child {
         }
     }
 
-    /// Asks this child process to exit, after sending the reason `why` to its home.
+    /// Asks this child of the node daemon to exit. The child first sends the reason `why` to the home that it
+    /// serves.
     fn end(&mut self, why: &str, now: Instant) {
         let _ = self.control.write_all(why.as_bytes());
         let _ = self.control.shutdown(std::net::Shutdown::Write);
@@ -576,10 +577,11 @@ struct SessionStart {
     session: SessionId,
     place: usize,
     socket: TcpStream,
-    /// The child process's socket to the node daemon. The child reports its home's key on this socket, and
-    /// receives requests to evacuate guests or to exit.
+    /// The socket between the node daemon and the child process that serves one home. The child reports which
+    /// home has authenticated. The daemon sends requests to evacuate guests or to exit.
     control: UnixStream,
-    /// Socket on which the daemon hands over a new TCP connection when the home reconnects.
+    /// The socket on which the node daemon passes a reconnecting home's TCP connection to the child process
+    /// that serves that home.
     arrivals: UnixStream,
     /// The ID that the home sent in its cleartext header to say why it connected. Zero means that the home
     /// wants to run guests. Reserved values have other purposes, such as getting the home's key authorized.
@@ -692,7 +694,7 @@ fn take_connections(arrivals: &UnixStream, carrier: &Carrier, identity: &Identit
     }
 }
 
-/// Restricts this process and its future children to the number of CPUs that the home may use.
+/// Restricts the calling thread and its future children to `limits.cpus` CPUs, if that limit is set.
 fn restrict_cpus(limits: &Limits, ledger: QuotaTable) -> io::Result<()> {
     use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
     let Some(count) = limits.cpus else { return Ok(()) };

@@ -33,8 +33,8 @@ pub enum LoadQuery {
     Uses(Answer<Vec<GuestUsage>>),
 }
 
-/// A reading of the machine's CPU time counters. It also holds the CPU time used by this process and the
-/// guests that it serves.
+/// A sample of the CPU time used by the whole node and by one home's guests. The guests' time includes that
+/// of the afield process that serves them.
 #[derive(Clone, Copy)]
 struct CpuSample {
     times: CpuTimes,

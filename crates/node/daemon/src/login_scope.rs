@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use crate::logind;
 
-/// Maximum wait for systemd to move this process out of its login session's cgroup.
+/// Maximum time to wait for systemd to move the node daemon out of its login session's cgroup.
 const MOVED_WITHIN: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// Returns true if moving to `systemd --user` would let this process survive a logout longer. That is so if
-/// the user has lingering enabled, or if logind kills a login session's processes at logout.
+/// Returns true if the user's service manager (`systemd --user`) can outlive the processes of a login
+/// session. That is so if the user has lingering enabled, or if logind kills a session's processes at logout.
 fn manager_outlives_login() -> io::Result<bool> {
     // Root is exempt by default (`KillExcludeUsers`).
     let is_root = rustix::process::geteuid().is_root();
@@ -24,8 +24,8 @@ fn manager_outlives_login() -> io::Result<bool> {
         || !is_root && logind::is_true(logind::MANAGER, "KillUserProcesses")?)
 }
 
-/// Moves this process from the login's systemd scope to the user's service manager. Future children start
-/// there too. Does nothing unless the move lets them survive a logout for longer.
+/// Moves the calling process from its login's systemd scope to the user's service manager. Does nothing
+/// unless the move lets the process and its future children survive longer after logout.
 ///
 /// # Errors
 ///

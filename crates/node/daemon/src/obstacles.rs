@@ -34,7 +34,8 @@ pub enum Prevents {
 pub struct Obstacle {
     /// The operation that a node needs but this system setting forbids, such as opening `/dev/fuse`.
     pub prevents: Prevents,
-    /// A message for the user that names the setting and says how to change it.
+    /// A message that tells the user which setting prevents this machine from being a node, and how to change
+    /// that setting.
     pub advice: String,
 }
 

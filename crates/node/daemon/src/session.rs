@@ -1,19 +1,18 @@
-//! A session: the process that serves one home. This module creates the session's components and gives each
-//! only the dependencies it needs.
+//! Sets up a session: the process on a node that serves one home. A session has these threads:
 //!
 //! | thread | role |
 //! |---|---|
-//! | main | waits for the link to close |
-//! | link (several) | take turns reading the link; the active one never accesses guest memory or writes to the link |
+//! | main | waits for the connection to home to close |
+//! | link (several) | take turns reading from home; the current reader never accesses guest memory or sends to home |
 //! | FUSE server | reads the FUSE device |
 //! | syscall supervisor (one per job) | receives seccomp notifications |
 //! | tracer | makes all ptrace calls |
-//! | memory | completes calls that access guest memory when no link reader can be spared |
+//! | memory | completes system calls that access guest memory when no link thread is free |
 //! | load | measures the machine's load on request |
 //! | titles | polls guests' command lines and open files |
-//! | spawner | starts each job's first guest through init |
+//! | spawner | asks the sandbox's init process to start each job's first guest |
 //! | notifier | sends cache invalidations to the kernel |
-//! | gate | delivers frames that were queued behind invalidations |
+//! | gate | delivers messages from home that were queued behind invalidations |
 
 use std::io::{self, Read};
 use std::net::IpAddr;
@@ -80,7 +79,7 @@ pub enum SessionError {
     /// The home lacks a required RPC interface or version.
     #[error("{0}: {older}", older = Side::Node.older_by_interface(.0))]
     Interface(#[from] BindError),
-    /// This process could not be added to the on-disk list used for cleanup after crashes.
+    /// The node could not record one of its processes in the on-disk list used for cleanup after a crash.
     #[error(transparent)]
     Journal(#[from] JournalError),
     /// The home violated the protocol.
@@ -244,10 +243,10 @@ fn serve_until_end(
     }
 }
 
-/// Runs `work` with this process's descriptors hidden from `/proc/PID/fd`. This process holds sockets on
-/// behalf of guests, and `fuser -k` should kill only the guests.
+/// Runs `work` with the caller's descriptors hidden from `/proc/PID/fd`. The caller holds sockets on behalf
+/// of guests, and `fuser -k` would otherwise kill it along with the guests.
 ///
-/// `/proc/PID/fd` shows the main thread's descriptor table. So `work` runs on a new thread, and the main
+/// `/proc/PID/fd` shows only the main thread's descriptor table. So `work` runs on a new thread, and the main
 /// thread switches to an almost empty table.
 fn with_hidden_descriptors<T: Send>(work: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
@@ -473,7 +472,7 @@ fn install_through_init(installer: &Installer, sandbox: &Sandbox) -> io::Result<
     Ok(())
 }
 
-/// Arranges for this process to stop serving home when the sandbox's init exits.
+/// Starts a thread that ends the node's session with home when the sandbox's init process exits.
 fn watch_init(tracer: &Arc<Handle>, init: u32) {
     let watcher = Arc::clone(tracer);
     let watch = move || {

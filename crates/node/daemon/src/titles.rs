@@ -17,14 +17,14 @@ use crate::open_files::ReportedFiles;
 /// How often guests' names, command lines and open files are polled.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// A snapshot of a guest's registry entry. It is used to poll the guest's name, command line and open files.
+/// The information that the node needs to poll one guest's name, command line and open files.
 #[derive(Debug, Clone, Copy)]
 struct Guest {
     serial: u64,
     pid: u32,
     leader: i32,
-    /// The tid through which the guest's open files are read. It is not always the thread group leader's,
-    /// since the leader may have exited.
+    /// The ID of the thread used to list the guest's open files. It may differ from `leader`, since the
+    /// thread group leader may have exited.
     thread: i32,
     /// Hash of the guest's command line as last reported to home.
     title: u64,

@@ -177,8 +177,8 @@ impl Catalog {
         }
     }
 
-    /// Builds the list of this node's devices to send to a home. `grant` says which of them that home may
-    /// use, and `home` is its key fingerprint.
+    /// Lists this node's devices for the home whose key fingerprint is `home`. `grant` specifies the devices
+    /// that this home may use.
     pub fn inventory(&self, grant: &Grant, home: &str) -> Inventory {
         let mut candidates: Vec<&Definition> = self
             .definitions

@@ -124,8 +124,8 @@ impl Edits {
             .collect()
     }
 
-    /// Checks that the files needed for a device exist on the node and that this process may use them.
-    /// `remedy` is advice appended to the error message for a missing file.
+    /// Checks that the files needed for a device exist on the node, and that the caller may open the device
+    /// files. `remedy` is advice appended to the error message for a missing file.
     pub fn check(&self, remedy: &str) -> Result<(), String> {
         if let Some(obstacle) = &self.obstacle {
             return Err(obstacle.clone());

@@ -50,9 +50,11 @@ impl Grant {
             .fold(start, |text, pattern| format!("{text}{pattern},devices="))
     }
 
-    /// Returns true if one of the home's `devices=` options matches the name of `device`. An option may be a
-    /// full name (`nvidia.com/gpu=0`), a kind (`nvidia.com/gpu`), a prefix followed by `*`, or the word
-    /// `gpus` or `all`.
+    /// Returns true if a `devices=` option matches the name of `device`. These options, in
+    /// `authorized_homes`, list the devices that a home may use.
+    ///
+    /// An option's value is a full name (`nvidia.com/gpu=0`), a kind (`nvidia.com/gpu`), a prefix followed by
+    /// `*`, or the word `gpus` or `all`.
     fn covers_name(&self, device: &Definition) -> bool {
         !device.name.starts_with('/')
             && self
@@ -65,8 +67,8 @@ impl Grant {
                 })
     }
 
-    /// Returns true if one of the home's `devices=` options matches the device file `path` or one of its
-    /// parent directories.
+    /// Returns true if a `devices=` option matches the device file `path` or one of its parent directories.
+    /// These options, in `authorized_homes`, list the devices that a home may use.
     fn covers_path(&self, path: &Path) -> bool {
         self.patterns
             .iter()
@@ -79,10 +81,11 @@ impl Grant {
             })
     }
 
-    /// Returns true if the home's `devices=` options allow `device`. `all` lists the node's devices.
+    /// Returns true if a home may use `device`, according to the node's `devices=` options for that home.
+    /// `all` lists the node's devices.
     ///
-    /// A device that the options do not name is still allowed if it grants no additional access. A GPU
-    /// allowed by index may thus also be requested by UUID or device file.
+    /// An unlisted device is allowed if it gives access to nothing beyond the listed devices. For example, a
+    /// GPU listed by index may also be requested by UUID.
     pub(crate) fn allows(&self, device: &Definition, all: &[Definition]) -> bool {
         if self.covers_name(device) {
             return true;

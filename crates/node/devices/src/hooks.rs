@@ -1,7 +1,7 @@
 //! Emulates the hooks in NVIDIA's Container Device Interface (CDI) files.
 //!
-//! The hook programs are never executed. They write into a container's root directory, and the sandbox's root
-//! is home's real file tree.
+//! The real hook programs write into a container's root directory. A guest's root directory is home's file
+//! tree, so running them would modify home's files.
 
 use crate::edits::Edits;
 

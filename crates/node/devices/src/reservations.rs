@@ -44,8 +44,8 @@ pub(crate) fn occupancy(units: &[String]) -> Occupancy {
     units.iter().map(of_unit).max().unwrap_or_default()
 }
 
-/// Takes a shared or exclusive lock on each device in `units`. The locks last until they are released or this
-/// process exits. Returns false if another process holds a conflicting lock.
+/// Takes a shared or exclusive lock on each device in `units`. The locks last until the calling process
+/// releases them or exits. Returns false if another process holds a conflicting lock.
 pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
     let kind = if is_exclusive {
         libc::F_WRLCK
@@ -57,7 +57,7 @@ pub(crate) fn claim(units: &[String], is_exclusive: bool) -> bool {
         .all(|unit| control(unit, libc::F_SETLK, kind).is_ok())
 }
 
-/// Releases this process's reservations of the devices in `units`.
+/// Releases the calling process's reservations of the devices, such as GPUs, named in `units`.
 pub(crate) fn release(units: &[String]) {
     for unit in units {
         // Removing a whole lock cannot fail.

@@ -19,8 +19,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use crate::{HIDDEN, lock};
 
-/// The first inode ID for the node's device and driver entries. The node overlays these entries on home's
-/// file tree, and numbers them consecutively.
+/// The first inode ID for the files that the node overlays on home's file tree. These files give guests
+/// access to the node's devices and drivers.
 const FIRST_INODE: u64 = HIDDEN | 1 << 32;
 
 /// The upper 32 bits of every `readdir` offset that the node generates. The node appends its device and
@@ -165,9 +165,8 @@ impl Grafts {
         }
     }
 
-    /// Answers a FUSE request if it concerns one of the node's device or driver entries. The node overlays
-    /// these entries on home's file tree. Returns the reply body or an errno, or `None` if the request must
-    /// be served normally.
+    /// Answers FUSE requests for the device and driver files that the node overlays on home's file tree.
+    /// Returns the reply body or an errno, or `None` if the caller must serve the request.
     pub fn answer(
         &self,
         opcode: Opcode,
@@ -226,11 +225,11 @@ impl Grafts {
         is_change.then_some(Err(libc::EROFS))
     }
 
-    /// Edits a FUSE reply from home to reflect the node's device and driver entries. The node overlays these
-    /// entries on home's file tree, so they are added to directory listings.
+    /// Adds the node's own device files and driver libraries to a FUSE directory listing from home. Returns
+    /// `None` if `reply` is to be used unchanged.
     ///
-    /// While the overlay is being built, lookups of non-directories are made uncacheable, since those files
-    /// may yet be replaced. Returns `None` if `reply` is to be used unchanged.
+    /// While those files are being set up, this also makes lookup replies for non-directories uncacheable.
+    /// The node may yet replace the looked-up file with its own.
     pub fn edit(&self, reply: &[u8]) -> Option<Vec<u8>> {
         if !self.is_active() {
             return None;

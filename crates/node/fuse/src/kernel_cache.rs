@@ -438,15 +438,15 @@ impl KernelCache {
         });
     }
 
-    /// Plans updates of the kernel's cached file sizes after changes at home. Call after passing all changes
-    /// to [`Self::changed`]. Only files whose current attributes are in `now` are updated.
+    /// Plans updates of the file sizes that the node's kernel has cached. Call after passing all of home's
+    /// file changes to [`Self::changed`]. Only files whose current attributes are in `now` are updated.
     ///
-    /// Returns two lists of updates, to run before and after invalidating the kernel's caches:
+    /// Returns two lists of updates:
     ///
-    /// - The first corrects sizes left stale by an earlier change. A guest could otherwise see such a size,
-    ///   because an invalidation makes the kernel ignore attribute replies in flight and keep its cached
-    ///   size.
-    /// - The second sets each new size before any guest can learn of the change.
+    /// - Run the first before invalidating the kernel's caches. It corrects sizes that were already stale. An
+    ///   invalidation makes the kernel ignore attribute replies in flight, so a concurrent `stat` could
+    ///   otherwise return such a size.
+    /// - Run the second after invalidating. It sets the new sizes before any guest can learn of the changes.
     pub fn revalidations(&mut self, now: Vec<FreshAttributes>) -> (Vec<Invalidation>, Vec<Invalidation>) {
         let (mut before, mut after) = (Vec::new(), Vec::new());
         for FreshAttributes {

@@ -49,9 +49,10 @@ pub struct Owners {
 }
 
 impl Owners {
-    /// Creates a translator for file owners that the sandbox's user namespace does not map. `shown` is the
-    /// home user's uid and gid, which are always mapped. If `below` is given, all IDs less than `below` are
-    /// mapped too.
+    /// Creates a translator from home's file owners to IDs that the guests' user namespace maps.
+    ///
+    /// `shown` is the uid and gid of the user at home, which are always mapped. If `below` is given, all IDs
+    /// less than `below` are mapped too.
     pub fn new(shown: Owner, below: Option<u32>) -> Self {
         Self {
             shown,

@@ -1,11 +1,11 @@
 //! Buffers for reading FUSE requests.
 //!
-//! A node on home's own machine shares memory with home, and reads the data of a large write directly into
-//! that memory. A request's type is unknown until it has been read, so a shared buffer is allocated in
-//! advance. If the request is not a large write, its data is copied out immediately.
+//! If the node and home run on the same machine, the data of a large write is read directly into memory that
+//! they share. A request's type is unknown until it has been read, so a shared buffer is allocated in
+//! advance. The data of any other request is copied out immediately.
 //!
-//! Home rejects a buffer that lies outside the shared memory, or that comes from a node without shared
-//! memory. The buffer of a write-behind request stays allocated until home has confirmed the write.
+//! The shared buffer of an asynchronous write stays allocated until home confirms the write. Home rejects any
+//! buffer that is not within the shared memory.
 
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::Arc;

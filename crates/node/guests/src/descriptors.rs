@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-/// Name of the hidden directory in the sandbox root that holds the proxy files for descriptors at home. Only
-/// init can look it up.
+/// Name of a hidden directory in the root of the guests' sandbox. Its FUSE files represent descriptors that
+/// are open at home. Only the sandbox's init process can look up the directory.
 pub const HIDDEN_DIRECTORY: &str = ".afield";
 
 /// The parsed `fdinfo` of a guest's descriptor.
@@ -36,7 +36,7 @@ pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
 pub enum DescriptorKind {
     /// A proxy file that stands in for a descriptor held at home, identified by this handle.
     Handle(u64),
-    /// A file with a path, other than the proxy files that stand in for descriptors held at home.
+    /// A file with a path. Excludes afield's proxy files, through which guests use a deputy's descriptors.
     File,
     /// An object without a path, such as a pipe or a socket.
     Private,
@@ -172,8 +172,9 @@ pub struct CurrentCall {
 const SPIN_POLLS: usize = 100;
 const POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// Maximum wait for a thread to block after it has caused a FUSE request. Its system call can be read only
-/// once it has blocked. It always blocks eventually, unless it uses asynchronous I/O (`io_submit`).
+/// Maximum time to wait for a thread to block on its FUSE request. Until then, `/proc/TID/syscall` does not
+/// show the thread's system call. The thread always blocks eventually, unless it uses asynchronous I/O
+/// (`io_submit`).
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns the system call through which thread `tid` caused a FUSE request. The call can be read only once

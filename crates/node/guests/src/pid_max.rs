@@ -1,8 +1,8 @@
 //! Handles guests whose pid at home exceeds the node's `kernel.pid_max`.
 //!
-//! A guest has the pid of its deputy. Since Linux 6.14 each sandbox sets its own limit; before that, the
-//! limit applies to the whole machine. On such kernels a privileged node raises it, as systemd does at boot,
-//! but only once a guest needs that, and only if the administrator has left it at the kernel's default.
+//! A guest needs the same pid on the node as its deputy has at home. Since Linux 6.14, each pid namespace has
+//! its own limit. On older kernels the limit is machine-wide, and a privileged node raises it when a guest's
+//! pid does not fit. The node does so only if the limit is still the kernel's default.
 
 use std::fs;
 

@@ -10,8 +10,8 @@ use crate::sys::shared::shared_slots;
 /// Maximum number of connections from homes that a node serves at a time.
 pub const SESSIONS_MAX: usize = 1024;
 
-/// An entry in the node's shared-memory table of guest counts. Each connection from a home has one entry.
-/// Unused entries have a key and count of zero.
+/// An entry in the node's shared-memory table of guest counts. Each connection from a home has one entry. In
+/// an unused entry, `key` and `guests` are zero.
 #[derive(Debug, Default)]
 #[repr(C)]
 pub struct Slot {
@@ -22,8 +22,8 @@ pub struct Slot {
     /// Index of the next CPU to assign, round-robin, to a home that may use only some of the node's CPUs. All
     /// homes share one index, so only the first `Slot` of the `QuotaTable` uses this field.
     cpu_next: AtomicU32,
-    /// Non-zero if the node accepts no new programs. This applies to all homes, so the field is used only in
-    /// slot 0 of the shared table.
+    /// Non-zero if the node accepts no new programs from any home. Only the first `Slot` of the `QuotaTable`
+    /// uses this field.
     draining: AtomicU32,
     /// Non-zero once this entry's home has migrated every movable guest off the node. The home does that when
     /// asked to evacuate the node.
@@ -60,8 +60,8 @@ impl QuotaTable {
         }
     }
 
-    /// Clears entry `place` in the node's table of guest counts. Call after the process that used the entry
-    /// has exited or crashed.
+    /// Stops counting the guests of a connection from a home. `place` is the connection's index in this
+    /// table. Call after the process that served the connection has exited or crashed.
     pub fn close(self, place: usize) {
         self.slots[place].key.store(0, Ordering::SeqCst);
         self.slots[place].guests.store(0, Ordering::SeqCst);
@@ -72,7 +72,7 @@ impl QuotaTable {
         self.slots[0].draining.store(1, Ordering::SeqCst);
     }
 
-    /// Returns whether any process has called [`drain`](Self::drain).
+    /// Returns whether the node refuses new programs because [`drain`](Self::drain) has been called.
     pub fn is_draining(self) -> bool {
         self.slots[0].draining.load(Ordering::SeqCst) != 0
     }

@@ -64,8 +64,8 @@ pub struct Process {
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
-    /// Tracks which open files may have several descriptors in this process, as after `dup`. Covers only the
-    /// files that the deputy holds at home.
+    /// Tracks the open files for which the guest may have several descriptors, as after `dup`. Covers only
+    /// the files that the deputy holds at home.
     pub duplicates: Duplicates,
     /// The `SIGCHLD` disposition as last reported to home.
     pub sigchld: SigchldDisposition,
@@ -158,8 +158,8 @@ impl Duplicates {
         self.any || self.handles.contains(&handle)
     }
 
-    /// Removes `handle` from the set of files for which the process may have several descriptors. Call when
-    /// the process has closed its last descriptor for that file, which is held at home.
+    /// Forgets that the guest may have duplicate descriptors for the open file `handle`. Call when the guest
+    /// has closed its last descriptor for that file.
     pub fn remove(&mut self, handle: u64) {
         self.handles.remove(&handle);
     }
@@ -174,8 +174,8 @@ pub struct Registry {
     all: HashSet<u32>,
     /// Number of processes registered so far.
     count: u64,
-    /// Translates thread IDs from the sandbox's pid namespace into this process's. Filled on demand, and only
-    /// for threads other than group leaders.
+    /// Maps a guest thread's ID inside the sandbox's pid namespace to its ID outside. Filled on demand, and
+    /// only for threads other than group leaders.
     inner: HashMap<u32, i32>,
     /// Maps pidfd inode numbers to pids. Entries outlive the process, so that it can be waited for by pidfd
     /// after it exits.
@@ -294,7 +294,8 @@ impl Guests {
             .or_else(|| self.lock().descriptors.get(&descriptor.inode).copied())
     }
 
-    /// Returns the tid and home pid of the thread whose ID in the sandbox is `inner`.
+    /// Finds the guest thread whose ID inside the sandbox's pid namespace is `inner`. Returns the thread's ID
+    /// outside that namespace, and the guest's pid at home.
     pub fn find_inner(&self, inner: u32) -> Option<(i32, u32)> {
         if let Some(found) = self.lock().find_inner(inner) {
             return Some(found);

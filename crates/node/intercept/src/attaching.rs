@@ -23,8 +23,9 @@ const GENERAL: u64 = 1;
 const FLOATING_POINT: u64 = 2;
 
 impl SyscallSupervisor {
-    /// Handles a guest's `ptrace` call. Emulating the call accesses the memory of caller and target, so that
-    /// work is queued for the thread that accesses guest memory.
+    /// Handles a guest's `ptrace` call. `PTRACE_ATTACH` to a process in another address space requires
+    /// migrating the guest home. Other requests are emulated on the thread dedicated to accessing guest
+    /// memory.
     pub(super) fn trace(
         &self,
         notification: &Notification,

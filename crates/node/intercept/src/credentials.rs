@@ -1,8 +1,8 @@
 //! Handles system calls that set a guest's user and group ids.
 //!
-//! Many such calls set the ids to their current values; every child of `make` does so twice. The node
-//! executes those calls itself, which saves a round trip. Forwarding one would also make home assume that
-//! guests now run as different users, who cannot share all cached path lookups.
+//! Many such calls set the ids to their current values, for example in every child of `make`. The node
+//! executes these no-op calls itself. Forwarding one would cost a round trip. Home would also assume that the
+//! guest had changed user, and would restrict the caching of path lookups.
 
 use std::fs;
 use std::sync::Arc;
@@ -21,8 +21,8 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 const UNCHANGED: u32 = u32::MAX;
 
 impl SyscallSupervisor {
-    /// If a guest's system call may give up `CAP_IPC_OWNER`, asks the tracer to drop that capability on the
-    /// node too. This is needed because the node's kernel, not home's, checks access to System V IPC objects.
+    /// Arranges to drop `CAP_IPC_OWNER` on the node if a guest's system call, such as `setuid`, may give it
+    /// up at home. This is needed because the node's kernel checks access to System V IPC objects.
     pub(super) fn track_ipc_owner(&self, call: &InterceptedCall) {
         /// The capability number of `CAP_IPC_OWNER`.
         const CAP_IPC_OWNER: u64 = 15;

@@ -1,5 +1,7 @@
-//! Validates a guest's seccomp filter, as the kernel does before checking permission to install it. Programs
-//! rely on this order to probe for seccomp support.
+//! Rejects a guest's malformed seccomp filter with the errno that the kernel would return.
+//!
+//! Programs probe for seccomp support by passing an invalid filter, such as a null pointer. They expect that
+//! errno even if they have no permission to install filters.
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::{errno, memory};

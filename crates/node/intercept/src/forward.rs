@@ -114,8 +114,8 @@ impl SyscallSupervisor {
         self.forward_named(notification, (tid, pid), number, arguments, None, then)
     }
 
-    /// Forwards a guest's system call to home. Unlike [`forward`](Self::forward), replaces the path in the
-    /// call's first argument with `first`, if given.
+    /// Forwards a guest's system call to home. If `first` is given, it replaces the path in the call's first
+    /// argument.
     pub(super) fn forward_named(
         &mut self,
         notification: &Notification,
@@ -325,8 +325,9 @@ impl SyscallSupervisor {
         )
     }
 
-    /// Lets the node's kernel execute a system call on a node-local descriptor. `bind` and `connect` on such
-    /// a socket fail with `EOPNOTSUPP`, because the socket does not exist at home.
+    /// Lets the node's kernel execute a system call on a descriptor that exists only on the node. If the
+    /// descriptor is a socket, `bind` and `connect` fail with `EOPNOTSUPP` instead, because they would have
+    /// to run at home.
     pub(super) fn on_local_descriptor(
         &mut self,
         (tid, pid): (i32, u32),

@@ -63,8 +63,8 @@ pub struct Call {
 }
 
 impl Call {
-    /// Returns whether this call is a `sendmsg` or `sendmmsg` on a socket that exists only on the node. Even
-    /// if such a call is waiting for home, the node's kernel may still perform the send afterwards.
+    /// Returns whether this call is a `sendmsg` or `sendmmsg` on a socket that exists only on the node. The
+    /// node's kernel executes such a call, even if afield consults home first.
     fn sends_locally(&self) -> bool {
         self.object.is_none() && matches!(self.number, nr::SENDMSG | nr::SENDMMSG)
     }
@@ -202,8 +202,8 @@ impl SupervisorState {
         self.calls().remove(&id)
     }
 
-    /// Cancels a call because its thread has a signal. The reply shows whether the call was interrupted or
-    /// completed.
+    /// Asks to cancel the forwarded system call `id`, because the guest thread that made it has a pending
+    /// signal. The call still gets a reply, which shows whether it was interrupted or completed.
     pub fn interrupt_call(&self, id: u64) {
         let first = match self.calls().get_mut(&id) {
             Some(call) => !std::mem::replace(&mut call.cancelled, true),

@@ -143,8 +143,8 @@ impl DescriptorsInFlight {
         Some(InstalledDescriptor { number, in_socket })
     }
 
-    /// Calls `inspect` on each in-flight descriptor held by this process. Such a descriptor has been sent
-    /// between guests with `SCM_RIGHTS`, but not received yet.
+    /// Calls `inspect` on each `SCM_RIGHTS` descriptor that is in transit between guests and held by the
+    /// calling process.
     ///
     /// `inspect` gets the descriptor's number and `/proc` link target. Descriptors whose ids are in `but` are
     /// skipped. The first error ends the iteration.

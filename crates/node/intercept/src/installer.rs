@@ -46,8 +46,8 @@ struct InitRequest {
     offset: i64,
     /// The `O_*` flags for the descriptor that the guest is to receive.
     flags: u32,
-    /// For `INSTALL`, 1 if init must also complete the guest's blocked system call, with the new descriptor
-    /// number as its result.
+    /// 1 if installing a descriptor must also complete the guest's blocked system call. That call then
+    /// returns the new descriptor number. Applies to `INSTALL` requests.
     answers: u32,
 }
 
@@ -76,10 +76,12 @@ const WRITE_OUT: u32 = 5;
 /// - `listener`: the descriptor number.
 /// - `handle`: the id under which to store the duplicate.
 const HOLD: u32 = 6;
-/// Asks the sandbox's init process to give a blocked guest the descriptor that init holds under the id
-/// `handle`. Like [`INSTALL`], returns the new descriptor number or a negated errno.
+/// The opcode that asks the sandbox's init process to deliver an `SCM_RIGHTS` descriptor to a blocked guest.
+/// Init stores such descriptors while they are in transit. As with [`INSTALL`], the reply is the new
+/// descriptor number or a negated errno.
 ///
-/// The `offset` field is used as a flag: 1 makes init keep its own descriptor, as `MSG_PEEK` requires.
+/// In the `InitRequest`, `handle` identifies the stored descriptor. If `offset` is 1, init keeps a duplicate,
+/// as `MSG_PEEK` requires.
 const INSTALL_HELD: u32 = 7;
 /// Asks the sandbox's init to close the descriptor stored under the id `handle`. Init stores `SCM_RIGHTS`
 /// descriptors while they are in transit between guests.
@@ -126,7 +128,7 @@ pub struct Target {
     pub listener: u32,
     /// The descriptor number to replace.
     pub number: u32,
-    /// 1 if the guest's replacement descriptor must be close-on-exec, otherwise 0.
+    /// 1 to set close-on-exec on the descriptor being installed in the guest, otherwise 0.
     pub cloexec: u32,
     /// Explicit padding; always zero.
     pub padding: u32,
@@ -189,9 +191,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Picks a random starting value for the handles that this process allocates. A handle identifies a file or
-/// socket that is open at home. Nodes need different ranges, because a migrated guest keeps the handles from
-/// its previous node.
+/// Picks a random starting value for the node's handles, which identify files and sockets that are open at
+/// home. A migrated guest keeps its handles, so they would collide if all nodes started at the same value.
 fn first_handle() -> u64 {
     const RANGE_BITS: u32 = 26;
     let random = RandomState::new().build_hasher().finish();
@@ -280,11 +281,11 @@ impl Installer {
         .map(drop)
     }
 
-    /// Shows the FUSE server the file handle behind descriptor `number` of guest `pid`. The kernel reveals
-    /// file handles only in FUSE requests, so the sandbox's init makes a dummy lock test on the descriptor.
+    /// Finds the FUSE file handle behind descriptor `number` of guest `pid`. Blocks until the FUSE server has
+    /// recorded the handle in [`LockedFiles`](afield_mount::fs::home::LockedFiles) under the id `question`.
     ///
-    /// The handle is recorded in [`LockedFiles`](afield_mount::fs::home::LockedFiles) under the id
-    /// `question`. Blocks until init and the FUSE server have responded.
+    /// The kernel reveals file handles only in FUSE requests. To trigger such a request, the sandbox's init
+    /// process queries the file's locks.
     pub fn identify_file(&self, pid: u32, number: u32, question: u32) -> io::Result<()> {
         self.ask(InitRequest {
             opcode: IDENTIFY_FILE,
@@ -661,7 +662,7 @@ impl Helper {
     }
 }
 
-/// Creates a `NETLINK_SOCK_DIAG` socket for this process's network namespace.
+/// Creates a `NETLINK_SOCK_DIAG` socket in the caller's network namespace.
 pub fn open_sock_diag() -> io::Result<OwnedFd> {
     Ok(rustix::net::socket_with(
         AddressFamily::NETLINK,

@@ -1,6 +1,7 @@
-//! Handles guests' system calls on resource limits. `RLIMIT_FSIZE` is set on and read from the deputy, so
-//! that home's kernel validates it. Only its soft limit is also set in the node's kernel (see
-//! [`afield_trace`]).
+//! Handles guests' system calls on resource limits.
+//!
+//! `RLIMIT_FSIZE` is set on and read from the deputy, so that home's kernel validates changes. After a
+//! successful change, [`afield_trace`] copies the soft limit to the guest on the node.
 
 use std::sync::Arc;
 

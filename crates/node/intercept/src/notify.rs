@@ -187,8 +187,7 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Returns the handle of the file or socket at home behind a guest's descriptor. Cheaper than
-    /// `home_object`, and sufficient for most calls.
+    /// Returns the handle of the file or socket at home behind descriptor `number` of guest thread `tid`.
     pub(super) fn home_handle(&self, tid: i32, number: u32) -> Option<u64> {
         match descriptor_kind(tid, number)? {
             DescriptorKind::Handle(handle) => Some(handle),

@@ -1,4 +1,5 @@
-//! Tracks parent-child relationships among guests, so that the node can answer wait calls without home.
+//! Tracks parent-child relationships among guests, so that the node can answer `wait4` and `waitid` without
+//! asking home.
 //!
 //! Home's kernel owns the process tree, but the node learns of a guest's exit first. The node answers a
 //! guest's wait calls while these conditions hold:
@@ -7,12 +8,13 @@
 //! - The children remain zombies until reaped.
 //! - The calls ask only for exits.
 //!
-//! The node then also sends `SIGCHLD`, and notifies home of reaped children. Home delays later requests until
-//! the child's deputy has exited, so that those requests see the exit too.
+//! The node then also sends `SIGCHLD`, and notifies home of each reaped child. Home delays later requests
+//! until the child's deputy has exited, so that those requests see the exit too.
 //!
-//! Once a condition fails, the guest's wait calls go to home permanently. Once a signal arrives from home, so
-//! do the wait calls of all guests. Otherwise, if the signal targets a process group, a parent could see its
-//! child die before receiving the signal itself.
+//! Once a condition fails, the guest's wait calls go to home permanently.
+//!
+//! Once a signal arrives from home, all guests' wait calls go to home. The signal may target a process group,
+//! and a parent must not see its child die of the signal before receiving the signal itself.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -35,7 +37,8 @@ impl SharedProcessTree {
         self.register.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the lock that orders messages to home about child processes.
+    /// Takes the lock that makes guests' exits and `wait4` or `waitid` calls reach home in the order in which
+    /// the node handled them.
     pub fn in_order(&self) -> MutexGuard<'_, ()> {
         self.order.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -65,7 +68,8 @@ struct ProcessEntry {
     user: Option<u32>,
     /// Whether the node answers this guest's wait calls.
     is_local: bool,
-    /// Children in creation order. Empty if wait calls are forwarded to home.
+    /// The guest's children, in creation order. Empty if the guest's `wait4` and `waitid` calls are forwarded
+    /// to home.
     children: Vec<Child>,
     /// The pids of exited children for which the node has sent this guest `SIGCHLD`. Home may signal the same
     /// exits again, and this list identifies those duplicates.
@@ -135,7 +139,7 @@ pub enum WaitResult {
     Nothing,
     /// No matching child exists (`ECHILD`).
     NoChild,
-    /// A child has exited. The flag is true if this call reaped it.
+    /// A child has exited. The flag is true if the guest's `wait4` or `waitid` also reaped the child.
     Ended(ChildExit, bool),
 }
 
@@ -158,8 +162,8 @@ pub struct ExitActions {
     /// The pid of the parent to notify, and the details of the child's exit. Set only if the node, rather
     /// than home, answers the parent's `wait4` and `waitid` calls.
     pub parent: Option<(u32, ChildExit)>,
-    /// The parent's blocked `wait4` and `waitid` calls that a guest's exit completes. Each entry holds the
-    /// call's id and result.
+    /// The replies to send to the exited guest's parent, for its blocked `wait4` and `waitid` calls. Each
+    /// entry holds a call's id and result.
     pub answers: Vec<(u64, WaitResult)>,
     /// Wait calls that must now be forwarded to home.
     pub to_forward: Vec<PendingWait>,
@@ -188,7 +192,8 @@ impl ProcessEntry {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Returns the result of a wait call, or `None` if the call must block.
+    /// Executes a guest's `wait4` or `waitid` against the node's records of that guest's children. Returns
+    /// `None` if the call must block.
     fn answer(&mut self, wait: Wait) -> Option<WaitResult> {
         let is_wanted = |child: &Child| [WaitTarget::Any, WaitTarget::One(child.pid)].contains(&wait.which);
         if !self.children.iter().any(is_wanted) {
@@ -254,9 +259,10 @@ impl ProcessTree {
         family.parent
     }
 
-    /// Marks the children of guest `pid` as orphans. Called when that guest has exited, or just before the
-    /// node kills it. In the latter case, no other guest may receive a message from home between this call
-    /// and the kill.
+    /// Marks the children of guest `pid` as orphans, whose new parent only home knows.
+    ///
+    /// Call this when the guest has exited, or just before killing it. No other guest may receive a message
+    /// from home between this call and the kill.
     pub fn orphan_children_of(&mut self, pid: u32) {
         for child in self
             .families
@@ -296,7 +302,8 @@ impl ProcessTree {
         family.map(ProcessEntry::defer_to_home).unwrap_or_default()
     }
 
-    /// Stops answering wait calls locally for all existing guests. Returns the blocked calls for forwarding.
+    /// Stops answering `wait4` and `waitid` on the node for all existing guests. Returns the calls that are
+    /// currently blocked, which the caller must forward to home.
     pub fn defer_all_to_home(&mut self) -> Vec<PendingWait> {
         self.families
             .values_mut()
@@ -338,7 +345,8 @@ impl ProcessTree {
         WaitOutcome::Later
     }
 
-    /// Cancels a blocked wait call. Returns false if it was not blocked on the node.
+    /// Cancels the blocked `wait4` or `waitid` call `id` of guest `pid`. Returns false if the call is not
+    /// waiting on the node.
     pub fn cancel_wait(&mut self, pid: u32, id: u64) -> bool {
         let Some(family) = self.families.get_mut(&pid) else {
             return false;

@@ -12,7 +12,8 @@ use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// The sysctl that sets the next segment's id, in the IPC namespace of the process that opens it.
+/// The sysctl that sets the id of the next System V shared memory segment. It applies to the IPC namespace of
+/// the process that opens the file.
 const NEXT: &str = "/proc/sys/kernel/shm_next_id";
 
 /// The value of `shm_next_id` when the kernel chooses the id.
@@ -33,8 +34,8 @@ const CALL_LIMIT: Duration = Duration::from_millis(2);
 /// Polling interval while waiting for a guest's `shmget` to use the id written to `shm_next_id`.
 const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
-/// Opens `shm_next_id`. Must be called inside the sandbox, with its capabilities. The file requires
-/// `CONFIG_CHECKPOINT_RESTORE`.
+/// Opens the `shm_next_id` sysctl, which exists only with `CONFIG_CHECKPOINT_RESTORE`. The caller must be
+/// inside the guests' sandbox and have capabilities in the sandbox's user namespace.
 pub fn open() -> io::Result<OwnedFd> {
     let file = OpenOptions::new().read(true).write(true).open(NEXT)?;
     Ok(file.into())

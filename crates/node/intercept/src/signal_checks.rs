@@ -29,11 +29,11 @@ thread_local! {
     static CALLS: RefCell<Option<VecDeque<Call>>> = const { RefCell::new(None) };
 }
 
-/// Makes the calling thread queue its checks for guests' pending signals. The thread must then call
-/// [`run_due`] regularly to run the queued checks.
+/// Makes the calling thread defer its checks for guests' pending signals. The thread must then call
+/// [`run_due`] regularly.
 ///
-/// Each system call forwarded to home needs one check, in case a signal arrived just before it was forwarded.
-/// Queuing saves work because most calls finish before their check is due.
+/// A check detects a signal that arrived just before a system call was forwarded to home. Deferring saves
+/// work, because most calls finish quickly and then need no check.
 pub fn begin() {
     CALLS.set(Some(VecDeque::new()));
 }

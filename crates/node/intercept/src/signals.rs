@@ -172,9 +172,9 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Tells the tracer to expect a signal that a guest is queueing for guest `target`. The tracer could
-    /// otherwise discard the signal as coming from outside the sandbox. Does nothing unless the call is
-    /// `rt_sigqueueinfo` or `rt_tgsigqueueinfo`.
+    /// Records a signal that a guest is sending to guest `target` with `rt_sigqueueinfo` or
+    /// `rt_tgsigqueueinfo`. The node could otherwise discard the signal as coming from outside the sandbox.
+    /// Does nothing for other system calls.
     fn expect_queued(&self, notification: &Notification, target: u32) {
         let (signal, address) = match (notification.number as u32, notification.arguments) {
             (nr::RT_SIGQUEUEINFO, [_, signal, address, ..])
@@ -192,8 +192,8 @@ impl SyscallSupervisor {
     /// Lets the node's kernel deliver a signal from one guest to guest `target`. `notification` identifies
     /// the sender's intercepted system call.
     ///
-    /// The signal alone does not interrupt a system call forwarded to home. If `target` is blocked in one,
-    /// the tracer is asked to watch for the signal and interrupt the call.
+    /// If `target` is blocked in a system call forwarded to home, the signal alone would not interrupt that
+    /// call. This function therefore also arranges for the call to be interrupted.
     pub(super) fn signal_natively(&self, notification: u64, target: u32) {
         // The signal becomes pending only some time after this answer.
         self.answer(notification, Answer::Continue);

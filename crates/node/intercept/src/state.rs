@@ -35,7 +35,8 @@ pub struct SupervisorState {
     pub(crate) forwarded: PendingCalls,
     /// Descriptors in transit between guests over sockets at home.
     pub(crate) in_flight: DescriptorsInFlight,
-    /// State for moving node-local objects to home when guests pass them to processes there.
+    /// State for moving a guest's pipe, socket or file to home when the guest passes its descriptor to a
+    /// process there.
     pub(crate) promotions: Promotions,
     /// State for passing messages directly between guests that share an afield mailbox (message queue),
     /// bypassing home.

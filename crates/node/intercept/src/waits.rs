@@ -20,7 +20,8 @@ use crate::forwarded::{Call, Reply};
 use crate::process_tree::{ChildExit, PendingWait, Wait, WaitOutcome, WaitResult, WaitTarget};
 use crate::{MemoryTask, SupervisorState};
 
-/// Parses a wait call's arguments. Returns `None` if the node cannot answer this kind of wait.
+/// Parses the arguments of `wait4` or `waitid`. Returns `None` if only home can answer the call, for example
+/// if it waits for a process group.
 pub(super) fn parse_wait(number: u32, arguments: &[u64; 6]) -> Option<Wait> {
     let (which, options, usage, known) = if number == nr::WAIT4 {
         let which = match arguments[0] as i32 {
@@ -74,7 +75,8 @@ impl SyscallSupervisor {
         Ok(None)
     }
 
-    /// Handles a wait call of a guest whose children the node tracks.
+    /// Handles a guest's `wait4` or `waitid`. Answers from the node's record of the guest's children if
+    /// possible, and otherwise forwards the call to home.
     pub(super) fn wait(&self, call: Call, wait: Wait, payload: Vec<u8>) -> Result<Verdict, i32> {
         let (pid, supervisor) = (call.pid, &self.supervisor);
         later(supervisor.begin(call, true, |id| {
@@ -108,8 +110,9 @@ pub fn defer_to_home(supervisor: &SupervisorState, pid: u32) {
     ask_home(supervisor, &left);
 }
 
-/// Leaves the wait calls of guest `pid` and its parent to home from now on. Called when the guest's uid may
-/// change. A wait result includes the child's uid, which only home will know.
+/// Makes the node forward all `wait4` and `waitid` calls of guest `pid` and its parent to home. Called when
+/// the guest's uid may change. The result of `waitid` includes the child's uid, which only home will then
+/// know.
 pub(super) fn change_user(supervisor: &SupervisorState, pid: u32) {
     let _order = supervisor.families.in_order();
     let left = supervisor.families.lock().change_user(pid);
@@ -128,8 +131,8 @@ pub fn forward_later(supervisor: &SupervisorState, left: Vec<PendingWait>) {
     }));
 }
 
-/// Forwards guests' wait calls to home. Errors are only logged, since they mean that the connection to home
-/// is closing.
+/// Forwards guests' `wait4` and `waitid` calls to home. Errors are only logged, since they mean that the
+/// connection to home is closing.
 fn ask_home(supervisor: &SupervisorState, left: &[PendingWait]) {
     for PendingWait { id, payload, .. } in left {
         if let Err(error) = supervisor.mount.writer.write_frame(Kind::Call, *id, &[payload]) {
@@ -139,10 +142,11 @@ fn ask_home(supervisor: &SupervisorState, left: &[PendingWait]) {
     }
 }
 
-/// Records a signal that home has sent for guest `pid`, and returns whether to deliver it. Returns false for
-/// a `SIGCHLD` if the node has already notified the guest of that child's exit.
+/// Records a signal that home has sent for guest `pid`, and returns whether to deliver the signal. Returns
+/// false for a `SIGCHLD` if the node has already notified the guest of that child's exit.
 ///
-/// The signal may also cause guests' pending wait calls to be forwarded to home.
+/// The signal may indicate that home knows more than the node about guests' children. In that case, blocked
+/// `wait4` and `waitid` calls are forwarded to home.
 pub fn record_signal(supervisor: &SupervisorState, pid: u32, siginfo: &[u8; INFO_BYTES]) -> bool {
     let word = |at: usize| {
         siginfo[at..]
@@ -233,7 +237,8 @@ pub fn ended(supervisor: &SupervisorState, pid: u32, status: i32, usage: Usage) 
     }
 }
 
-/// Interrupts a wait call that is blocked on the node, because its thread has a signal.
+/// Interrupts a guest thread that is waiting for a child process, so that the thread can handle a signal.
+/// `id` identifies the blocked system call.
 pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) {
     let Some(call) = supervisor.take_call(id) else {
         return;
@@ -244,8 +249,8 @@ pub fn interrupt(supervisor: &Arc<SupervisorState>, id: u64) {
     }
 }
 
-/// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`. The tracer first starts watching for the exit
-/// of the guest's parent thread, and then completes the call.
+/// Handles home's reply to a guest's `prctl(PR_SET_PDEATHSIG)`. The call completes only after the node has
+/// started watching for the exit of the guest's parent thread.
 pub(super) fn watch_parent(supervisor: &Arc<SupervisorState>, call: Call, reply: Reply) {
     if let Some(process) = supervisor.mount.guests.lock().process_mut(call.pid) {
         process.death_signal = true;

@@ -1,12 +1,12 @@
-//! Caches the results of system calls that query home about a guest or about the machine.
+//! Caches home's answers to system calls such as `getpgrp` and `uname`, which shells make on every start.
 //!
-//! Shells query their process group, process limit and host name on every start. Only guests can change a
-//! guest's process group and POSIX session, and their calls pass through this module. Home reports all other
-//! changes before its next frame ([`Invalidations`](afield_link::invalidation::Invalidations)).
+//! The node learns of every change to a cached value. Only guests can change a guest's process group and
+//! POSIX session, and the node intercepts those calls. Home reports other changes ahead of its next message
+//! to the node ([`Invalidations`](afield_link::invalidation::Invalidations)).
 //!
-//! Each such report, and each guest call that may change a cached value, starts a new *generation*. A result
-//! is cached only if the generation has not changed since the query was sent. A child inherits the entries
-//! that its parent had when the fork request was sent to home.
+//! Each possible change increments a *generation* counter. An answer is cached only if the counter has not
+//! changed since the query was sent. A child inherits the entries that its parent had when the fork request
+//! was sent to home.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -30,8 +30,8 @@ pub enum FactQuery {
     Limit(u32),
     /// Home's system information (`uname`).
     System,
-    /// Opening `/dev/tty` without a controlling terminal. The failure is cacheable because other processes
-    /// cannot give the caller a terminal.
+    /// An `open` of `/dev/tty` that fails because the guest has no controlling terminal. The node may cache
+    /// this failure, since no other process can give the guest a controlling terminal.
     Terminal,
 }
 
@@ -138,9 +138,10 @@ impl Facts {
         }
     }
 
-    /// Tags the query `question` with the cache's current generation. If the cache is invalidated before home
-    /// answers, the answer is not cached. Call before asking home; for a forwarded system call, use `sent`
-    /// instead.
+    /// Prepares to cache home's answer to `question`. Call this before asking home, so that the answer is not
+    /// cached if an invalidation occurs in between.
+    ///
+    /// For a forwarded system call, use `sent` instead.
     pub fn begin_query(&self, question: FactQuery) -> CacheEffect {
         CacheEffect::Query(question, self.lock().generation)
     }

@@ -45,7 +45,7 @@ pub struct Shared {
 
 /// The services that the node's FUSE server needs from the rest of its process.
 pub trait Session: Debug + Send + Sync {
-    /// Queues a command for the tracer. Commands are executed in order.
+    /// Queues a command for the thread that traces guests. Commands are executed in order.
     fn order(&self, order: TracerCommand);
 
     /// Runs a task on the worker thread for guest memory access. FUSE server threads must not access guest
@@ -63,10 +63,10 @@ pub trait Session: Debug + Send + Sync {
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
 
-    /// Tries to serve a guest's I/O request `id` without contacting home. This works only on a socket
-    /// connected to an afield mailbox (message queue), while sender and receiver exchange messages directly.
+    /// Tries to serve a guest's I/O request `id` without contacting home. Returns false if the request must
+    /// be sent to home.
     ///
-    /// Returns false if the request must be sent to home as usual.
+    /// This works only for a mailbox (message queue) socket that home has delegated to the node.
     fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
 
     /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for I/O on a message
@@ -81,8 +81,8 @@ pub type MemoryTask = Box<dyn FnOnce(&Arc<Shared>) + Send>;
 /// A command from the FUSE server to the thread that traces guests. Thread IDs are in the pid namespace of
 /// the node's afield process, outside the guests' sandbox.
 pub enum TracerCommand {
-    /// Send the FUSE `reply`, which carries `EINTR`, to the kernel. The tracer then makes the interrupted
-    /// call of thread `tid` restart or fail, as it would without afield.
+    /// Send the FUSE `reply`, which carries `EINTR`, to the kernel. Then make the interrupted system call of
+    /// thread `tid` restart or fail, as it would without afield.
     ReplyInterrupted { tid: i32, reply: Vec<u8> },
     /// Send the FUSE `reply` to the kernel, and apply `correction` to the result of thread `tid`'s system
     /// call before the guest sees it.
@@ -104,8 +104,8 @@ pub enum TracerCommand {
     ReplyAndStop { tid: i32, reply: HomeReply },
 }
 
-/// A fix-up that the tracer applies to a system call's result before the guest resumes. Fix-ups are needed
-/// because the node's kernel cannot describe every file as home's kernel would.
+/// A correction that afield applies to a system call's result before the guest sees it. For example, `stat`
+/// on the node may report a different file owner than it would at home.
 #[derive(Debug)]
 pub enum Correction {
     /// Overwrite the result of the guest's `stat`-family call with this `struct stat` from home.
@@ -113,10 +113,10 @@ pub enum Correction {
     /// Replace the uid and gid in a `stat` result with the file's real ones at home, which the sandbox's user
     /// namespace may not map.
     Owners,
-    /// Repeat a guest's `readlink` of `/proc/PID/fd/N`, so that afield can supply the real file name.
+    /// Repeat a guest's `readlink` of `/proc/PID/fd/N`, so that it returns the file's name as seen at home.
     ///
-    /// `former` holds the original contents of the guest's output buffer. They are restored first, because
-    /// the node's kernel may have written a longer name there.
+    /// `former` holds the original contents of the guest's output buffer. They are restored before the call
+    /// is repeated, because the first call may have written a longer name.
     Link { former: Vec<u8> },
     /// Repeat the guest's `open` without `O_NOFOLLOW`, because afield implements the requested `/proc` file
     /// or directory as a symlink.
@@ -131,8 +131,7 @@ pub enum Correction {
 /// Size of the kernel's `struct stat` on x86-64.
 pub const STAT_BYTES: usize = 144;
 
-/// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`. The tracer can
-/// overwrite the results of these calls with attributes from home.
+/// Returns whether system call `number` is `stat`, `lstat`, `fstat`, `newfstatat` or `statx`.
 pub fn is_status_call(number: u64) -> bool {
     matches!(
         number as i64,
@@ -141,7 +140,8 @@ pub fn is_status_call(number: u64) -> bool {
 }
 
 impl Shared {
-    /// Runs a task on the worker thread that may access guest memory, which FUSE server threads must not do.
+    /// Runs `task` on a worker thread that may access guest memory. FUSE server threads must not access that
+    /// memory, because it may be backed by a file that they serve.
     pub fn with_memory(&self, task: MemoryTask) {
         self.session.with_memory(task);
     }

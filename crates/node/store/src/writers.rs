@@ -8,8 +8,8 @@ use std::time::Instant;
 
 #[derive(Debug, Default)]
 struct File {
-    /// Number of this file's truncations, plus its opens for writing that have no file handle from home yet.
-    /// While the number is nonzero, guests are assumed to be modifying the file.
+    /// Number of this file's possible writers that have no file handle. An open for writing counts until home
+    /// returns a handle. A truncation counts until the kernel forgets the inode.
     unbound: u32,
     /// The FUSE handles through which the file can be written.
     handles: Vec<u64>,

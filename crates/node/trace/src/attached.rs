@@ -23,7 +23,7 @@ pub(super) struct Attached {
     /// Home pid of the attaching guest.
     by: u32,
     stopped: bool,
-    /// Whether a wait call by the attaching guest has already reported that this thread has stopped.
+    /// Whether `wait4` has already reported this thread's stop to the guest that traces the thread.
     is_reported: bool,
     waiting: Option<Waiter>,
 }
@@ -73,7 +73,8 @@ impl Drop for Waiter {
 }
 
 impl Tracer {
-    /// Attaches guest `by` to another guest's thread and starts stopping that thread.
+    /// Emulates a ptrace attach by guest `by` to thread `tid` of another guest. Does not wait for the thread
+    /// to stop.
     pub fn attach(&mut self, by: u32, tid: i32) -> Result<(), i32> {
         let thread = self.threads.get_mut(&tid).ok_or(libc::ESRCH)?;
         if thread.pid == by || thread.attached.is_some() {
@@ -157,7 +158,7 @@ impl Tracer {
         attached.ok_or(libc::ESRCH)
     }
 
-    /// Returns whether any thread that a guest has attached to has yet to stop.
+    /// Returns whether a guest's ptrace attach is still waiting for the target thread to stop.
     pub(super) fn awaits_attached(&self) -> bool {
         let runs = |attached: &Attached| !attached.stopped;
         let mut threads = self.threads.values();

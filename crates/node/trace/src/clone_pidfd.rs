@@ -1,9 +1,11 @@
-//! `CLONE_PIDFD`: replaces the child's node-local pidfd with a pidfd at home.
+//! Replaces the pidfd that a guest gets from `CLONE_PIDFD` with a pidfd for the child's deputy.
 //!
-//! The pidfd from the node's kernel becomes readable when the guest exits, which is before its deputy exits,
-//! so a poller would find that the child cannot be reaped yet. Before the fork returns, the tracer therefore
-//! injects three calls: `pidfd_open` (which is forwarded and yields home's pidfd), `dup3` over the original
-//! descriptor, and `close` of the temporary descriptor.
+//! The original pidfd would become readable too early: the child cannot be reaped until its deputy has exited
+//! too. Before `clone` returns, the node therefore injects three calls into the parent:
+//!
+//! * `pidfd_open`, which is forwarded to home.
+//! * `dup3`, which replaces the original pidfd.
+//! * `close` of the descriptor from `pidfd_open`.
 
 use afield_guests::sys::memory;
 use afield_guests::sys::ptrace::{self, Registers};
@@ -11,11 +13,11 @@ use tracing::debug;
 
 use super::{PendingOperation, Resume, Tracer};
 
-/// State of a thread while the tracer replaces the pidfd from its `clone(CLONE_PIDFD)`. The original pidfd
-/// refers to the child on the node; the replacement refers to the child's deputy.
+/// The state of a guest thread while afield replaces the pidfd returned by `clone(CLONE_PIDFD)`. The original
+/// pidfd refers to the child on the node; the replacement refers to the child's deputy.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// The registers with which the thread that called `clone` resumes once its pidfd has been replaced.
+    /// The saved registers with which the thread will return from its `clone(CLONE_PIDFD)` call.
     registers: Registers,
     /// The pidfd number that `clone` returned to the caller.
     given: u32,
@@ -85,8 +87,8 @@ impl Tracer {
         true
     }
 
-    /// Handles a ptrace syscall stop while the pidfd from a guest's `clone` is being replaced. The tracer
-    /// injects `pidfd_open`, `dup3` and `close` in turn, so that the pidfd refers to the child's deputy.
+    /// Continues replacing the pidfd from a guest's `clone` with a pidfd for the child's deputy. Called at
+    /// each ptrace stop of the injected `pidfd_open`, `dup3` and `close` calls.
     pub(super) fn handed_over(&mut self, tid: i32, mut handover: Box<Handover>) {
         if !handover.begun {
             handover.begun = true;

@@ -1,5 +1,5 @@
-//! Handles guests that need a different CPU model, for example after `SIGILL`. The tracer asks home to
-//! migrate such a guest, and keeps the affected thread stopped until home does so or declines.
+//! Handles guests that need a different CPU model, for example after `SIGILL`. The node asks home to migrate
+//! such a guest, and keeps the affected thread stopped until home does so or declines.
 
 use afield_abi::native_flags;
 use afield_image::{IllegalInstruction, Origin};
@@ -21,9 +21,9 @@ pub(super) enum CpuRequest {
 }
 
 impl Tracer {
-    /// Handles a `SIGILL` that may come from an instruction missing on this CPU. The tracer either emulates
-    /// the instruction or asks home to migrate the guest. In the second case, the thread retries the
-    /// instruction when it resumes, on whichever machine.
+    /// Handles a guest's `SIGILL`. If the cause is an instruction that the node's CPU lacks, emulates the
+    /// instruction or asks home to migrate the guest. After a migration request, the thread retries the
+    /// instruction wherever it resumes.
     ///
     /// Returns true if the signal was discarded, or false if the caller must deliver it.
     pub(super) fn intercept_sigill(&mut self, tid: i32, pid: u32) -> bool {

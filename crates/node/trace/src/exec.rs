@@ -1,7 +1,7 @@
 //! Handles a guest's successful `execve`.
 //!
-//! The node's kernel executes `execve` itself. The tracer reports the name and arguments to home (`exec`),
-//! and the deputy adopts them, so that `ps` at home shows the program.
+//! The node's kernel executes the call. The node then reports the new program's name and arguments to home.
+//! The deputy adopts them, so that `ps` at home shows the program.
 
 use std::ffi::CString;
 

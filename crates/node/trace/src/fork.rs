@@ -59,8 +59,8 @@ pub(super) struct PendingFork {
     thread: Option<i32>,
 }
 
-/// The registers and signal mask to restore at a new child's first ptrace stop. The tracer changes both in
-/// the parent to rewrite a fork into `clone3`, and the child inherits the changed values.
+/// The registers and signal mask to restore at a new child's first ptrace stop. The node changes both in the
+/// parent to rewrite a fork into `clone3`, and the child inherits the changed values.
 #[derive(Debug)]
 pub(super) struct ChildFixup {
     registers: Registers,
@@ -367,8 +367,8 @@ impl Tracer {
         self.resume_or_park(tid, how);
     }
 
-    /// Handles a ptrace syscall stop of thread `tid`. If the call was a fork that the tracer rewrote into
-    /// `clone3`, restores the thread's registers and handles any failure.
+    /// Handles a ptrace syscall stop of guest thread `tid`. Continues or finishes the node's handling of the
+    /// system call, for example by restoring the registers after a `fork` that was rewritten into `clone3`.
     pub(super) fn call_ended(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -433,8 +433,8 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Restores a new child's registers and signal mask, which the tracer changed to rewrite the fork into
-    /// `clone3`.
+    /// Restores a newly forked guest's registers and signal mask. afield changed them in the parent to turn
+    /// the fork into a `clone3`, and the child inherited the changes.
     pub(super) fn fix_up_child(&mut self, tid: i32, first: &ChildFixup) {
         let result = ptrace::registers(tid).and_then(|mut registers| {
             registers.rdi = first.registers.rdi;
@@ -473,8 +473,8 @@ impl Tracer {
         }
     }
 
-    /// Kills the new process `tid` if it is left over from an abandoned fork. The tracer abandons a fork when
-    /// the parent thread dies before ptrace reports the child. The child's deputy has then been discarded.
+    /// Kills the new process `tid` if its parent thread died before ptrace reported the fork. Such a process
+    /// cannot run, because its deputy has been discarded.
     pub(super) fn end_if_doomed(&mut self, tid: i32) {
         if self.doomed.is_empty() {
             return;
@@ -502,8 +502,8 @@ impl Tracer {
     }
 }
 
-/// Restores and returns the signal mask that a thread had before the tracer blocked its signals for a fork.
-/// Returns `None` if no mask was saved.
+/// Restores and returns the signal mask that thread `tid` had before afield blocked the thread's signals for
+/// a fork. Returns `None` if no mask was saved.
 fn unblock(tid: i32, fork: &mut Fork) -> Option<u64> {
     let blocked = fork.blocked.take()?;
     if let Err(error) = ptrace::set_blocked(tid, blocked) {
@@ -576,8 +576,8 @@ fn arguments_of(tid: i32, registers: &Registers) -> Result<CloneArguments, i32> 
 
 /// Returns whether the kernel would accept these `clone3` arguments.
 ///
-/// The kernel's own check comes too late. By then, home has already forked a deputy for the child, and the
-/// tracer has overwritten a possibly invalid exit signal.
+/// The kernel's own check comes too late. By then, afield has already forked a deputy for the child and
+/// overwritten `exit_signal`, which may have been invalid.
 fn is_valid(arguments: &CloneArguments) -> bool {
     let flag = |flag: i32| arguments.flags & flag as u64 != 0;
     let flags = u64::from(u32::MAX) & !(libc::CLONE_DETACHED as u64 | 0xff);

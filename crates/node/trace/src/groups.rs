@@ -1,18 +1,18 @@
 //! Handles process-group signals that race with a guest's fork.
 //!
 //! On Linux, a signal that arrives just before a fork is delivered first, and the fork restarts. A group
-//! signal that arrives during the fork also reaches the child. Home's kernel cannot ensure this for a guest,
-//! because it learns of the fork only when the deputy forks. The tracer therefore emulates both cases.
+//! signal that arrives during the fork also reaches the child. The node must emulate both cases, because
+//! home's kernel learns of a guest's fork only when the deputy forks.
 //!
-//! The deputy reports the signals that it has received before it reports the fork's result. If a possible
-//! group signal is deliverable to the forking thread, the child's deputy is discarded and the fork restarts
-//! after the signal. If the thread blocks the signal, the child gets the signal too.
-//!
-//! A siginfo does not say whether the target was a group. The tracer assumes a group in these cases:
+//! A siginfo does not say whether the target was a group. The node assumes a group in these cases:
 //!
 //! * A terminal sent the signal.
-//! * A guest sent the signal through home, which guests do only for groups.
+//! * A guest sent the signal through home.
 //! * Another guest got the same signal from the same sender.
+//!
+//! The deputy reports its signals before it reports the fork's result. If the forking thread blocks a
+//! reported group signal, the child gets the signal too. Otherwise the child's deputy is discarded, the
+//! signal is delivered, and the fork restarts.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -110,8 +110,8 @@ impl RecentSignals {
 }
 
 impl Tracer {
-    /// Returns whether a possible process-group signal is pending and deliverable for thread `tid`. Any
-    /// recent signal from `kill` or a terminal counts, since it may have targeted the whole group.
+    /// Returns whether thread `tid` has a pending, deliverable signal that may have been sent to its whole
+    /// process group. Any recent signal from `kill` or a terminal counts.
     pub(super) fn has_group_signal(&self, pid: u32, tid: i32) -> bool {
         let set = self.recent_signals.received_by(pid);
         set != 0 && State::of(tid).is_ok_and(|state| state.interrupting(state.pending & set) != 0)

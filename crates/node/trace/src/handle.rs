@@ -16,10 +16,10 @@ use super::spares::Spares;
 use super::starts::StartWaiter;
 use crate::injected::PendingInjections;
 
-/// Timeout for a synchronous request to the tracer, which may be busy.
+/// Timeout for a synchronous request to the node's ptrace thread, which may be busy.
 const TRACER_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// State shared between the tracer and the threads that send it commands.
+/// State shared between the thread that traces guests and the threads that send it commands.
 #[derive(Debug)]
 pub struct Handle {
     /// State shared with the FUSE server, including the connection to home and the guest registry.
@@ -31,9 +31,8 @@ pub struct Handle {
     /// The deputies that home has forked in advance for guests' future children, so that a guest's `fork`
     /// need not wait for home.
     pub(super) spares: Spares,
-    /// Tracks the guest threads that are expected to block in an injected system call. The tracer injects
-    /// these calls because seccomp can install a descriptor only through a blocked call. `None` if no threads
-    /// are expected.
+    /// The guest threads that are expected to block in an injected system call, if any. The node injects
+    /// these calls with ptrace, because seccomp can install a descriptor only during an intercepted call.
     pub(super) forced: Mutex<Option<PendingInjections>>,
     /// The pending requests to start guests, by pid. Each is answered once its guest has started or failed to
     /// start.
@@ -41,7 +40,7 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Creates a handle that sends commands to the tracer through `orders`.
+    /// Creates a handle that sends commands through `orders` to the thread that traces guests.
     pub fn new(mount: Arc<Shared>, orders: Orders) -> Self {
         Self {
             mount,
@@ -58,10 +57,10 @@ impl Handle {
         self.orders.send(order);
     }
 
-    /// Runs `work` on the tracer thread and waits for the result.
+    /// Runs `work` on the thread that ptraces guests, and waits for the result.
     ///
     /// # Errors
-    /// The tracer did not respond in time.
+    /// Fails if that thread does not respond in time.
     pub fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Tracer) -> T + Send + 'static,

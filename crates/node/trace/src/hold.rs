@@ -1,12 +1,11 @@
-//! Pauses guests: a single guest while its deputy is stopped, and all guests while home is unreachable.
+//! Pauses a guest while its deputy is stopped, and pauses all guests while home is unreachable.
 //!
-//! A stop signal with default action never puts a guest into a real group stop. The node's tracer pauses the
-//! guest and asks the deputy to stop itself (`stop`), so that home's kernel applies the orphaned-group rules
-//! and the shell sees the right status. When a deputy is stopped externally, afield's daemon at home notices
-//! and pauses the guest until the deputy continues.
+//! A guest never enters a real group stop. For a stop signal with default action, the node pauses the guest
+//! with ptrace and asks the deputy to stop itself. That way, home's kernel applies the rules for orphaned
+//! process groups, and the shell sees the right status.
 //!
-//! While the node is disconnected from home, running threads are stopped. Sleeping threads are stopped only
-//! once they wake, because a stop makes some calls fail with `EINTR`.
+//! While home is unreachable, sleeping threads are stopped only once they wake, because a stop makes some
+//! calls fail with `EINTR`.
 
 use std::time::Duration;
 
@@ -14,8 +13,8 @@ use afield_guests::sys::process;
 
 use super::{MigrationState, Resume, Tracer};
 
-/// Polling interval for guest threads while home is unreachable. Guests must not run during that time, so the
-/// tracer stops any sleeping thread that has woken up.
+/// Interval between checks for guest threads that have woken up while home is unreachable. The node stops
+/// such threads, because guests must not run during an outage.
 pub(super) const FROZEN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl Tracer {

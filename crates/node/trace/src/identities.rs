@@ -1,12 +1,11 @@
 //! Translates device numbers and mount IDs in the results of the `stat` family.
 //!
 //! The node's kernel assigns its own device numbers to FUSE mounts, so `st_dev` would change when a process
-//! migrates. That breaks programs such as `find`, which compare it with earlier values. If a guest has a
-//! translation table ([`DeviceNumbers`]), the tracer therefore stops it after each of these calls and
-//! corrects the result.
+//! migrates. That would break programs such as `find`, which compare it with earlier values. A guest can
+//! therefore be given a translation table ([`DeviceNumbers`]), which the node applies to each result using
+//! ptrace.
 //!
-//! Other guests are stopped only when they ask `statx` for a mount ID. That ID must be home's, because guests
-//! see home's `mountinfo`.
+//! Mount IDs from `statx` are translated for all guests, because guests see home's `mountinfo`.
 
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;

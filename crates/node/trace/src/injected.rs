@@ -1,5 +1,5 @@
-//! Waits for guest threads to block in system calls injected by the tracer. Each blocked call raises a
-//! seccomp notification, through which afield can install descriptors in the thread's process.
+//! Waits for guest threads to block in system calls injected with ptrace. Each such call raises a seccomp
+//! notification, through which afield can install descriptors in the guest.
 
 use std::collections::HashSet;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -8,8 +8,8 @@ use afield_guests::sys::seccomp::Listener;
 
 use super::{Handle, Task};
 
-/// Tracks the progress of system calls that the tracer has injected into guest threads. The callback `then`
-/// runs once every thread's call has blocked, finished or failed.
+/// Tracks system calls that have been injected into guest threads with ptrace. The callback `then` runs once
+/// every call has blocked, finished or failed.
 #[derive(Debug)]
 pub(crate) struct PendingInjections {
     missing: HashSet<i32>,
@@ -17,8 +17,8 @@ pub(crate) struct PendingInjections {
     then: Task<OnInjected>,
 }
 
-/// A guest thread that is blocked in a system call injected by the tracer. The call's seccomp notification
-/// lets afield install descriptors in the guest.
+/// A guest thread that is blocked in a system call injected with ptrace. The call's seccomp notification lets
+/// afield install descriptors in the guest.
 #[derive(Debug)]
 pub struct BlockedThread {
     /// The blocked thread.
@@ -29,8 +29,8 @@ pub struct BlockedThread {
     pub notification: u64,
 }
 
-/// A callback that receives the guest threads blocked in system calls injected by the tracer. It runs on a
-/// worker thread, once every injected call has blocked, finished or failed.
+/// A callback that receives the guest threads that are blocked in system calls injected with ptrace. It runs
+/// on a worker thread, once every injected call has blocked, finished or failed.
 pub type OnInjected = Box<dyn FnOnce(Vec<BlockedThread>) + Send>;
 
 impl Handle {
@@ -38,8 +38,8 @@ impl Handle {
         self.forced.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts tracking the system calls that the tracer injects into the threads `tids`. The callback `then`
-    /// runs once every call has blocked, finished or failed.
+    /// Starts tracking the system calls that afield injects into the guest threads `tids`. The callback
+    /// `then` runs once every call has blocked, finished or failed.
     pub fn expect(&self, tids: &[i32], then: OnInjected) {
         let forced = PendingInjections {
             missing: tids.iter().copied().collect(),
@@ -52,8 +52,8 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Records that a system call injected by the tracer has blocked its thread in a seccomp notification.
-    /// Returns false if the tracer was not waiting for that thread.
+    /// Records that a guest thread is blocked in the seccomp notification for a system call injected with
+    /// ptrace. Returns false if no such call was expected from that thread.
     pub fn arrived(&self, waiting: BlockedThread) -> bool {
         {
             let mut forced = self.forced();
@@ -71,8 +71,8 @@ impl Handle {
 
     /// Records that the system calls injected into thread `tid` have finished or failed.
     ///
-    /// The callback registered with `expect` waits for injected calls in a set of threads. If `tid` was the
-    /// last of those threads, the callback is scheduled.
+    /// `expect` registers a set of threads and a callback. If `tid` was the last outstanding thread in that
+    /// set, this function schedules the callback.
     pub(crate) fn stop_expecting(&self, tid: i32) {
         if let Some(forced) = self.forced().as_mut() {
             forced.missing.remove(&tid);
@@ -80,7 +80,7 @@ impl Handle {
         self.complete_if_ready();
     }
 
-    /// Cancels the wait for injected system calls that `expect` started. The callback passed to `expect` is
+    /// Stops waiting for injected system calls to block or finish. The callback registered with `expect` is
     /// dropped without being run.
     pub fn clear_expected(&self) {
         let former = self.forced().take();

@@ -81,38 +81,39 @@ struct Thread {
     fork: Option<fork::Fork>,
     /// Number of times that the current fork was restarted for signals.
     fork_restarts: u32,
-    /// The registers and signal mask to restore at this new child's first ptrace stop. Set if the tracer
-    /// rewrote the parent's fork into `clone3`, which changes both.
+    /// The registers and signal mask to restore at this new child's first ptrace stop. The child inherits
+    /// altered values when afield rewrites the parent's fork into `clone3`.
     child_fixup: Option<fork::ChildFixup>,
-    /// Whether the tracer must change the current system call's `EINTR` into `ERESTARTSYS`. A FUSE server
-    /// cannot return `ERESTARTSYS` itself.
+    /// Whether the node must use ptrace to change the current system call's `EINTR` into `ERESTARTSYS`. A
+    /// FUSE server cannot return `ERESTARTSYS` itself.
     restart: bool,
     /// Fix-up to apply to the result of the current system call.
     correction: Option<Correction>,
-    /// The system call in progress, if the tracer must act when it returns. The call may be the guest's own
-    /// or an injected one.
+    /// The guest thread's current system call, if the node must act when the call returns. The call may be
+    /// the guest's own or one injected with ptrace.
     operation: Option<PendingOperation>,
-    /// The system calls that the tracer is about to start intercepting. It installs a seccomp filter for them
-    /// at this thread's next ptrace stop.
+    /// The system calls that afield is about to start intercepting. A seccomp filter for them will be
+    /// installed at this thread's next ptrace stop.
     pending_filter: Option<&'static [u32]>,
-    /// The `O_PATH` descriptors from an `SCM_RIGHTS` message that the tracer has yet to install. Seccomp
-    /// cannot install such descriptors, so each stays queued in a temporary socket until this thread's next
-    /// ptrace stop.
+    /// The `O_PATH` descriptors from an `SCM_RIGHTS` message that afield has yet to install in the receiving
+    /// guest. Seccomp cannot install such descriptors, so they are installed at this thread's next ptrace
+    /// stop.
     pending_descriptors: Option<Received>,
-    /// Set while the tracer keeps the thread stopped; says how to resume it.
+    /// How to resume this thread from the ptrace stop in which afield is holding it. `None` if the thread is
+    /// not being held.
     parked: Option<Resume>,
     /// Whether the thread is stopped just before returning to user mode, with no system call in progress.
     at_safe_point: bool,
-    /// True if the tracer has requested a ptrace stop that the guest must not notice. Any system call
-    /// interrupted by the stop must be restarted or completed.
+    /// True if afield has requested a ptrace stop of this thread that the guest must not notice. Any system
+    /// call interrupted by the stop must be restarted or completed.
     has_hidden_stop: bool,
-    /// The unwritten part of a guest's write that a ptrace stop interrupted. The tracer writes this part
-    /// before the guest continues.
+    /// The remainder of a write that a ptrace stop cut short. Injected system calls complete the write before
+    /// the guest continues.
     rest: Option<Box<partial_writes::PartialWrite>>,
     /// An `open` call to be retried without `O_NOFOLLOW`.
     opening: Option<Box<open_retry::OpenRetry>>,
-    /// Whether the tracer needs a ptrace stop when this thread exits. A child has asked, with
-    /// `PR_SET_PDEATHSIG`, to be signalled at that exit.
+    /// True if afield needs a ptrace stop when this thread exits, in order to send a child its
+    /// `PR_SET_PDEATHSIG` signal.
     ///
     /// The stop requires `PTRACE_O_TRACEEXIT`; `needs_exit_option` is true until that option has been set.
     wants_exit_stop: bool,
@@ -121,7 +122,8 @@ struct Thread {
     ending: bool,
     /// Set if another guest has attached to the thread with `ptrace`.
     attached: Option<attached::Attached>,
-    /// The thread has a pending core-dumping signal, and its process is migrating home to die.
+    /// Whether the thread has a pending core-dumping signal, and its process is migrating home to dump core
+    /// there.
     dying: bool,
     cpu_request: cpu::CpuRequest,
     /// The current system call drops `CAP_IPC_OWNER` if it succeeds.
@@ -159,13 +161,14 @@ impl Thread {
     }
 }
 
-/// A system call in progress that needs the tracer's attention when it returns. Each variant holds the state
-/// for handling the syscall-exit stop.
+/// A guest's system call in progress that the node must handle at ptrace's syscall-exit stop. Each variant
+/// holds the state needed at that stop.
 #[derive(Debug)]
 enum PendingOperation {
     /// The thread is in `rt_sigtimedwait`. The value is the address at which the call stores the siginfo.
     SignalWait(u64),
-    /// The thread is reading from a signalfd. The tracer corrects the returned siginfos when the read ends.
+    /// The thread is reading from a signalfd. Signals from home carry placeholder siginfos, which afield
+    /// replaces with the real ones when the read returns.
     Read(signalfd::Read),
     /// The thread is executing an injected `seccomp` call that adds a filter. The saved registers describe
     /// the guest's own system call, which runs afterwards.
@@ -182,11 +185,11 @@ enum PendingOperation {
     /// The thread is executing injected system calls to receive `O_PATH` descriptors. Seccomp cannot install
     /// such descriptors, so afield passes each through a temporary socket.
     Extracting(Box<received_paths::Extraction>),
-    /// The thread is in an `ioctl` that the tracer substituted for a directory `flock`. The value holds the
-    /// registers of the `flock` call, to be restored afterwards.
+    /// The guest thread called `flock` on a directory, and afield replaced the call with an `ioctl`. Holds
+    /// the original registers, to be restored when the `ioctl` returns.
     Locking(Box<Registers>),
-    /// System calls that the tracer makes a thread execute while its process is stopped, for example to
-    /// receive descriptors.
+    /// The thread is executing system calls injected with ptrace, for example to receive descriptors. The
+    /// guest is otherwise paused.
     Injected(Box<quiesce::Injection>),
     /// The thread is executing injected system calls to finish a write. A ptrace stop had cut the write
     /// short.
@@ -202,26 +205,27 @@ struct Process {
     held: bool,
     /// The reasons, other than job control, for which the process is paused.
     pauses: Vec<Pause>,
-    /// Whether the process has started running a guest's program. If it exits before that, the tracer does
-    /// not report a guest exit to home.
+    /// Whether the process has started running a guest's program. If it exits before that, the node does not
+    /// report a guest exit to home.
     executed: bool,
-    /// True once a new guest has reached its first `execve`. If it dies before that call completes, only the
-    /// tracer can tell home that it failed to start.
+    /// True once a new guest has reached its first `execve`. If the guest dies before that call completes,
+    /// the node's ptrace thread must report the failed start to home, because no other thread can.
     executing: bool,
     /// The process must be killed as soon as it exists.
     killed: bool,
-    /// The siginfos of signals from home that arrived too early to be delivered. They are delivered once this
-    /// process exists and is running its program.
+    /// The siginfos of signals that home sent before the guest had started. The signals are delivered once
+    /// the guest is running its program.
     early_signals: Vec<[u8; 128]>,
-    /// Whether the tracer intercepts the process's reads. It does so from the process's first signalfd on, to
-    /// correct the siginfos that are read.
+    /// Whether the node intercepts this guest's reads, which is necessary once the guest has created a
+    /// signalfd. Signals relayed from home carry a placeholder siginfo, and the node must substitute the real
+    /// one in the data read.
     reads_stop: bool,
-    /// Whether the tracer intercepts this guest's writes, which it does if the guest has an `RLIMIT_FSIZE`.
-    /// Home's sockets and pipes look like regular files to the node's kernel, so the tracer must lift the
-    /// limit during writes to them.
+    /// Whether the node intercepts this guest's writes with ptrace. This is needed if the guest has an
+    /// `RLIMIT_FSIZE`: the node's kernel sees home's sockets and pipes as regular files, and would apply the
+    /// limit to them.
     writes_stop: bool,
-    /// Whether the tracer intercepts this process's `lseek` and `readlink` calls. It starts doing so when
-    /// these calls could refer to a descriptor held at home.
+    /// Whether the node intercepts this guest's `lseek` and `readlink` calls. Interception starts once those
+    /// calls could refer to a file that is open at home.
     watches: watches::Watches,
     /// The process's threads that are writing to a descriptor held at home. `RLIMIT_FSIZE` is lifted during
     /// these writes, because the node's kernel sees even home's sockets as regular files.
@@ -238,8 +242,8 @@ struct Process {
     /// The scheduling priorities that the process's threads had before migrating here. The node may lower
     /// them on arrival, and restores these values when the process leaves.
     priorities: OwnPriorities,
-    /// Whether the tracer intercepts this process's `getrusage` calls with a seccomp filter. After a
-    /// migration, the tracer must add the resources used on earlier machines.
+    /// Whether a seccomp filter intercepts the guest's `getrusage` calls. afield needs the filter after a
+    /// migration, to add the resources used on earlier machines.
     has_usage_filter: bool,
 }
 
@@ -265,8 +269,8 @@ enum Resume {
     ToCallEnd,
 }
 
-/// A stop or exit of a thread that the tracer does not know yet. The kernel can report a new thread's first
-/// event before the parent's fork or clone event.
+/// A ptrace stop or exit of a thread whose creation has not been reported yet. The kernel can report a new
+/// thread's first event before the parent's fork or clone event.
 #[derive(Debug, Clone, Copy)]
 enum Early {
     Stopped,
@@ -294,23 +298,24 @@ pub struct Tracer {
     /// Fork requests that await home's reply, by request id.
     forks: HashMap<u64, fork::PendingFork>,
     forks_asked: u64,
-    /// The start time of each new guest whose deputy may not have joined the right process group yet, by pid.
-    /// Once the deputy has joined, the guest receives the signals sent to the group since that time.
+    /// The start times of new guests, by pid, kept until their deputies have joined the right process group.
+    /// A deputy misses signals sent to the group before it joins. The start time determines which of those
+    /// signals the guest must still receive.
     settling: HashMap<u32, Instant>,
     /// Recent signals that may have been sent to a process group.
     recent_signals: groups::RecentSignals,
     /// All guests are paused because home is unreachable.
     frozen: bool,
-    /// Whether the node's kernel file caches are being invalidated. Meanwhile, the tracer does not resume
-    /// guest threads from ptrace stops.
+    /// Whether the file caches in the node's kernel are being invalidated. Meanwhile, guest threads are not
+    /// resumed from ptrace stops.
     is_invalidating: bool,
     /// The pids of the guests that must currently stay stopped. afield stops them in order to replace their
     /// descriptors or to migrate them. Some of their threads may not have stopped yet.
     quiesced: HashSet<u32>,
-    /// The pids of guests that are marked as paused, but whose threads the tracer has yet to stop.
+    /// The pids of guests that are marked as paused, but whose threads have yet to be stopped with ptrace.
     pausing: HashSet<u32>,
     quiesce_request: Option<quiesce::QuiesceRequest>,
-    /// The time of each migrated guest's next `RLIMIT_CPU` check, by pid. The tracer enforces the limit
+    /// The time of each migrated guest's next `RLIMIT_CPU` check, by pid. afield enforces the limit itself,
     /// because the node's kernel does not count CPU time used on other machines.
     cpu_limit_checks: HashMap<u32, Instant>,
 }
@@ -641,8 +646,7 @@ impl Tracer {
         self.resume_or_park_at(tid, how, false);
     }
 
-    /// Resumes a guest thread from a ptrace stop, unless the thread must stay stopped. It must, for example,
-    /// while its process is paused or migrating.
+    /// Resumes a guest thread from a ptrace stop, unless the thread must stay stopped, as during a migration.
     ///
     /// `calm` is true if the thread is about to return to user mode, with no system call in progress.
     fn resume_or_park_at(&mut self, tid: i32, how: Resume, calm: bool) {
@@ -723,8 +727,8 @@ impl Tracer {
         }
     }
 
-    /// Cleans up whatever an exited thread left unfinished: a fork, an injected system call, or a write for
-    /// which the tracer had lifted `RLIMIT_FSIZE`.
+    /// Cleans up after a guest thread that exited in the middle of an operation, such as a fork or an
+    /// injected system call.
     fn abandon(&mut self, tid: i32, thread: Thread) {
         match thread.operation {
             Some(PendingOperation::Exempt) => self.end_exemption(thread.pid, tid),
@@ -742,8 +746,9 @@ impl Tracer {
         self.handle.started(pid, Err(died()));
     }
 
-    /// Sends guests' pending file closes to home, by serving all queued FUSE requests. The kernel reports
-    /// closes asynchronously, so the tracer's next message could otherwise overtake them.
+    /// Serves all queued FUSE requests, so that home learns which files guests have closed. The kernel
+    /// reports closes asynchronously. Without this call, home could learn of a guest's exit while the guest's
+    /// files still appear open.
     fn flush_closes(&self) {
         if let Err(error) = afield_mount::fs::drain_requests(&self.mount) {
             debug!("the FUSE server: {error}");

@@ -6,9 +6,9 @@
 //! * Sockets, pipes and terminals at home, which the node's kernel mistakes for regular files.
 //! * Files that the job inherited. Their offset is kept at home, so the deputy enforces the limit.
 //!
-//! A guest with this limit therefore gets a seccomp filter that reports its writes to the tracer. The tracer
-//! lifts the soft limit during each write to an exempt descriptor. To keep that possible, the guest's hard
-//! limit is set only at home.
+//! The node therefore intercepts the writes of a guest that has this limit. It lifts the soft limit during
+//! each write to an exempt descriptor. A hard limit on the node would prevent that, so the guest's hard limit
+//! is set only at home.
 
 use std::time::{Duration, Instant};
 
@@ -24,13 +24,13 @@ use super::quiesce::{leave_sequence, system_call_instruction};
 use super::{CallAnswer, PendingOperation, Resume, Tracer};
 use crate::signalfd::filter_call;
 
-/// Maximum time to wait for a guest's write to pass the kernel's `RLIMIT_FSIZE` check. The tracer lifts the
-/// limit for some writes, and must not restore it before that check.
+/// Maximum time to wait for a guest's write to pass the kernel's `RLIMIT_FSIZE` check. The node lifts that
+/// limit for writes to descriptors held at home, and must not restore it before the check.
 const BEGIN_MAX: Duration = Duration::from_millis(20);
 
-/// Tracks a process's writes that are exempt from `RLIMIT_FSIZE`. The node's kernel mistakes home's sockets,
-/// pipes and terminals for regular files. The tracer therefore lifts the limit during each write to a
-/// descriptor held at home.
+/// Tracks the writes during which a guest's `RLIMIT_FSIZE` is lifted. These are the writes to descriptors
+/// held at home. The node's kernel sees such descriptors as regular files, so it would apply the limit even
+/// to sockets, pipes and terminals.
 #[derive(Debug, Default)]
 pub(super) struct Exempt {
     /// The threads that are in a write for which `RLIMIT_FSIZE` was temporarily lifted.
@@ -45,8 +45,8 @@ pub(super) struct Exempt {
 }
 
 impl Exempt {
-    /// Restores `RLIMIT_FSIZE` in a newly forked child, if necessary. The tracer lifts the parent's limit
-    /// during some writes, and a child forked meanwhile inherits the lifted limit.
+    /// Restores `RLIMIT_FSIZE` in a child that was forked while its parent's limit was lifted. The node lifts
+    /// the limit while a guest writes to a descriptor held at home.
     pub(super) fn inherit(&self, child: i32) {
         if self.lifted {
             set(child, self.soft);
@@ -54,8 +54,8 @@ impl Exempt {
     }
 }
 
-/// State of a thread while it executes an injected `seccomp` call to add a filter. The tracer injects the
-/// call after one of the thread's own system calls has finished.
+/// The state of a guest thread while it adds a seccomp filter through an injected system call. The node
+/// injects that call after one of the thread's own system calls has finished.
 #[derive(Debug)]
 pub(super) struct FilterInstallation {
     /// The registers with which the thread resumes after the injected `seccomp` call.
@@ -65,7 +65,7 @@ pub(super) struct FilterInstallation {
     begun: bool,
 }
 
-/// Returns whether system call `number` is one of the writes that the tracer intercepts in a process with an
+/// Returns whether system call `number` is one of the writes that the node intercepts when a guest has an
 /// `RLIMIT_FSIZE`.
 pub(super) fn is_write(number: u64) -> bool {
     FILE_WRITES.iter().any(|&call| u64::from(call) == number)
@@ -152,9 +152,9 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Handles the seccomp stop of a write in a process with an `RLIMIT_FSIZE`. Lifts the limit if the
-    /// descriptor is held at home, because the node's kernel mistakes home's sockets and terminals for
-    /// regular files.
+    /// Handles the seccomp stop of a write by a guest with an `RLIMIT_FSIZE`. Temporarily lifts the limit if
+    /// the descriptor is held at home. The node's kernel sees such descriptors as regular files, so it would
+    /// apply the limit even to sockets and terminals.
     pub(super) fn write_call(&mut self, tid: i32, registers: &Registers) {
         let pid = self.threads.get(&tid).map(|thread| thread.pid);
         let of_home = look_up(tid, registers.rdi as u32)
@@ -182,8 +182,11 @@ impl Tracer {
         self.resume_or_park(tid, how);
     }
 
-    /// Ends a thread's exemption from `RLIMIT_FSIZE` after its write or exit. Restores the limit if no other
-    /// thread of the process is exempt.
+    /// Ends thread `tid`'s exemption from `RLIMIT_FSIZE`, and restores the limit if no other thread of `pid`
+    /// is exempt.
+    ///
+    /// A thread is exempt during a write that the node's kernel would wrongly limit, such as a write to a
+    /// socket at home.
     pub(super) fn end_exemption(&mut self, pid: u32, tid: i32) {
         let leader = self.mount.guests.leader_of(pid);
         let Some(process) = self.processes.get_mut(&pid) else {

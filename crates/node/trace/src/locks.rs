@@ -11,7 +11,8 @@ use tracing::debug;
 use super::{PendingOperation, Resume, Tracer};
 
 impl Tracer {
-    /// Handles the seccomp stop of `flock`, rewriting it into an `ioctl` if the target is a directory.
+    /// Handles the seccomp stop of a guest's `flock`. If the file is a directory, rewrites the call into an
+    /// `ioctl`, because the kernel does not pass directory locks to a FUSE server.
     pub(super) fn lock_call(&mut self, tid: i32, registers: Registers) {
         let known = [libc::LOCK_SH, libc::LOCK_EX, libc::LOCK_UN];
         let operation = registers.rsi as i32;
@@ -37,8 +38,8 @@ impl Tracer {
         }
     }
 
-    /// Restores a thread's registers after a directory `flock` that the tracer rewrote into an `ioctl`. If
-    /// the call is restarted, it thus restarts as `flock`.
+    /// Restores a guest thread's registers after an `flock` on a directory, which the node rewrote into an
+    /// `ioctl`. Otherwise an interrupted call would restart as the `ioctl`.
     pub(super) fn lock_ended(&self, tid: i32, before: &Registers) {
         let restored = ptrace::registers(tid).and_then(|after| {
             let registers = Registers {

@@ -1,5 +1,5 @@
-//! The tracer's part in migration: captures a guest once all its threads are stopped, and starts the threads
-//! of an arriving guest.
+//! The migration steps that need ptrace: capturing a stopped guest's state, and starting the threads of an
+//! arriving guest.
 
 use std::collections::hash_map::Entry;
 
@@ -35,8 +35,8 @@ pub(crate) enum MigrationState {
     Departing,
     /// The process now runs elsewhere. The exit of the local copy is not reported.
     Left,
-    /// A guest migrating to this node will be restored into this process. The tracer lets the process run
-    /// until it has completed `execve`.
+    /// The process was created to receive a guest that is migrating to this node. It must complete `execve`
+    /// before the guest is restored into it.
     Arriving,
     /// An arriving process is being restored from its image.
     Restoring,

@@ -1,9 +1,8 @@
-//! Makes `open` with `O_NOFOLLOW` work on the `/proc/PID` files and directories that afield implements as
-//! symlinks into the node's procfs (`fs::proc`).
+//! Makes `open` with `O_NOFOLLOW` work on the `/proc/PID` entries that afield implements as symlinks
+//! (`fs::proc`).
 //!
-//! The symlink makes the guest's `open` fail, so the tracer repeats the call without `O_NOFOLLOW` and then
-//! restores the thread's registers. With `O_PATH`, the first attempt opens the symlink itself, and the tracer
-//! closes that descriptor before retrying.
+//! Such an `open` fails on a symlink, so afield uses ptrace to repeat the call without `O_NOFOLLOW`. With
+//! `O_PATH`, the first attempt opens the symlink itself, and afield closes that descriptor before retrying.
 
 use afield_guests::sys::ptrace::{self, Registers};
 use tracing::debug;
@@ -15,8 +14,8 @@ use super::{PendingOperation, Resume, Tracer};
 pub(crate) struct OpenRetry {
     /// The thread's registers at the exit of the `open` that is being retried.
     registers: Registers,
-    /// The descriptor to close before the guest's `open` is retried without `O_NOFOLLOW`. Set if the first
-    /// attempt opened a symlink itself, as happens with `O_PATH`.
+    /// The descriptor of a symlink that a guest opened with `O_PATH | O_NOFOLLOW`. The symlink only stands in
+    /// for a `/proc` file, so afield closes the descriptor and repeats the `open` without `O_NOFOLLOW`.
     link: Option<u64>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -106,12 +105,12 @@ impl Tracer {
         self.resume_or_park(tid, Resume::Run(0));
     }
 
-    /// Cancels any pending retry of a thread's `open`, because a signal has arrived. The tracer retries an
-    /// `open` when `O_NOFOLLOW` hits a `/proc` file that afield emulates with a symlink.
+    /// Cancels a pending retry of a thread's `open` without `O_NOFOLLOW`. Called when a signal arrives for
+    /// the thread.
     ///
-    /// The original `open` normally restarts after the signal. With `O_PATH`, however, that call has opened
-    /// the symlink itself. If the descriptor is still open, the guest gets it, because a restart would leak
-    /// it.
+    /// The original `open` normally restarts after the signal. If it has already opened a symlink (`O_PATH`)
+    /// and that descriptor is still open, a restart would leak the descriptor. The `open` then returns the
+    /// descriptor instead.
     pub(crate) fn end_opening(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;

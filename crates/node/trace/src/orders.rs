@@ -27,7 +27,7 @@ pub enum Order {
     /// The process for the new guest `pid` could not be created. Discard the signals and commands that were
     /// queued for it.
     Unexpect { pid: u32 },
-    /// The new guest `pid` has reached its first `execve`. The tracer is now responsible for telling home
+    /// The new guest `pid` has reached its first `execve`. The thread that traces guests must now tell home
     /// whether the start succeeded, even if the guest has already died.
     Executing { pid: u32 },
     /// Start tracing (`PTRACE_SEIZE`) a process that the sandbox's init has just created to become guest
@@ -50,7 +50,7 @@ pub enum Order {
     GiveBackSpares { parent: u32, pids: Vec<u32> },
     /// A signal from home for a guest that has not executed its program yet.
     EarlySignal { pid: u32, info: Box<[u8; 128]> },
-    /// Notifies the tracer that a signal relayed from home is now pending for guest `pid`.
+    /// A signal relayed from home is now pending for guest `pid`.
     Signalled { pid: u32, info: Box<[u8; 128]> },
     /// Kill a guest immediately.
     Kill { pid: u32 },
@@ -95,8 +95,8 @@ pub enum Order {
     /// Start intercepting `lseek` or `readlink` in the process of thread `tid`, so that these calls work on
     /// descriptors held at home.
     ///
-    /// The tracer installs a seccomp filter when the thread's current system call ends. The callback `then`
-    /// runs at once, without waiting for the filter.
+    /// The necessary seccomp filter is installed when the thread's current system call ends. The callback
+    /// `then` runs at once, without waiting for the filter.
     Watch {
         tid: i32,
         watch: Watch,
@@ -121,8 +121,8 @@ pub enum Order {
     /// Resume the guests stopped by `Quiesce`. afield stops guests this way to replace their descriptors or
     /// to migrate them.
     EndQuiesce,
-    /// Guest `pid` has called `prctl(PR_SET_PDEATHSIG)`. Arrange for its parent thread to stop in the tracer
-    /// on exit, then complete the call with `answer`.
+    /// Guest `pid` has called `prctl(PR_SET_PDEATHSIG)`. Start watching for the exit of its parent thread,
+    /// then complete the call with `answer`.
     WatchParent { pid: u32, answer: CallAnswer },
     /// Interrupt the system call that thread `tid` forwarded to home, if a signal is pending.
     CheckSignals { tid: i32 },
@@ -175,9 +175,10 @@ impl From<FileOrder> for Order {
     }
 }
 
-/// A callback that runs once the tracer has scheduled a guest's new seccomp filter. The filter intercepts
-/// `lseek` or `readlink`. The callback may answer the guest's current system call, because the filter will be
-/// installed before that call returns.
+/// A callback that runs once afield has arranged to intercept a guest's `lseek` or `readlink` calls.
+///
+/// The callback may safely answer the guest's current system call, because interception starts before that
+/// call returns.
 pub type OnWatched = Box<dyn FnOnce() + Send>;
 
 /// A closure to run on the tracer thread.
@@ -205,7 +206,8 @@ pub struct CallAnswer {
     pub result: i64,
 }
 
-/// The tracer's command queue, and the two descriptors that the tracer polls.
+/// The command queue of the thread that traces guests. It includes the descriptors that wake the thread when
+/// a command arrives or a guest changes state.
 #[derive(Debug)]
 pub struct Orders {
     sender: Sender<Order>,
@@ -217,7 +219,8 @@ pub struct Orders {
 }
 
 impl Orders {
-    /// Creates an empty queue. `SIGCHLD` must be blocked in all threads of the process.
+    /// Creates an empty command queue for the thread that traces guests. `SIGCHLD` must be blocked in all of
+    /// the caller's threads, because the queue receives that signal through a signalfd.
     pub fn new() -> io::Result<Self> {
         let (sender, receiver) = channel();
         Ok(Self {
@@ -228,7 +231,7 @@ impl Orders {
         })
     }
 
-    /// Queues a command for the tracer.
+    /// Queues a command for the thread that traces guests with ptrace.
     ///
     /// The queue needs no size limit. Each command stems from an event, such as a guest's system call or a
     /// message from home, and the number of events in flight is bounded.

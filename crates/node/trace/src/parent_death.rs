@@ -1,11 +1,11 @@
-//! `PR_SET_PDEATHSIG`: signals a process when the thread that created it exits.
+//! Implements `PR_SET_PDEATHSIG`, which signals a process when the thread that created it exits.
 //!
-//! Home's kernel handles the exit of the whole parent process, because the deputies are parent and child
-//! there.
+//! If the whole parent process exits, home's kernel sends the signal, because the two guests' deputies are
+//! also parent and child. If only the parent thread exits, the node notifies home, and the child's deputy
+//! signals itself.
 //!
-//! If only the creating thread exits, the node notifies home (`deserted`) and the child's deputy signals
-//! itself. Such threads get a ptrace exit stop, because the kernel reports a thread group leader's exit only
-//! after all other threads have exited.
+//! The node detects the thread's exit with `PTRACE_O_TRACEEXIT`, because `wait` reports a main thread's exit
+//! only after all other threads have exited.
 
 use afield_guests::sys::{ptrace, seccomp};
 use tracing::debug;
@@ -18,8 +18,8 @@ const EXITING: u64 = 4;
 impl Tracer {
     /// Handles a guest's `prctl(PR_SET_PDEATHSIG)`, and completes the call with `answer`.
     ///
-    /// Arranges for the guest's parent thread to stop in the tracer when that thread exits. Without this
-    /// stop, the kernel would report a main thread's exit only after all other threads had exited.
+    /// Requests a ptrace stop at the exit of the guest's parent thread. Without this stop, the kernel would
+    /// report a main thread's exit only after all other threads had exited.
     pub(super) fn watch_parent(&mut self, pid: u32, answer: &CallAnswer) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         let parent = maker.and_then(|maker| Some((self.threads.get(&maker)?.pid, maker)));
@@ -38,8 +38,8 @@ impl Tracer {
         }
     }
 
-    /// Requests a `PTRACE_EVENT_EXIT` stop for the parent thread of guest `pid`. The tracer interrupts the
-    /// thread now, in order to set `PTRACE_O_TRACEEXIT` before the thread can exit.
+    /// Requests a `PTRACE_EVENT_EXIT` stop for the parent thread of guest `pid`. Interrupts that thread,
+    /// because `PTRACE_O_TRACEEXIT` can be set only on a stopped thread.
     fn request_exit_stop(&mut self, pid: u32) {
         let maker = self.processes.get(&pid).and_then(|process| process.parent_thread);
         if let Some((tid, thread)) = maker.and_then(|tid| Some((tid, self.threads.get_mut(&tid)?)))
@@ -122,8 +122,8 @@ impl Tracer {
         }
     }
 
-    /// Reparents all children of thread `before` to thread `now`. The tracer tracks parent threads to
-    /// implement `PR_SET_PDEATHSIG`.
+    /// Records thread `now` as the new parent of all children of thread `before`. The node tracks parent
+    /// threads to implement `PR_SET_PDEATHSIG`.
     ///
     /// `now` is the thread that survived an `execve`, or `None` if the parent process has exited.
     pub(super) fn set_parent_thread(&mut self, before: i32, now: Option<i32>) {

@@ -1,8 +1,8 @@
 //! Completes writes that a ptrace stop cut short.
 //!
-//! A blocked write that has already transferred data returns early when its thread is stopped. Natively there
-//! would be no stop, so the tracer injects calls for the remainder and the program sees a single write. The
-//! same applies to receives with `MSG_WAITALL`.
+//! A blocked write that has already transferred data returns early when its thread is stopped. To hide the
+//! stop, the node injects system calls that write the remainder, so the guest sees a single write. The same
+//! applies to receives with `MSG_WAITALL`.
 
 use std::collections::VecDeque;
 
@@ -25,10 +25,11 @@ pub(super) struct PartialWrite {
     done: u64,
     /// The remaining buffers, as address and length.
     pieces: VecDeque<(u64, u64)>,
-    /// The socket call (`sendto` or `recvfrom`) and `MSG_*` flags for finishing an interrupted transfer. If
-    /// `None`, the tracer injects `write` instead.
+    /// The system call (`sendto` or `recvfrom`) and `MSG_*` flags to inject in order to finish a guest's
+    /// interrupted read or write. `None` selects `write`.
     ///
-    /// Even for a guest's `write`, the tracer tries `sendto` first, because `sendto` can suppress `SIGPIPE`.
+    /// Even if the guest called `write`, afield tries `sendto` first, because `sendto` can suppress
+    /// `SIGPIPE`.
     message: Option<(i64, u64)>,
     /// Whether the injected call has passed its syscall-entry stop.
     begun: bool,
@@ -61,9 +62,8 @@ impl Tracer {
         }
     }
 
-    /// Resumes a guest thread from a ptrace stop, after finishing any incomplete system call. If the stop cut
-    /// a write short, the thread first writes the remainder. If `O_NOFOLLOW` kept an `open` from following
-    /// one of afield's `/proc` symlinks, the thread first retries without that flag.
+    /// Resumes a guest thread from a ptrace stop, after finishing any incomplete system call. For example, if
+    /// the stop cut a write short, the thread first writes the remainder.
     pub(super) fn proceed(&mut self, tid: i32, how: Resume) {
         if let (Resume::Run(0), Some(thread)) = (how, self.threads.get_mut(&tid))
             && thread.operation.is_none()

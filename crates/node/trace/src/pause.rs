@@ -1,8 +1,6 @@
-//! Pauses guests without a job-control stop: for `afield freeze`, for the job queue, while a node is being
-//! emptied of guests, or under memory pressure.
+//! Pauses guests without a job-control stop, for example for `afield freeze` or under memory pressure.
 //!
-//! The threads of a paused guest stop where their state can be checkpointed, so it can still migrate. A child
-//! whose `fork` was in progress inherits the pause.
+//! A paused guest can still migrate. If a guest is paused during `fork`, its child is paused too.
 
 use afield_image::Swap;
 

@@ -1,7 +1,7 @@
-//! The tracer's part in pre-copy migration, which copies a guest's memory while the guest runs.
+//! Implements the ptrace steps of pre-copy migration, which copies a guest's memory while the guest runs.
 //!
-//! On the source machine, the tracer starts tracking dirty pages. On the target, it applies the guest's final
-//! state to the process that received the memory.
+//! The source node starts tracking dirty pages. The target node applies the guest's final state to the
+//! process that received the memory.
 
 use afield_guests::sys::memory;
 use afield_guests::sys::sockets::PASSED_MAX;

@@ -35,11 +35,11 @@ pub type OnQuiesced = Box<dyn FnOnce(bool) + Send>;
 
 /// A request to stop all threads of some guests, pending until they have stopped.
 pub(super) struct QuiesceRequest {
-    /// The guest thread, if any, whose system call triggered this request to stop guests. That thread is
-    /// already blocked in its call, so the tracer need not stop it.
+    /// The guest thread, if any, whose system call made it necessary to pause guests. That thread is already
+    /// blocked in its call, so it need not be stopped.
     sender: Option<i32>,
-    /// The earliest time at which the tracer may report that the guests have stopped. The delay gives their
-    /// threads time to reach a ptrace stop, since a thread can appear stopped before it gets there.
+    /// The earliest time at which the guests may be reported as stopped. The delay gives their threads time
+    /// to reach a ptrace stop. Without it, a thread still on its way to the stop could be counted as stopped.
     from: Option<Instant>,
     then: OnQuiesced,
 }
@@ -49,7 +49,7 @@ pub(super) struct QuiesceRequest {
 pub struct InjectedCall {
     number: u64,
     arguments: [u64; 6],
-    /// The struct, if any, that the injected system call's fourth argument points to. The tracer copies it
+    /// The struct, if any, that the injected system call's fourth argument points to. The struct is copied
     /// into guest memory before the call.
     data: Option<[u8; DATA_BYTES]>,
 }
@@ -157,14 +157,13 @@ impl Tracer {
         }
     }
 
-    /// Returns whether the tracer has suspended guest `pid` with `quiesce`, or is doing so. Guests are
-    /// suspended this way for migration, or to have their descriptors replaced.
+    /// Returns whether `quiesce` has stopped or is stopping guest `pid`, for example for a migration.
     pub(super) fn is_quiescing(&self, pid: u32) -> bool {
         self.quiesced.contains(&pid)
     }
 
-    /// Returns whether the tracer must keep thread `tid` from returning to user mode. This applies, for
-    /// example, while the guest is paused or a debugger is attached.
+    /// Returns whether guest thread `tid` must be kept from returning to user mode, for example because the
+    /// guest is paused or a debugger is attached.
     pub(super) fn must_stay_stopped(&self, tid: i32) -> bool {
         self.threads.get(&tid).is_some_and(|thread| {
             let is_wanted = thread.attached.is_some()
@@ -225,8 +224,8 @@ impl Tracer {
         forks.any(|fork| fork.waits_for(pid))
     }
 
-    /// Makes thread `tid` stop before it next returns to user mode. The tracer hides this stop from the
-    /// guest, for example by restarting an interrupted system call.
+    /// Makes thread `tid` enter a ptrace stop before it next returns to user mode. afield hides the stop from
+    /// the guest, for example by restarting an interrupted system call.
     pub(super) fn request_hidden_stop(&mut self, tid: i32) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.has_hidden_stop = true;
@@ -240,9 +239,8 @@ impl Tracer {
         }
     }
 
-    /// Returns whether the tracer is still waiting for some guests to stop. A thread blocked on a call to
-    /// home counts as stopped, but no event reports that state. The tracer must therefore poll while it
-    /// waits.
+    /// Returns whether a request to stop guests is still pending. If so, the caller must poll their threads:
+    /// a thread blocked on a call to home counts as stopped, but no event reports that state.
     pub(super) fn awaits_quiescence(&self) -> bool {
         self.quiesce_request.is_some()
     }
@@ -404,7 +402,7 @@ impl Tracer {
     }
 
     /// Hides a ptrace stop from the guest. If the stop made a system call fail with `EINTR`, the call is
-    /// restarted. If the stop cut a write short, the tracer later makes the thread write the remaining bytes.
+    /// restarted. If the stop cut a write short, the remainder is recorded to be written later.
     pub(super) fn hide_stop(&mut self, tid: i32) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -431,14 +429,14 @@ impl Tracer {
 }
 
 impl Thread {
-    /// Returns whether the tracer may stop this thread now. Returns false if the thread is already being kept
-    /// stopped or is executing an injected system call.
+    /// Returns whether this thread may be stopped with ptrace now. Returns false if the thread is already
+    /// being kept stopped or is executing an injected system call.
     pub(super) fn can_be_stopped(&self) -> bool {
         !self.is_in_injected_call() && self.parked.is_none()
     }
 
-    /// Returns whether the thread is in an injected call, which must finish before its own registers are
-    /// restored.
+    /// Returns whether the thread is executing a system call injected with ptrace. The thread's original
+    /// registers must not be restored until that call has finished.
     pub(super) fn is_in_injected_call(&self) -> bool {
         matches!(
             self.operation,

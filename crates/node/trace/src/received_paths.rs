@@ -1,8 +1,8 @@
 //! Installs the `O_PATH` descriptors that a guest receives with `SCM_RIGHTS`.
 //!
 //! `SECCOMP_IOCTL_NOTIF_ADDFD` refuses such descriptors, so the guest first gets a temporary socket with the
-//! descriptor queued in it. Before the guest's call returns, the tracer injects three system calls. They
-//! receive the descriptor, duplicate it over the socket, and close the extra copy.
+//! descriptor queued in it. Before the guest's call returns, the node uses ptrace to make the guest replace
+//! that socket with the queued descriptor.
 
 use std::io;
 
@@ -14,23 +14,22 @@ use tracing::debug;
 use super::{CallAnswer, PendingOperation, Resume, Tracer, Watch};
 use crate::signalfd::RED_ZONE_BYTES;
 
-/// The work left for the tracer after a guest receives descriptors with `SCM_RIGHTS`. The tracer must install
-/// any `O_PATH` descriptors, because seccomp cannot. If the guest received a seekable file held at home, the
-/// tracer must also start intercepting `lseek`.
+/// The work that the node must do through ptrace after a guest receives descriptors with `SCM_RIGHTS`. Any
+/// `O_PATH` descriptors must be installed this way, because seccomp cannot install them. If the guest
+/// received a seekable file held at home, the node must also start intercepting `lseek`.
 #[derive(Debug)]
 pub struct Received {
     /// Descriptor numbers of temporary sockets, each to be replaced by the `O_PATH` descriptor queued in it.
     pub sockets: Vec<u32>,
     /// Whether the received `O_PATH` descriptors are to be close-on-exec.
     pub cloexec: bool,
-    /// True if one of the descriptors that the guest received is a seekable file open at home. The tracer
-    /// must then intercept the guest's `lseek` calls.
+    /// True if the guest received a descriptor for a seekable file that is open at home. The node must then
+    /// intercept the guest's `lseek` calls.
     pub seekable: bool,
 }
 
 impl Received {
-    /// Returns whether the descriptors that a guest received with `SCM_RIGHTS` are ready for use. If not, the
-    /// tracer must still install `O_PATH` descriptors or start intercepting `lseek`.
+    /// Returns true if the descriptors that a guest received with `SCM_RIGHTS` need no further setup.
     pub fn is_complete(&self) -> bool {
         self.sockets.is_empty() && !self.seekable
     }
@@ -106,8 +105,9 @@ impl Scratch {
 impl Tracer {
     /// Completes a guest's receive call whose message carried descriptors.
     ///
-    /// The tracer stops the thread before the call returns, to install any `O_PATH` descriptors. If the
-    /// message carried a seekable file held at home, the tracer also starts intercepting `lseek`.
+    /// The node stops the guest's thread before the call returns, to install any `O_PATH` descriptors. If the
+    /// message carried a seekable file held at home, the node also starts intercepting the guest's `lseek`
+    /// calls.
     pub(super) fn answer_received(&mut self, received: Received, answer: &CallAnswer) {
         if received.seekable {
             self.watch(answer.tid, Watch::Seeks);
@@ -126,9 +126,9 @@ impl Tracer {
         }
     }
 
-    /// Starts installing the `O_PATH` descriptors that the stopped thread `tid` was sent with `SCM_RIGHTS`.
-    /// Each descriptor is queued in a temporary socket, so the tracer injects system calls to receive it.
-    /// Returns false if there are no such descriptors or the injection fails.
+    /// Starts installing the `O_PATH` descriptors that were sent to the stopped thread `tid` with
+    /// `SCM_RIGHTS`. Injects system calls that make the thread receive each descriptor from a temporary
+    /// socket. Returns false if there are no such descriptors or the injection fails.
     pub(super) fn take_descriptors(&mut self, tid: i32) -> bool {
         let Some(mut received) = self
             .threads

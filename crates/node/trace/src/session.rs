@@ -1,4 +1,4 @@
-//! The callbacks through which the tracer reports guest events to the rest of the node and controls calls
+//! The callbacks through which the node's ptrace thread reports guest events and cancels system calls
 //! forwarded to home.
 
 use std::fmt::Debug;
@@ -6,8 +6,8 @@ use std::fmt::Debug;
 use afield_guests::sys::signals::INFO_BYTES;
 use afield_link::wire::Usage;
 
-/// The tracer's callbacks into the rest of the node. They report guests' forks, signals and exits, and cancel
-/// system calls that were forwarded to home. A call is identified by its ID in the node's table of guests.
+/// The callbacks through which the node's ptrace thread reports guests' forks, signals and exits, and cancels
+/// system calls forwarded to home. A system call is identified by its ID in the node's table of guests.
 pub trait Session: Debug + Send + Sync {
     /// Records that home has relayed a signal to guest `pid`. Returns false if the signal is a duplicate,
     /// such as a `SIGCHLD` that the node has already delivered.
@@ -45,8 +45,8 @@ pub trait Session: Debug + Send + Sync {
     /// Discards all pending calls of a process that is being killed.
     fn abandon_calls_of(&self, pid: u32);
 
-    /// Returns the threads that are waiting for home while their process has an armed timer. The tracer polls
-    /// them, because a timer signal may have to interrupt the system call at home.
+    /// Returns the guest threads that are waiting for home while their process has an armed timer. The caller
+    /// polls these threads, because a timer signal may have to interrupt their system calls at home.
     fn threads_under_timer(&self) -> Vec<i32>;
 
     /// Returns the number of calls that await a reply from home.

@@ -1,10 +1,10 @@
 //! Stores the real siginfos of signals that are pending for guests.
 //!
-//! The kernel does not let a process forge another sender's siginfo. A signal from home is therefore queued
-//! with a placeholder, which is replaced wherever the guest can see it: on delivery, in `sigtimedwait`, and
-//! in a signalfd read.
+//! The kernel does not let a process forge another sender's siginfo, so the node queues a signal from home
+//! with a placeholder. The node substitutes the real siginfo on delivery, in `sigtimedwait`, and in a
+//! signalfd read.
 //!
-//! A process that creates a signalfd gets an additional filter that stops its reads in the tracer.
+//! To intercept signalfd reads, the node adds a seccomp filter to each process that creates a signalfd.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,19 +18,20 @@ const MARK: u64 = 0xaf1e_1d00 << 32;
 /// The kernel's first real-time signal number.
 const FIRST_REAL_TIME: i32 = 32;
 
-/// Maximum number of siginfos stored per process for one non-real-time signal.
+/// Maximum number of siginfos stored per process for one non-real-time signal. The node stores the siginfo of
+/// a signal relayed from home until the signal is delivered.
 ///
-/// If such a signal is sent repeatedly, the kernel keeps only one instance pending, and the tracer cannot
-/// tell which. It is normally the first one sent since the last delivery. But the process may have discarded
-/// that one, so later siginfos are stored too.
+/// The kernel keeps only one instance of such a signal pending, normally the first. But the process may have
+/// discarded that instance, so the node stores later siginfos too.
 const STANDARD_MAX: usize = 8;
 
 /// Maximum number of siginfos stored per process. The kernel's own limit on queued signals is lower.
 const SIGINFOS_MAX: usize = 1 << 16;
 
-/// A table of the original siginfos of pending signals relayed from home. The kernel does not let afield
-/// forge a signal's sender. So each signal is queued with a key into this table, and the tracer substitutes
-/// the original siginfo on delivery.
+/// The original siginfos of pending signals relayed from home.
+///
+/// The kernel does not let afield forge a signal's sender. So afield stores the siginfo here, and restores it
+/// with ptrace when the signal is delivered.
 #[derive(Debug, Default)]
 pub struct SignalInfos {
     kept: Mutex<Stored>,
@@ -55,8 +56,10 @@ impl SignalInfos {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Saves the original siginfo of a signal for guest `pid`, and returns a lookup key. Send the key as the
-    /// signal's `si_value`, so that the tracer can restore the siginfo on delivery.
+    /// Saves the siginfo of a signal that is about to be relayed to guest `pid`, and returns a lookup key.
+    ///
+    /// The kernel does not let the node forge another sender's siginfo. Send the key as the signal's
+    /// `si_value`, so that the node can substitute the saved siginfo on delivery.
     pub(super) fn store(&self, pid: u32, signal: i32, siginfo: &[u8; INFO_BYTES]) -> u64 {
         let mut kept = self.lock();
         kept.last_key = kept.last_key.wrapping_add(1);
@@ -112,8 +115,8 @@ impl SignalInfos {
         Some(info.siginfo)
     }
 
-    /// Removes and returns the oldest siginfo saved for `signal` and guest `pid`. Saved siginfos are normally
-    /// found by a key in the delivered signal's `si_value`; this method handles signals without a key.
+    /// Removes and returns the oldest siginfo that the node has saved for `signal` and guest `pid`. Use this
+    /// when the delivered signal's `si_value` does not identify a saved siginfo.
     pub(super) fn take_unmarked(&self, pid: u32, signal: i32) -> Option<[u8; INFO_BYTES]> {
         let mut kept = self.lock();
         let siginfos = kept.processes.get_mut(&pid)?;

@@ -1,9 +1,8 @@
-//! `signalfd` support. Signals from home are queued with a placeholder siginfo, which the tracer replaces
-//! with the real siginfo in the data that a guest reads.
+//! `signalfd` support. The node queues signals from home with a placeholder siginfo. When a guest reads a
+//! signalfd, the node uses ptrace to substitute the real siginfo.
 //!
-//! The sandbox's seccomp filter does not intercept reads. When a process creates its first signalfd, it
-//! therefore gets an additional filter that stops its reads in the tracer. Its descendants inherit the
-//! filter; other processes pay nothing.
+//! Reads are not normally intercepted. A process that creates a signalfd therefore gets an additional seccomp
+//! filter for them. Only that process and its descendants bear the cost.
 
 use std::io;
 
@@ -31,7 +30,8 @@ const READS: [i64; 5] = [
 /// Size of the stack red zone in the x86-64 ABI.
 pub(crate) const RED_ZONE_BYTES: u64 = 128;
 
-/// Maximum number of siginfos fixed up per signalfd read. An unprivileged user never has more pending.
+/// Maximum number of signals in one signalfd read for which the node corrects the siginfo. An unprivileged
+/// user never has more signals pending.
 const SIGNALS_MAX: usize = 1 << 16;
 
 /// Maximum number of iovecs in a `readv`.
@@ -57,9 +57,11 @@ pub(crate) fn is_read(number: u64) -> bool {
 }
 
 impl Tracer {
-    /// Handles the seccomp stop of a `signalfd` call. The tracer must correct the siginfos that guests read
-    /// from a signalfd. It therefore first installs a seccomp filter to intercept reads, unless the process
-    /// already has one.
+    /// Handles a guest's `signalfd` call by installing a seccomp filter that intercepts reads, once per
+    /// process.
+    ///
+    /// Signals relayed from home carry a placeholder siginfo. afield must replace it with the original when
+    /// the guest reads from the signalfd.
     pub(crate) fn signal_descriptor(&mut self, tid: i32, registers: Registers) {
         let Some(thread) = self.threads.get_mut(&tid) else {
             return;
@@ -91,9 +93,10 @@ impl Tracer {
         }
     }
 
-    /// Starts intercepting the reads of a guest that migrates here with a signalfd. The tracer must correct
-    /// the siginfos in those reads, so it installs a seccomp filter. Runs while the guest has only its main
-    /// thread.
+    /// Installs a seccomp filter that intercepts a migrated guest's reads, if the guest has a signalfd.
+    /// Signals from home carry placeholder siginfos, which the node must replace when the guest reads them.
+    ///
+    /// Call this while the restored guest has only its main thread.
     pub(crate) fn restore_read_filter(&mut self, pid: u32, restore: &mut Restore) -> io::Result<()> {
         let leader = self.mount.guests.leader_of(pid).ok_or(io::ErrorKind::NotFound)?;
         if !links(leader)?
@@ -187,8 +190,8 @@ impl Tracer {
     }
 }
 
-/// Prepares a `seccomp` call that makes the system calls `calls` stop in the tracer. Writes the BPF program
-/// below the stack of thread `tid`, and returns `registers` with the arguments filled in.
+/// Prepares a `seccomp` call whose filter causes a ptrace stop for each system call in `calls`. Writes the
+/// filter below the stack of thread `tid`, and returns `registers` with the arguments filled in.
 pub(crate) fn filter_call(tid: i32, registers: &Registers, calls: &[u32]) -> io::Result<Registers> {
     let program = filter::tracing(calls);
     // `struct sock_fprog`, followed by the instructions.

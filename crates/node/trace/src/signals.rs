@@ -4,23 +4,24 @@
 //! from home reaches the guest. Signals between guests go directly through the node's kernel, except those
 //! that stop, continue or kill a process.
 //!
-//! A deputy is created before its guest, so the tracer buffers signals for a guest that does not exist yet.
+//! A deputy is created before its guest, so the node buffers signals for a guest that does not exist yet.
 //!
 //! # Ignored signals
 //!
-//! Under ptrace, even an ignored signal interrupts system calls. The node therefore drops a signal from home
-//! if the guest ignores it. If another guest sends an ignored signal, the interrupted call is restarted.
+//! Guests run under ptrace, where even an ignored signal interrupts system calls. The node therefore drops a
+//! signal from home if the guest ignores it. If another guest sends an ignored signal, the interrupted call
+//! is restarted.
 //!
 //! # Interrupting forwarded calls
 //!
-//! If a signal should interrupt a forwarded call, the tracer asks home to cancel the call. Home replies with
-//! the call's result or with `EINTR`. The tracer turns `EINTR` into `ERESTARTSYS`, so the node's kernel runs
-//! the handler and restarts or fails the call as usual. A FUSE reply cannot carry `ERESTARTSYS`, so for FUSE
-//! operations the tracer changes the result at the signal's ptrace stop.
+//! If a signal should interrupt a forwarded call, the node asks home to cancel the call. Home replies with
+//! the call's result or with `EINTR`. The node turns `EINTR` into `ERESTARTSYS`, so its kernel runs the
+//! handler and restarts or fails the call as usual. A FUSE reply cannot carry `ERESTARTSYS`, so for FUSE
+//! operations the node changes the result at the signal's ptrace stop.
 //!
-//! No event reports a new signal for a thread that is blocked in a seccomp notification. The tracer therefore
-//! polls such a thread every few milliseconds if its process has an armed timer or has been signalled by
-//! another guest.
+//! No event reports a new signal for a thread that is blocked in a seccomp notification. The node therefore
+//! polls such a thread every few milliseconds if the thread's process has an armed timer or has been
+//! signalled by another guest.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
@@ -37,9 +38,11 @@ use tracing::debug;
 
 use super::{EARLY_SIGNALS_MAX, Handle, Order, PendingOperation, Resume, Tracer, siginfo};
 
-/// Interval at which the tracer checks for timer signals on threads waiting for home. Only processes with an
-/// armed timer are checked. Polling is needed because no event reports a new signal while a thread is blocked
-/// in a seccomp notification.
+/// Interval at which the node checks for timer signals on guest threads that are waiting for a reply from
+/// home. Only guests with an armed timer are checked.
+///
+/// Polling is needed because no event reports a new signal while a thread is blocked in a seccomp
+/// notification.
 const TIMER_POLL: Duration = Duration::from_millis(5);
 
 const ERESTARTSYS: i64 = 512;
@@ -76,10 +79,11 @@ impl Handle {
         !is_dropped(leader, signal) && is_new() && self.queue((pid, leader), siginfo)
     }
 
-    /// Records that guest `pid` is due to get a legitimate signal without a sender pid.
+    /// Lets the signal described by `info` reach guest `pid` even if it has no sender pid.
     ///
-    /// The tracer normally discards such signals, assuming that they come from outside the sandbox. But the
-    /// pid can also be missing if a guest queued the signal, or if the signal was pending during migration.
+    /// The node normally discards such signals, assuming that they come from outside the guests' sandbox. But
+    /// the sender can also be missing if a guest queued the signal, or if the signal was pending during a
+    /// migration.
     pub fn expect_signal(&self, pid: u32, info: &[u8; 128]) {
         if siginfo::is_from_outside(info) {
             self.siginfos.store(pid, info[0].into(), info);
@@ -248,10 +252,10 @@ fn is_interruptible(tid: i32, registers: &Registers) -> bool {
 }
 
 impl Tracer {
-    /// Sends a signal to guest `pid` from the tracer thread.
+    /// Sends a signal to guest `pid`. Runs on the thread that traces guests.
     ///
-    /// The signal is added to the tracer's list of recent signals before this function returns. Otherwise a
-    /// child that the guest is just forking could miss a signal meant for the whole process group.
+    /// The signal is recorded before this function returns, so that a fork in progress can take it into
+    /// account. The new child could otherwise miss a signal meant for the whole process group.
     pub(super) fn deliver(&mut self, pid: u32, siginfo: &[u8; 128]) {
         let is_new = || self.session.record_signal(pid, siginfo);
         if self.handle.make_pending(pid, siginfo, is_new) {
@@ -325,8 +329,8 @@ impl Tracer {
         }
     }
 
-    /// Returns how long the tracer may sleep before it must poll guest threads. Some changes raise no event,
-    /// such as a timer signal becoming pending. `None` means that no polling is needed.
+    /// Returns how long the thread that traces guests may sleep before it must poll their state. Some changes
+    /// raise no event, such as a timer signal becoming pending. `None` means that no polling is needed.
     pub(super) fn poll_interval(&self) -> Option<Duration> {
         let frozen = (self.frozen && !self.threads.is_empty()).then_some(super::hold::FROZEN_POLL_INTERVAL);
         let timer = (!self.session.threads_under_timer().is_empty()).then_some(TIMER_POLL);
@@ -408,7 +412,8 @@ impl Tracer {
         }
     }
 
-    /// Handles the seccomp stop of `rt_sigtimedwait`, arranging an exit stop to fix up the siginfo.
+    /// Handles a guest's entry into `rt_sigtimedwait`, and makes the thread stop again when the call returns.
+    /// Signals from home carry a placeholder siginfo, which must then be replaced with the real one.
     pub(super) fn signal_wait(&mut self, tid: i32, place: u64) {
         if let Some(thread) = self.threads.get_mut(&tid) {
             thread.operation = Some(PendingOperation::SignalWait(place));

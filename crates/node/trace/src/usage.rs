@@ -1,8 +1,8 @@
 //! Preserves a guest's resource usage totals when it migrates to this node.
 //!
-//! The node's kernel counts from zero, and its counters cannot be set. The tracer therefore intercepts a
-//! migrated guest's `getrusage` with a seccomp filter, and adds the earlier usage to the result. It also
-//! checks the total CPU time against `RLIMIT_CPU`. Guests that were started here are not affected.
+//! The node's kernel counts from zero, and its counters cannot be set. The node therefore intercepts a
+//! migrated guest's `getrusage`, and adds the earlier usage to the result. The node also checks the guest's
+//! total CPU time against `RLIMIT_CPU`.
 
 use std::io;
 use std::time::{Duration, Instant};

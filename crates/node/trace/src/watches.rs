@@ -1,17 +1,14 @@
-//! Intercepts `lseek` and `readlink` only in the processes that need it. Intercepting them everywhere would
-//! be slow: a compiler driver calls `readlink` a thousand times.
+//! Intercepts `lseek` and `readlink` only in the guests that need it. Intercepting them everywhere would be
+//! slow: a compiler driver calls `readlink` a thousand times.
 //!
-//! The node's kernel cannot answer these calls for a file that is open at home. A process therefore gets an
+//! The node's kernel cannot answer these calls for a file that is open at home. A guest therefore gets an
 //! additional seccomp filter in two cases:
 //!
-//! * For `lseek`, when the process receives a regular file over a socket. Home keeps that file's offset.
-//! * For `readlink`, when the process's working directory is `/proc/PID/fd`.
+//! * For `lseek`, when the guest receives a regular file over a socket. Home keeps that file's offset.
+//! * For `readlink`, when the guest's working directory is `/proc/PID/fd`.
 //!
-//! If a filtered call refers to a file at home, the tracer substitutes a fake system call number, which
-//! afield intercepts and answers.
-//!
-//! A `readlink` of the full path `/proc/self/fd/N` needs no filter, because the FUSE server sees the path
-//! being resolved. The tracer then discards the kernel's result and repeats the call with the fake number.
+//! A `readlink` of the full path `/proc/self/fd/N` needs no filter, because afield's FUSE server sees the
+//! path being resolved.
 
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, nr};
 use afield_guests::descriptors::look_up;
@@ -23,17 +20,18 @@ use tracing::debug;
 use super::limits::has_no_guest_filters;
 use super::{Resume, Tracer};
 
-/// Selects `lseek` or `readlink` for interception in one process. The node's kernel normally executes these
-/// calls. The tracer starts intercepting them once the process could use them on a file open at home.
+/// A system call that the node intercepts only on demand. Interception starts once a guest could use the call
+/// on a file that is open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
     /// Intercept `lseek`, because the process has received a seekable file with `SCM_RIGHTS`. Home keeps that
     /// file's offset, but the default seccomp filter intercepts `lseek` only on the job's inherited
     /// descriptors.
     Seeks,
-    /// Intercept `readlink`, because the process's working directory is `/proc/PID/fd`. The FUSE server
-    /// normally notices a `readlink` of `/proc/PID/fd/N` during path resolution, but a path relative to that
-    /// directory bypasses FUSE.
+    /// Intercept `readlink`, because the guest's working directory is `/proc/PID/fd`.
+    ///
+    /// afield must correct the targets of the links there. It normally detects such a `readlink` through
+    /// FUSE, but a path relative to that directory causes no FUSE request.
     Links,
 }
 
@@ -67,8 +65,8 @@ impl Watches {
     }
 }
 
-/// Returns the fake system call number that replaces `readlink` or `readlinkat`. The tracer substitutes it
-/// for `/proc/PID/fd/N` links, so that afield answers the call instead of the node's kernel.
+/// Returns the fake system call number that stands for `readlink` or `readlinkat`. afield substitutes this
+/// number when a guest reads a `/proc/PID/fd/N` link, to keep the node's kernel from answering the call.
 pub(super) fn link_at_home(number: u64) -> Option<u32> {
     match u32::try_from(number).ok()? {
         nr::READLINK => Some(READLINK_AT_HOME),
@@ -96,9 +94,11 @@ impl Tracer {
         true
     }
 
-    /// Handles the seccomp stop of `lseek` or `readlink`. The node's kernel cannot answer these calls for a
-    /// descriptor held at home. Where that may apply, the tracer substitutes a fake system call number, which
-    /// afield intercepts and answers.
+    /// Handles a guest's `lseek` or `readlink` at its seccomp ptrace stop.
+    ///
+    /// The node's kernel cannot answer these calls for a descriptor held at home. If the call may concern
+    /// such a descriptor, this function substitutes a fake system call number, so that afield answers
+    /// instead.
     pub(super) fn watched_call(&mut self, tid: i32, watch: Watch, registers: &Registers) {
         let process = self.threads.get(&tid).map(|thread| thread.pid);
         let Some(pid) = process else { return };

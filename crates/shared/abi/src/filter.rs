@@ -37,7 +37,7 @@ pub struct FilterOptions {
     /// Whether file owners' user and group IDs must be translated between home and the sandbox. If so, the
     /// `stat` and `chown` families are intercepted.
     pub correct_owners: bool,
-    /// Whether guests have an `RLIMIT_FSIZE`. If so, the tracer intercepts system calls that can exceed the
+    /// Whether guests have an `RLIMIT_FSIZE`. If so, afield intercepts the system calls that can exceed the
     /// limit, such as `write`.
     pub limit_files: bool,
     /// Whether the System V IPC and POSIX message queue calls in [`IPC_CALLS`] raise a seccomp user
@@ -62,8 +62,8 @@ pub const IPC_CALLS: [u32; 13] = [
     nr::MQ_UNLINK,
 ];
 
-/// The system calls that the tracer intercepts in a process with an `RLIMIT_FSIZE`. Each can extend a file
-/// and takes the descriptor as its first argument.
+/// The system calls that the node intercepts with ptrace if a guest has an `RLIMIT_FSIZE`. Each call can
+/// extend a file, and takes the descriptor as its first argument.
 ///
 /// `sendfile` is omitted: it raises a seccomp notification, which takes precedence over a ptrace stop.
 pub const FILE_WRITES: [u32; 7] = [
@@ -174,8 +174,8 @@ impl Leaf {
 
 /// Builds the seccomp filter for a sandbox's guests.
 ///
-/// Foreign-architecture and x32 calls go to the syscall supervisor, which rejects them and reports their
-/// name.
+/// Foreign-architecture and x32 system calls raise a user notification, so that afield can reject and report
+/// them.
 pub fn build(options: &FilterOptions) -> Vec<SockFilter> {
     // (first number, leaf); each range extends to the start of the next. The last range covers all numbers
     // past the end of the table, including x32 calls.

@@ -1,18 +1,18 @@
-//! Direct channels ("circuits") between two clients of a mailbox, bypassing the mailbox server (the hub).
+//! Direct channels ("circuits") between two clients of a mailbox (message queue). A circuit bypasses the
+//! mailbox server, called the hub.
 //!
-//! If only two clients use a mailbox, the hub can hand their connections over to their nodes (*lend* them).
-//! The *front* client sends messages or requests, and the *back* client receives or answers them. Each gets
-//! an [`Endpoint`] on its node, and the two endpoints exchange [`Packet`]s. When another client uses the
-//! mailbox, or either client does something that an endpoint does not support, both endpoints are
-//! [closed](Endpoint::close) and [`settle`] computes the messages left for the hub. The hub then continues as
-//! if it had relayed everything.
+//! If a mailbox has only two clients, the hub can *lend* each client's connection to that client's node. Each
+//! node creates an [`Endpoint`], and the two endpoints exchange [`Packet`]s. The *front* client sends
+//! messages or requests, and the *back* client receives them.
 //!
-//! An endpoint retains its client's packets until the peer has completed them, so losing one endpoint loses
-//! no messages. A message or reply is complete once it is read, and a request once it is answered.
+//! Both endpoints are [closed](Endpoint::close) when a third client uses the mailbox, or when a client
+//! attempts an unsupported operation. [`settle`] then computes which messages the hub still has to deliver.
 //!
-//! A client that polls its connection sleeps until it is woken. Wake it when [`Endpoint::take_wakeup`] says
-//! so, and also when the endpoint is closed, because the hub does not know what readiness the endpoint
-//! reported.
+//! An endpoint keeps each outgoing message or reply until it is read, and each request until it is answered.
+//! Losing one endpoint therefore loses no messages.
+//!
+//! The node must wake a polling client when [`Endpoint::take_wakeup`] says so. It must also do so when the
+//! endpoint closes, because the hub does not know which poll events the client has seen.
 
 use std::collections::VecDeque;
 
@@ -38,7 +38,7 @@ pub enum Role {
     Sender,
     /// The client sends RPC requests through the mailbox (message queue), and reads the replies in order.
     Caller,
-    /// The client only receives messages from the queue, and sends no replies.
+    /// A client that only receives messages from a mailbox (message queue), and sends no replies.
     Receiver,
     /// The client receives RPC requests from the mailbox (message queue), and replies to each.
     Server,
@@ -49,8 +49,8 @@ pub enum Role {
 pub struct Packet {
     /// Sequence number, starting at 1. Zero marks a pure acknowledgement.
     pub number: u64,
-    /// A cumulative acknowledgement: the number of packets consumed in the opposite direction. An RPC request
-    /// counts as consumed once answered, and any other packet once read.
+    /// A cumulative acknowledgement: the number of packets that this packet's sender has consumed. An RPC
+    /// request counts as consumed once it is answered, and any other packet once it is read.
     pub done: u64,
     /// The payload written by the client.
     pub body: Vec<u8>,
@@ -65,8 +65,8 @@ pub struct Full;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidPacket;
 
-/// A mailbox (message queue) client's packet counts and buffers after its direct connection to another client
-/// has closed. The mailbox's server needs this state to resume relaying messages between the two.
+/// The final state of one end of a direct channel between two mailbox (message queue) clients. After the
+/// channel closes, the mailbox's server uses this state to resume relaying messages.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointState {
     /// Number of packets that this mailbox (message queue) client has sent directly to its peer.
@@ -115,8 +115,8 @@ impl Endpoint {
         }
     }
 
-    /// Wraps the local client's message in a packet for direct delivery to the remote client. Returns `None`
-    /// if the local client may not send, because it is receive-only or has no request to answer.
+    /// Wraps a guest's message in a packet for direct delivery to the other user of a message queue. Returns
+    /// `None` if the guest may only receive, or if it is a server with no request to answer.
     ///
     /// # Errors
     /// Fails without changing any state if the send buffer is full.

@@ -44,7 +44,7 @@ pub struct Request {
     pub mode: Mode,
     /// Deadline for acquiring the lock. `None` waits forever.
     pub until: Option<Time>,
-    /// How long the holder retains the lock while it is unreachable.
+    /// How long an unreachable holder keeps the lock.
     pub lease: Duration,
     /// Whether to notify the holder when another client waits for the lock.
     pub notify: bool,
@@ -74,7 +74,7 @@ pub struct Entry {
     pub mode: Mode,
     /// The fencing token, if the lock has been granted.
     pub token: Option<u64>,
-    /// The time of the grant, or of the request if it is still waiting.
+    /// The time at which the lock was granted or, if not yet granted, requested.
     pub since: Time,
     /// Whether the client is unreachable.
     pub is_unreachable: bool,
@@ -179,7 +179,8 @@ impl LockTable {
         self.claims.len() < REQUESTS_MAX
     }
 
-    /// Queues a lock request and grants it if possible. The table must have [capacity](Self::has_capacity).
+    /// Queues a lock request and grants it if possible. The caller must first check that there is
+    /// [capacity](Self::has_capacity) for another request.
     pub fn request(&mut self, now: Time, request: Request) {
         let (ticket, name) = (request.ticket, Arc::clone(&request.name));
         self.by_connection.insert((request.connection, ticket));

@@ -39,7 +39,7 @@ pub const ALL_BYTES_MAX: usize = 256 << 20;
 /// (message queues).
 pub const REQUESTS_MAX: usize = 65_536;
 
-/// Time after which an unreachable receiver is treated as having exited.
+/// Time after which a mailbox (message queue) treats an unreachable receiver as having exited.
 pub const LEASE: Duration = Duration::from_secs(10);
 
 /// The point at which a message is acknowledged to its sender.

@@ -26,7 +26,7 @@ pub struct Service {
     pub key: Arc<str>,
     /// The service's version, which may be empty.
     pub version: String,
-    /// The service's address in a format that its clients understand, which may be empty.
+    /// The service's address, in any format that its clients understand. The address may be empty.
     pub address: String,
     /// The pid of the process that registered the service.
     pub pid: u32,
@@ -59,7 +59,8 @@ struct Watch {
 /// A service lookup query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Query {
-    /// Matches by name and version prefix: `2` matches any `2.x`, and an empty version matches any.
+    /// Matches services by name and version prefix. Version `2` matches any `2.x`, and an empty version
+    /// matches all versions.
     Key(Arc<str>, String),
     /// Matches the service with this id.
     Id(u64),
@@ -197,7 +198,8 @@ impl Names {
             .retain(|watch| (watch.connection, watch.ticket) != (connection, ticket));
     }
 
-    /// Removes a closed connection's watches and services, and returns the services.
+    /// Unregisters and returns the services that were published on the closed `connection`. Also cancels that
+    /// connection's subscriptions to service changes.
     pub fn disconnect(&mut self, connection: Connection) -> Vec<Service> {
         self.watches.retain(|watch| watch.connection != connection);
         let of_it = |registered: &&Registered| registered.service.connection == connection;

@@ -58,8 +58,8 @@ pub fn capture(threads: &[ThreadId], sleepers: &SleepSamples) -> Result<Image, E
     capture_with(threads, sleepers, Injection::Fast)
 }
 
-/// Like [`capture`], but with a choice of how system calls are injected. `injection` selects whether the
-/// captured process must survive the death of its tracer.
+/// Captures the state of a stopped process, as [`capture`] does. Capturing injects system calls with ptrace.
+/// `injection` selects between a fast method and one that lets the process survive if the caller dies midway.
 pub(crate) fn capture_with(
     threads: &[ThreadId],
     sleepers: &SleepSamples,
@@ -545,8 +545,8 @@ fn probe_barriers(injector: &mut Injector, leader: &Caller) -> Result<u32, Error
     Ok(registered.fold(0, |commands, (&barrier, _)| commands | (barrier as u32) << 1))
 }
 
-/// Returns the `MCL_FUTURE` and `MCL_ONFAULT` flags that the process has set with `mlockall`. They affect
-/// every new mapping, so this inspects `scratch`, which the tracer has just mapped in the process.
+/// Returns the `MCL_FUTURE` and `MCL_ONFAULT` flags that a traced process has set with `mlockall`. The flags
+/// are inferred from their effect on `scratch`, which must be a new mapping in that process.
 fn future_locks(injector: &mut Injector, leader: &Caller, scratch: &Scratch) -> Result<u32, Error> {
     let invalidate = Call::new(
         libc::SYS_msync,
@@ -670,7 +670,7 @@ fn capture_threads(
     Ok(())
 }
 
-/// A batch of injected calls with their return values and output buffers.
+/// A batch of system calls to inject into a stopped process, with their return values and output buffers.
 struct CallBatch<'a> {
     scratch: &'a Scratch,
     calls: Vec<Call>,

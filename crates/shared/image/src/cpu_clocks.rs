@@ -18,7 +18,8 @@ pub(crate) const CODE: u64 = origin::TRAMPOLINES - CPU_CLOCK_CODE.len() as u64;
 /// Position of the [`ClockOffsets`] table in the [page that migration adds to a process](crate::origin). The
 /// table holds the CPU time used on earlier machines.
 pub(crate) const TABLE: u64 = CODE - CPU_CLOCK_TABLE_DISTANCE;
-/// Maximum number of threads whose CPU-time clocks are preserved. The table must fit into half a page.
+/// Maximum number of threads whose CPU-time clocks are preserved across a migration. Their saved CPU times
+/// must fit into half a page.
 const THREADS_MAX: usize = 168;
 
 const _: () = assert!(TABLE + size_of::<ClockOffsets>() as u64 <= origin::RECORD);

@@ -34,7 +34,7 @@ pub struct StoppedProcess {
     /// Whether a signal such as `SIGSTOP` had already stopped the process. If so, the process stays stopped
     /// after the tracer detaches, unless `SIGCONT` has arrived.
     pub is_group_stopped: bool,
-    /// The method of injecting system calls into this process: fast, or safe against the death of the tracer.
+    /// How system calls are injected into the stopped process with ptrace.
     pub injection: Injection,
 }
 
@@ -142,8 +142,10 @@ impl StoppedProcess {
         }
     }
 
-    /// Makes the threads restart system calls that the ptrace stop interrupted. Otherwise calls such as
-    /// `epoll_wait` would fail with `EINTR`. Capturing the process's image already does this.
+    /// Makes the stopped process's threads restart the system calls that ptrace interrupted. Otherwise calls
+    /// such as `epoll_wait` would fail with `EINTR`.
+    ///
+    /// There is no need to call this after capturing the process's state, which has the same effect.
     pub fn hide_stop(&self) {
         for thread in &self.threads {
             // This fails only if the thread has been killed.
@@ -151,9 +153,9 @@ impl StoppedProcess {
         }
     }
 
-    /// Saves the deadlines of the threads' timed waits, such as `nanosleep`, below their stacks. After the
-    /// current ptrace stop, the kernel resumes the waits through `restart_syscall`. A later checkpoint could
-    /// not otherwise tell when they expire.
+    /// Saves the deadline of each stopped thread's timed wait, such as `nanosleep`, below the thread's stack.
+    /// Later checkpoints need this record, because the kernel resumes the wait through `restart_syscall`,
+    /// which does not reveal the deadline.
     pub fn record_waits(&self) {
         let Some(leader) = self.threads.first() else {
             return;

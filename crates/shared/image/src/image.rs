@@ -316,7 +316,8 @@ impl Image {
         Ok(image)
     }
 
-    /// Validates an image that was deserialized from another encoding.
+    /// Validates this process image. Call this after deserializing an image directly with serde, which does
+    /// not validate it.
     ///
     /// # Errors
     /// Fails if the image is malformed.

@@ -278,8 +278,8 @@ impl Injector {
         Ok(())
     }
 
-    /// Reverts to injecting calls one at a time. Must be called before the tracee's batching code is
-    /// unmapped.
+    /// Switches to injecting system calls one at a time instead of in batches. Batches are run by code that
+    /// afield maps into the tracee, so call this before unmapping that code.
     pub(crate) fn forget_stub(&mut self) {
         self.stub = None;
     }

@@ -87,8 +87,9 @@ pub fn detach(tid: i32) {
     }
 }
 
-/// Asks the `SIGILL` monitor to stop tracing a process, so that the caller can attach. Returns the detached
-/// threads, or none if the process is not monitored or did not stop in time.
+/// Makes afield's thread that watches for `SIGILL` stop tracing process `pid`, so that the caller can attach
+/// with ptrace. Returns the detached threads. The list is empty if the process was not being watched or did
+/// not stop in time.
 pub(crate) fn take(pid: i32) -> Vec<Parked> {
     let (sender, threads) = sync_channel(1);
     send(Request::Take(pid, sender));
@@ -115,8 +116,8 @@ impl Parked {
     /// Detaches from a stopped thread, leaving it in a spin loop until another tracer attaches.
     ///
     /// A program that has migrated from a CPU with more features must not run untraced: an unsupported
-    /// instruction would kill it with `SIGILL`. Returns `None` if this CPU lacks none of those features, or
-    /// on failure.
+    /// instruction would kill it with `SIGILL`. Returns `None` if this CPU has all the features of the
+    /// original CPU, or on failure.
     fn new(tid: i32) -> Option<Self> {
         let origin = Origin::recorded(tid)
             .filter(|origin| !(origin.cpu.features - local_cpu().features).is_empty())?;
@@ -166,8 +167,8 @@ struct Monitor {
     /// Pending requests to detach from a traced process, so that another tracer can [`take`] it over. Maps
     /// the process's pid to the request's reply channel and deadline.
     takers: HashMap<i32, (SyncSender<Vec<Parked>>, Instant)>,
-    /// Pids of the processes whose `SIGILL` has been reported and awaits a decision. afield either migrates
-    /// such a process or delivers the signal; `resolve` then removes the pid.
+    /// Pids of the processes that got `SIGILL` for an instruction that home's CPU lacks. A pid stays here
+    /// until afield has either migrated the process or decided to deliver the signal.
     reported: Vec<i32>,
 }
 

@@ -19,8 +19,8 @@ use crate::settings::prctl;
 use crate::sys::memory;
 use crate::sys::ptrace::{self, Resume};
 
-/// Namespaces that must match the caller's before a process may leave home. Other namespaces may differ: the
-/// deputy stays in them, so they still apply to the guest's system calls.
+/// The namespaces that a process must share with home's daemon in order to migrate to a node. Other
+/// namespaces may differ: the deputy stays in them, so they still apply to the guest's system calls.
 const NAMESPACES: [&str; 6] = ["mnt", "pid", "pid_for_children", "user", "ipc", "net"];
 
 /// The maximum number of stacked Landlock rulesets.

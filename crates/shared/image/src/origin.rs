@@ -42,8 +42,8 @@ pub struct Origin {
     /// The CPU features that afield hid from the program's libraries at startup. Hiding them lets the process
     /// migrate to CPUs that lack them.
     pub hidden: Features,
-    /// Address of the page that stores this `Origin` inside the process. `None` until a move has created that
-    /// page.
+    /// The address of the page that stores this `Origin` inside the process. `None` until a migration has
+    /// created that page.
     pub(crate) page: Option<u64>,
     /// Address ranges of vDSO copies left by the process's second and later moves. They stay mapped because a
     /// thread may still return into them.

@@ -167,7 +167,8 @@ impl Pages {
         })
     }
 
-    /// Includes in the transfer the contents of the memfd that the process has open as descriptor `number`.
+    /// Adds a memfd's contents to the memory to be read from a process. `number` is the memfd's descriptor in
+    /// that process.
     pub fn add_memory_file(&mut self, number: u32) {
         self.files.push(Reader { number, offset: 0 });
     }
@@ -269,7 +270,8 @@ impl Pages {
         Ok(kept.finish(bytes))
     }
 
-    /// Reads page by page, skipping pages that have been unmapped since the scan.
+    /// Reads the process's memory in `spans` one page at a time, skipping pages that are no longer mapped.
+    /// Returns false if the result contains no pages.
     fn read_mapped_pages(&self, spans: &[Span], bytes: &mut Vec<u8>) -> io::Result<bool> {
         let memory = File::open(format!("/proc/{}/mem", self.tid))?;
         let mut kept = ChunkBuilder::default();
@@ -361,7 +363,8 @@ fn scan_entries(pagemap: &File, span: Span, found: &mut Vec<Span>) -> io::Result
 
 /// Size of one address range (start and end) as encoded in a chunk of memory pages.
 const HEAD_BYTES: usize = 16;
-/// Size of the last field of a chunk of memory pages, which gives its number of address ranges.
+/// Size of the count field at the end of an encoded chunk of memory pages. The field holds the number of
+/// address ranges in the chunk.
 const COUNT_BYTES: usize = 4;
 
 /// Compacts a buffer of memory pages in place, for transfer to another machine. The pages to send are moved

@@ -31,11 +31,11 @@ const RESULT_BYTES: u64 = 8;
 /// Polling interval while waiting for threads to exit.
 const POLL_INTERVAL: Duration = Duration::from_micros(100);
 
-/// Makes a captured process, whose threads are still stopped, execute a program. Descriptors in `kept` stay
-/// open even if they were close-on-exec. The process is left stopped at its exec event, with the signal mask
-/// of the image's main thread; detaching lets it run.
+/// Makes a ptrace-stopped process execute `program`. `image` is a snapshot taken during the current stop.
+/// Returns the signals that have arrived since the snapshot.
 ///
-/// Its credentials are preserved. Returns the signals that have arrived since the capture.
+/// The process keeps its credentials and its main thread's signal mask. Descriptors in `kept` stay open even
+/// if they were close-on-exec. The process is left stopped at its exec event; detaching lets it run.
 ///
 /// # Errors
 /// On failure the process is unchanged.

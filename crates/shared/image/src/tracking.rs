@@ -48,8 +48,8 @@ impl Tracking {
         Self::begin_with(leader.outer, image.mappings.clone(), Injection::Fast)
     }
 
-    /// Starts tracking which pages a stopped process writes. Unlike [`begin`](Self::begin), this needs no
-    /// checkpoint of the process, so the process can resume sooner.
+    /// Starts tracking which pages a stopped process writes once it resumes. To keep the stop short, this
+    /// does not capture the process's full state.
     pub fn begin_uncaptured(process: &StoppedProcess) -> Result<Self, Error> {
         let leader = process
             .threads

@@ -128,7 +128,8 @@ pub trait Node {
     /// [`stay`](Self::stay) cancels the tracking.
     ///
     /// Returns a snapshot of the guest's state, and how long the guest was paused, in nanoseconds. The
-    /// snapshot's list of open files is incomplete: a file is listed only if its offset is stored at home.
+    /// snapshot lists only those descriptors for which home, rather than the node's kernel, maintains the
+    /// file offset.
     #[at_most_once]
     #[later]
     fn precopy(&self, pid: u32) -> Result<(MovedGuest, u64), Refusal>;
@@ -244,11 +245,12 @@ pub trait Node {
     #[at_most_once]
     #[later]
     fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Passes the node an ordering barrier that another node [sent through home](Home::mark).
+    /// Tells the node that a peer node's earlier traffic through home has all arrived. The peer [requests
+    /// this notice](Home::mark).
     ///
-    /// Messages sent directly between two nodes must not overtake earlier traffic through home. The barrier
-    /// follows that traffic, so the node may now deliver the direct messages that it delayed. `way`
-    /// identifies the direct channel, and `mark` is the barrier's sequence number.
+    /// The node may now deliver the direct messages from the peer that it delayed to keep them from
+    /// overtaking that traffic. `way` identifies the direct channel, and `mark` is the notice's sequence
+    /// number.
     #[maybe]
     fn mark(&self, way: u64, mark: u64);
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in

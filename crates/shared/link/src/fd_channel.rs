@@ -92,8 +92,8 @@ impl FdChannel {
         Ok(())
     }
 
-    /// Receives the next passed descriptor and its id, or returns `None` if no message is queued. If this
-    /// process has reached its descriptor limit, only the id is returned.
+    /// Receives the next passed descriptor and its id, or returns `None` if no message is queued. If the
+    /// caller's descriptor table is full, only the id is returned.
     ///
     /// # Errors
     ///

@@ -55,8 +55,8 @@ pub enum Kind {
     File = 7,
     /// Home to node: a raw FUSE reply.
     FileReply = 8,
-    /// Node to home: an operation on a descriptor held at home,
-    /// [`wire::HandleHeader`](crate::wire::HandleHeader) and data.
+    /// Node to home: an operation on a descriptor held at home. The payload is a
+    /// [`wire::HandleHeader`](crate::wire::HandleHeader) followed by data.
     Handle = 9,
     /// Home to node: the result of an operation on a descriptor held at home, as a
     /// [`wire::HandleReply`](crate::wire::HandleReply) and data.

@@ -67,8 +67,8 @@ impl CpuTimes {
     }
 }
 
-/// The CPU capacity that affinity and cgroup quotas allow this process. In a container, `/proc` shows the
-/// whole machine's CPUs instead.
+/// The CPU capacity available to the calling process under its affinity mask and cgroup quota. `/proc` may
+/// overstate this capacity, because it shows all of the machine's CPUs even in a container.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Cpus {
     /// Number of CPUs in the affinity mask.
@@ -98,9 +98,8 @@ impl Cpus {
         self.allowed.min(1.0)
     }
 
-    /// Returns how many CPUs are unavailable to this process because other programs use them. This is
-    /// normally `others`, the number of CPUs that those programs keep busy. It is 0 if a cgroup quota already
-    /// limits this process to part of the machine, as in a container.
+    /// Returns how many CPUs are unavailable to the caller, given that other programs keep `others` CPUs
+    /// busy. The result is `others`, or 0 if a cgroup quota already limits the caller to part of the machine.
     pub fn taken_by(self, others: f64) -> f64 {
         match self.allowed < self.all {
             true => 0.0,

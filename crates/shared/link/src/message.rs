@@ -1,8 +1,8 @@
 //! Wire format of socket messages in [`HandleOp::Send`](crate::wire::HandleOp::Send) and
 //! [`HandleOp::Receive`](crate::wire::HandleOp::Receive).
 //!
-//! Ancillary data keeps the kernel's format, except that each `SCM_RIGHTS` descriptor is an index into the
-//! accompanying list of objects.
+//! Ancillary data keeps the kernel's format, except for `SCM_RIGHTS`. The passed descriptors are described in
+//! a separate list, and each descriptor number is replaced by an index into that list.
 
 use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
@@ -30,12 +30,12 @@ const MALFORMED: WireError = WireError::Malformed("message");
 pub enum PassedDescriptor {
     /// A kernel object that is open at home, such as a socket or pipe, identified by its handle.
     Handle(u64),
-    /// A file in home's file system. The deputy reopens the file, and passes the new descriptor over the UNIX
-    /// socket in place of the guest's descriptor.
+    /// A file that a guest passes with `SCM_RIGHTS`, identified by its path at home. The deputy reopens the
+    /// file and sends the new descriptor to the receiver.
     File {
         /// The passed file's absolute path at home.
         path: Vec<u8>,
-        /// The `O_*` flags with which the deputy reopens the passed file.
+        /// The `O_*` flags with which the deputy opens `path`.
         flags: u32,
         /// File offset.
         offset: i64,

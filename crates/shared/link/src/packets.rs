@@ -33,9 +33,9 @@ pub const AUTHORITY_SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Forwards packets in both directions between the local `socket` and the network connection `stream`. When
 /// one closes, so does the other.
 ///
-/// After a failure, however, closing `stream` is delayed. The peer may be a lock server, which releases a
-/// client's lock as soon as the connection closes. The client first needs time to stop using the lock. So
-/// `stream` stays open until the server would have timed out, or until this process exits.
+/// If forwarding fails, `socket` closes at once, but `stream` stays open until a lock server would have timed
+/// out (or the calling process exits). A lock server releases a lock as soon as the holder's connection
+/// closes, and the holder first needs time to stop using the lock.
 pub fn carry(stream: &Arc<dyn ByteStream>, socket: OwnedFd, silence_max: Duration) -> io::Result<()> {
     let (socket, is_lost) = (Arc::new(socket), Arc::new(AtomicBool::new(false)));
     let (sending, from, lost) = (Arc::clone(stream), Arc::clone(&socket), Arc::clone(&is_lost));

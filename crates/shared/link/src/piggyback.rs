@@ -19,7 +19,8 @@ pub struct PiggybackFrames {
 }
 
 impl PiggybackFrames {
-    /// Returns the frame kind and payload of each non-empty update, in sending order.
+    /// Returns the kind and payload of each extra frame to send, such as a cache invalidation. The frames are
+    /// in sending order, and empty ones are skipped.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
         [
             (Kind::DirectMessages, &self.passed[..]),

@@ -27,7 +27,7 @@ const NAME_BYTES_MAX: usize = 255;
 
 const ERRNO_MAX: u32 = 4095;
 
-/// Upper bound on chunk indices in prefetch hints. Home sends no hints for later parts of a file.
+/// Limit on how far into a file home may tell a node to prefetch, in chunks.
 pub const CHUNK_MAX: u32 = 1 << 16;
 
 /// A FUSE request that home answers in advance, before the node has made it.

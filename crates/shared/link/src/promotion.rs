@@ -91,7 +91,7 @@ pub struct PairEnd {
 /// An entry in the interest list of an epoll instance ([`Kind::Epoll`]).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EpollEntry {
-    /// The handle of the watched descriptor, which is open at home.
+    /// The ID of the open file at home that this epoll entry watches.
     pub handle: u64,
     /// The requested events (`EPOLL*`).
     pub events: u32,

@@ -178,7 +178,7 @@ fn counter(making: &ObjectSpec) -> Result<CreatedEnds, Errno> {
     Ok([Some(file), None])
 }
 
-/// Creates a timerfd with the original's expiration count and next expiry.
+/// Creates a timerfd with the expiration count, next expiry and interval saved in `timer`.
 fn timer(making: &ObjectSpec, timer: &Timer) -> Result<CreatedEnds, Errno> {
     let (clock, of_now) = match timer.clock {
         libc::CLOCK_REALTIME => (TimerfdClockId::Realtime, ClockId::Realtime),

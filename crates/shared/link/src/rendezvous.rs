@@ -28,8 +28,8 @@ pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped>
     }
 }
 
-/// Returns whether `program` is the command name of a linker. A linker maps its output, but shares it with no
-/// other process.
+/// Returns whether `program` is the command name of a linker. A linker maps its output file with
+/// `MAP_SHARED`, but does not use the mapping to communicate with other processes.
 pub fn is_linker(program: &str) -> bool {
     program.starts_with("ld.") || ["ld", "lld", "rust-lld", "mold", "link"].contains(&program)
 }

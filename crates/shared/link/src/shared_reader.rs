@@ -22,8 +22,8 @@ use crate::stream::{LinkError, Reader};
 pub enum Next<T> {
     /// This thread continues by reading the next frame from the link.
     More,
-    /// This thread stops reading the link, and the reader's `next` method returns the enclosed value. Another
-    /// thread can read the link while this thread handles the value.
+    /// Return the enclosed value from `SharedReader::next`. Another thread can read frames while the caller
+    /// handles the value.
     Leave(T),
     /// All threads stop reading frames from the link.
     Stop,
@@ -91,10 +91,10 @@ impl SharedReader {
         }
     }
 
-    /// Reads the link's available frames and passes them to `each`.
+    /// Reads the frames that have arrived on the connection, and passes them to `each`.
     ///
-    /// Set `signalled` if the thread was woken for new data. Otherwise, a socket that the previous read
-    /// emptied is assumed to be still empty.
+    /// Set `signalled` if the calling thread was woken for new data. If it is false, a socket that the
+    /// previous read emptied is not read again.
     fn read<T>(
         &self,
         mut reader: MutexGuard<'_, Reader>,

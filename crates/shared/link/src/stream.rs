@@ -311,8 +311,7 @@ struct WriterShared {
     last: AtomicU64,
 }
 
-/// Stands in for the id of the last frame written, if that frame has none. The peer does not reply to a frame
-/// without an id.
+/// The id recorded for a sent frame that has no id of its own. The peer does not reply to such a frame.
 const NO_ID: u64 = u64::MAX;
 
 impl Drop for WriterShared {
@@ -334,11 +333,11 @@ impl Writer {
         self.write(Class::Ordered, kind, id, parts, None)
     }
 
-    /// Writes a data frame, immediately followed by any cache invalidations that `answer`'s callback
-    /// produces.
+    /// Writes a data frame, immediately followed by any cache invalidations from the callback
+    /// `answer.trailer`.
     ///
-    /// A large frame is sent as bulk data, which later frames may overtake. `stream` identifies the receiving
-    /// process, so that the link can share bulk bandwidth equally among processes.
+    /// Large frames may be overtaken by later frames. `stream` identifies the receiving process, so that each
+    /// process gets an equal share of the bandwidth for large frames.
     pub fn write_data_then<'a>(
         &'a self,
         stream: u32,
@@ -350,8 +349,8 @@ impl Writer {
         self.write(data_class(stream, parts), kind, id, parts, Some(answer))
     }
 
-    /// Writes a frame and, immediately after it, any cache invalidations from `answer.trailer`. Even a large
-    /// frame is sent in order, so later frames cannot overtake it.
+    /// Writes a frame, immediately followed by any cache invalidations from `answer.trailer`. Later frames
+    /// cannot overtake this frame, whatever its size.
     pub fn write_frame_then<'a>(
         &'a self,
         kind: Kind,

@@ -77,10 +77,10 @@ pub const WRITES_PENDING: u32 = 256;
 /// If the pipe or terminal is new to the node, the message with this flag carries its `fstat` result as data.
 pub const OUTPUT: u32 = 512;
 
-/// Tells home that the node has stopped reading one of home's sockets directly. Only a node on home's machine
-/// can read a socket that way. From now on, home must forward the socket's incoming data.
+/// A special byte count in a `Consume` message, which asks home to start forwarding a socket's incoming data.
 ///
-/// The node sends this value in place of the byte count in a `Consume` message.
+/// A node on the home machine can read home's sockets directly. It sends this value when it stops doing so
+/// for a socket.
 pub const NOT_DIRECT: u64 = u64::MAX;
 
 /// A decoded record in which home reports a socket's or pipe's state and read-ahead data.
@@ -99,8 +99,8 @@ pub struct StreamUpdate<'a> {
 }
 
 impl StreamUpdate<'_> {
-    /// Returns how many bytes a node on home's machine may read from its duplicate of home's socket. Returns
-    /// `None` unless this update has the [`DIRECT`] flag.
+    /// Returns how many bytes the node may read directly from the guest's socket. Only a node on the home
+    /// machine can read directly. Returns `None` unless this update has the [`DIRECT`] flag.
     #[must_use]
     pub fn direct_bytes(&self) -> Option<u64> {
         let count = U64::read_from_bytes(self.data).ok()?;

@@ -1,8 +1,7 @@
-//! Memory that home shares with a node on the same machine, for the data of large reads and writes. Also
-//! allocator tuning and thread priority.
+//! Low-level wrappers for shared memory, allocator tuning and thread priority.
 //!
-//! Both sides access the shared memory only through system calls and plain copies, and never interpret it in
-//! place. So neither has to trust the other not to modify it concurrently.
+//! The shared memory carries large reads and writes between home and a node on the same machine. Neither side
+//! interprets the data in place, so concurrent writes by an untrusted peer are safe.
 
 use std::ffi::c_void;
 use std::io;

@@ -26,8 +26,8 @@ impl Side {
         }
     }
 
-    /// Returns whether home or the node has the older afield, given that their protocol versions differ.
-    /// `self` is the local side.
+    /// Returns the side, home or node, that runs the older version of afield. `self` is the local side.
+    /// `peer_protocol` must differ from the local protocol version.
     pub fn older(self, peer_protocol: u32) -> Self {
         if peer_protocol < PROTOCOL {
             self.peer()

@@ -259,9 +259,8 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent, home's daemon.
     pub is_spread: bool,
-    /// Selects the `st_dev` values that `stat` reports in the guest. With `None`, the guest may see the
-    /// node's own values. With `Some`, the guest sees home's values, and the list gives replacements for
-    /// individual ones.
+    /// Maps home's `st_dev` values to those that `stat` reports in the guest. Unlisted values are reported
+    /// unchanged. With `None`, the guest may see the node's values instead of home's.
     pub devices: Option<DeviceNumbers>,
     /// The open descriptors with which the guest starts.
     pub descriptors: Vec<Descriptor>,

@@ -26,7 +26,7 @@ pub enum Envelope<'a> {
     },
     /// The server's reply to `Bind`.
     Bound {
-        /// The client's incarnation number, copied from the bind request.
+        /// The `epoch` of the `Bind` message that this reply answers.
         epoch: u64,
         /// The name of the RPC interface, copied from the client's `Bind` message.
         name: &'a str,

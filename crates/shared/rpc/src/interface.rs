@@ -111,7 +111,8 @@ pub enum BindError {
     /// higher incarnation number from this client.
     #[error("this is incarnation {ours} of a client that is at incarnation {theirs} already")]
     Stale {
-        /// The incarnation number that the client sent in its bind request.
+        /// The incarnation number in the RPC client's rejected request. A client's incarnation number
+        /// increases with each restart.
         ours: u64,
         /// The highest incarnation number that the server has seen from this client.
         theirs: u64,

@@ -68,8 +68,7 @@ struct BindingState {
     /// Number of this client's RPCs on this interface that are still executing.
     executing: usize,
     reply_cache_bytes: usize,
-    /// Detects duplicates of the client's one-way RPCs by their sequence numbers. On an ordered transport,
-    /// the `requests` field does the same for RPCs that expect a reply.
+    /// The sequence numbers of recent one-way RPCs from this RPC client, for detecting duplicates.
     notices: Window,
     requests: Window,
     expires: Option<Time>,

@@ -49,7 +49,7 @@ pub fn now_ns() -> u64 {
     START.get_or_init(Instant::now).elapsed().as_nanos() as u64
 }
 
-/// Records the current time for `stage`, if recording is enabled.
+/// Records the time at which an RPC reaches `stage`, if latency recording is enabled.
 #[inline]
 pub fn mark(stage: Stage) {
     if ENABLED.load(Ordering::Relaxed) {

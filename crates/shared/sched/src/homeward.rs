@@ -64,12 +64,16 @@ impl JobCounters {
         self.home_trips.saturating_add(self.miss_trips)
     }
 
-    /// Decides whether a job waited so much that it would have run better at home. If so, returns the time
-    /// spent waiting for round trips.
+    /// Returns the time that a job spent on round trips to home, if the job would have run better at home.
     ///
-    /// The wait must be a large part of `time`, the job's run time on the node. It must also be at least
-    /// twice the job's CPU time, and at least the cost of a migration. Cache misses do not count, since the
-    /// node's cache will be warm next time. Always returns `None` on a low-latency link.
+    /// That is the case if the round trips took:
+    ///
+    /// * a large part of `time`, the job's run time on the node,
+    /// * at least twice the job's CPU time, and
+    /// * at least as long as a migration.
+    ///
+    /// Cache misses do not count, since the node's cache will be warm next time. Always returns `None` on a
+    /// low-latency link.
     pub fn lost(&self, time: Duration, round_trip: Duration) -> Option<Duration> {
         // Cap at the elapsed time, because processes wait concurrently.
         let waited = time.min(round_trip.saturating_mul(self.home_trips.try_into().unwrap_or(u32::MAX)));
@@ -132,8 +136,8 @@ impl ReturnPolicy {
         }
     }
 
-    /// Records an attempt to migrate the job home, successful or not. This doubles the time that the job must
-    /// spend waiting for round trips before the next attempt.
+    /// Records an attempt to migrate the job home, successful or not. Each attempt doubles the estimated cost
+    /// of the next one, so that the job does not keep moving back and forth.
     pub fn returned(&mut self, now: Duration, done: JobCounters) {
         self.returns += 1;
         self.reset(now, done);

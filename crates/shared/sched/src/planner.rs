@@ -151,8 +151,8 @@ const UNKNOWN_SHARE: u32 = 500;
 
 /// Ratio of CPU demand to CPU capacity at which home counts as saturated.
 ///
-/// On a saturated machine, measured CPU usage understates what programs need, even after correcting for
-/// contention. So a program whose corrected usage reaches [`COMPUTING_SHARE`] is assumed to need a whole CPU.
+/// On a saturated machine, programs get less CPU time than they need. A program whose estimated demand
+/// reaches [`COMPUTING_SHARE`] is then assumed to need a whole CPU.
 const SATURATION: f64 = 0.9;
 
 /// CPU usage at which a program counts as CPU-bound, as a fraction of one CPU. This threshold applies only
@@ -223,8 +223,8 @@ struct TrackedProgram {
     executes: bool,
     /// The program's CPU time when it was last measured, and the time of that measurement.
     last_sample: (Duration, Duration),
-    /// The CPU time that this run had used when its estimate was last raised. The planner raises a program's
-    /// expected CPU time when a run exceeds it, and again whenever the run's CPU time has doubled.
+    /// The program's measured CPU time when the scheduler last raised its estimate for the program. The
+    /// estimate is not raised again until the measured time has doubled.
     profiled_cpu: Duration,
     /// The program's observed CPU demand, in thousandths of a CPU.
     demand: u32,

@@ -39,8 +39,8 @@ const UNKNOWN_COMPILER_CPU: Duration = Duration::from_millis(200);
 /// Memory use in bytes assumed for a program that has never been measured.
 const UNKNOWN_MEMORY: u64 = 64 << 20;
 
-/// Number of round trips to home assumed for a program that has never run on a node. The value assumes that
-/// the node already caches part of its loader, libraries and input.
+/// Number of round trips to home assumed for a program that has never run on a node. The estimate supposes
+/// that the node has already cached some of the program's files.
 const UNKNOWN_WAITS: f32 = 30.0;
 
 /// Assumed bytes exchanged with home by a program that has never run on a node.
@@ -152,10 +152,10 @@ pub struct Profiles {
 }
 
 impl Profiles {
-    /// Deserializes stored profiles.
+    /// Deserializes the saved records of programs' past resource usage.
     ///
     /// # Errors
-    /// Fails if the data has another version or is corrupt. Callers should then start from the empty
+    /// Fails if the data is corrupt or has another format version. Callers should then start from the empty
     /// [default](Self::default).
     pub fn decode(stored: &[u8]) -> Result<Self, FormatError> {
         let body = stored.strip_prefix(FORMAT).ok_or(FormatError::Version)?;
@@ -299,8 +299,7 @@ impl Profiles {
         self.learn_usage(program, run);
     }
 
-    /// Adds a completed run to a program's average resource usage. Does not update the counter of the
-    /// program's runs at home.
+    /// Updates a program's average resource usage with the measurements from a completed run.
     pub(crate) fn learn_usage(&mut self, program: &Program, run: &RunUsage) {
         self.change(program, |profile| {
             profile.runs = profile.runs.saturating_add(1);
@@ -358,7 +357,8 @@ impl Profiles {
         self.shrink();
     }
 
-    /// Evicts the least recently used eighth of the profiles if there are too many.
+    /// Limits the number of stored profiles of programs' past runs. If there are more than `PROFILES_MAX`,
+    /// evicts the least recently used eighth.
     fn shrink(&mut self) {
         if self.by_key.len() <= PROFILES_MAX {
             return;

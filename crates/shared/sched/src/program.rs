@@ -30,7 +30,8 @@ pub struct Program {
     /// Hash of the program's name, options and first operand. Digits in the operand are ignored, because
     /// worker processes are often passed pids and descriptor numbers, which vary between runs.
     pattern: u64,
-    /// How closely a node's CPU must match home's, judging by the program's arguments.
+    /// How closely a node's CPU must match home's to run this program. The output of `cc -march=native`, for
+    /// example, depends on the CPU.
     pub(crate) cpu: CpuMatch,
     /// Whether the program is a compiler that translates source files.
     pub is_compiler: bool,
@@ -113,9 +114,8 @@ impl Program {
         self.cpu = CpuMatch::Same;
     }
 
-    /// Returns the key under which the scheduler stores a flag or counter about this program. All programs
-    /// with the same name share the key. `fact` names the flag or counter; for example, "missed instruction"
-    /// marks programs that need all of home's CPU features.
+    /// Returns the key under which the scheduler stores this program's flag or counter named `fact`. Programs
+    /// with the same name get the same key.
     pub(crate) fn fact_key(&self, fact: &str) -> u64 {
         Key(self.keys[LEVELS - 1]).word(fact.as_bytes()).0
     }
@@ -164,7 +164,8 @@ fn bit(number: u64) -> u64 {
     1 << (number % 64)
 }
 
-/// An FNV-1a hash. Keys are stored on disk, so they must be stable across releases.
+/// An FNV-1a hash that identifies a program, path or node. These hashes are stored on disk, so they must be
+/// stable across releases.
 #[derive(Clone, Copy)]
 pub(crate) struct Key(pub(crate) u64);
 

@@ -97,7 +97,10 @@ fn only_small_sequential_trees_leave_home_as_a_whole() {
     }
 }
 
-/// Gradle starts its server through `jspawnhelper`. On a node, the server would keep all compilers there.
+/// A launcher such as `env` or `jspawnhelper` runs at home the first time, even if home is busy.
+///
+/// Gradle starts its build server through `jspawnhelper`. If that server ran on a node, all of its compilers
+/// would run on the same node.
 #[test]
 fn a_wrapper_without_history_stays_at_a_busy_home() {
     for (name, stays) in [("jspawnhelper", true), ("env", true), ("render", false)] {

@@ -1,4 +1,5 @@
-//! Shared mappings and descriptors as `/proc` shows them. Nothing here sends a request to a file system.
+//! Finds a process's shared mappings and their descriptors through `/proc`, without causing FUSE requests for
+//! the mapped files.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -111,9 +112,9 @@ pub struct OpenFile {
     pub(crate) offset: i64,
     /// Whether the local kernel holds a file lock that was taken through this descriptor.
     pub(crate) is_locked: bool,
-    /// Whether the descriptor's device number matches that of the mapped file in `object`. Their inode
-    /// numbers always match. The devices can differ even for the same file, because `/proc/PID/maps` and
-    /// `stat` disagree on btrfs and overlayfs.
+    /// Whether this open file matches `object` by device number as well as by inode number. A mismatch does
+    /// not prove that the files differ: on btrfs and overlayfs, `/proc/PID/maps` and `stat` report different
+    /// devices for the same file.
     pub(crate) is_on_device: bool,
 }
 

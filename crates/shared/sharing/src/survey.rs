@@ -14,7 +14,7 @@ pub struct Process {
     /// The id under which the process appears in the local `/proc`. It may differ from the process's pid at
     /// home.
     pub tid: i32,
-    /// Whether this process may be migrated along with processes whose memory it shares. False for afield's
+    /// Whether process `pid` may be migrated together with others that share its memory. False for afield's
     /// own processes, which only hold descriptors on behalf of guests.
     pub may_join: bool,
 }

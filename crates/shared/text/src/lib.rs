@@ -1,4 +1,4 @@
-//! Reads text and sizes as people write them, and makes text safe to display.
+//! Text utilities: decodes hand-edited files, parses sizes such as `8G`, and makes text safe to display.
 
 pub mod file;
 pub mod size;

@@ -16,8 +16,8 @@ enum Meaning {
     /// The worker sets a file property, such as a size or mode. The fields are the property's name and its
     /// new value. The consistency check counts the write only if the worker reports no error.
     Write(String, u64),
-    /// The test process reads a value from a file, and reports it as its reply's second word. The field is
-    /// the consistency check's name for the location that was read.
+    /// A test process reads one value from a file. The string names the file, or the part of the file, that
+    /// is read.
     Word(String),
     /// The worker reads the first two 8-byte values of the test file `c`. The consistency check treats them
     /// as two independent reads.

@@ -21,8 +21,8 @@ pub enum Event {
     /// The process read a file property, such as a size or mode. The fields are the property's name and the
     /// value read.
     Read(String, u64),
-    /// The process read several named pieces of file state and got these values. The reads belong to one file
-    /// operation but need not be simultaneous.
+    /// The process read several file properties, such as size and mode, in one operation but not necessarily
+    /// atomically. Holds each property's name and value.
     ReadMany(Vec<(String, u64)>),
     /// An operation that neither reads nor writes any tracked file state.
     Other,

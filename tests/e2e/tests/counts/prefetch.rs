@@ -1,5 +1,5 @@
-//! Prefetching: the round trips that remain on a cold node, and that prefetched data is never stale. Also
-//! checks that small writes are batched.
+//! Tests file prefetching. The tests count round trips to home from a node with empty caches, and check that
+//! prefetched data is never stale. They also check that small writes are batched.
 
 use std::fs::{self, File};
 use std::io::Write as _;

@@ -39,14 +39,15 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
 const RUNS: u32 = 3;
 
 /// Test commands, each with three limits on its round trips to home. The limits apply from the command's
-/// third run on.
+/// third run on. In order, they cover:
 ///
-/// The first limit covers cache misses and revalidations, excluding reads. The second covers file
-/// modifications. The third covers forks, including the shell's; waiting for a child must cost no round trip.
+/// * Cache misses and revalidations, excluding reads.
+/// * File modifications.
+/// * Forks, including the shell's. Waiting for a child must cost no round trip.
 ///
-/// All but one of `gcc`'s round trips are inherently synchronous. `gcc` checks write access to the temporary
-/// directory, and that permission can change without notification. It creates, opens and removes a temporary
-/// file. It also removes and recreates its output, and forks twice.
+/// Most of `gcc`'s round trips are unavoidable. It uses a temporary file, recreates its output and forks
+/// twice. It also checks write access to the temporary directory, and that permission can change without
+/// notification.
 const COMMANDS: &[(&str, u64, u64, u64)] = &[
     ("python3 -c pass", 0, 0, 1),
     ("git -C tree status", 1, 4, 1),

@@ -300,8 +300,8 @@ fn exceed_grant(s: &mut Scene) -> Vec<(&'static str, Reply<u64>)> {
     }
 }
 
-/// Home fulfils for an unrestricted node the requests that it denies to a restricted one. This is the control
-/// case: it shows that the requests are not denied merely for being malformed.
+/// Requests that home denies to a restricted node succeed for an unrestricted node. This is the control case:
+/// it shows that the requests are not denied merely for being malformed.
 #[test]
 fn an_unrestricted_home_fulfils_the_requests() {
     let mut scene = Scene::new(false);
@@ -420,7 +420,7 @@ fn send_every_call(s: &mut Scene) {
     }
 }
 
-/// Calls each of home's RPCs that a restricted node may use. Instead of a guest's pid, the calls pass the pid
+/// Calls the RPCs that home accepts from an untrusted node. In place of a guest's pid, the calls pass the pid
 /// of an unrelated process at home.
 fn call_every_procedure(s: &mut Scene) {
     let (home, own, pid) = (&s.node.home, s.node.pid, s.bystander.pid() as u32);

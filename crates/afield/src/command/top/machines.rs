@@ -15,13 +15,14 @@ use super::style::{machine_colour, panel, size};
 /// show graphs of past load.
 const ROWS_MAX: usize = 4;
 
-/// Minimum full scale of a traffic history in bytes per second, so that keep-alives do not look like load.
+/// Minimum value at the top of a network traffic graph, in bytes per second. Without a minimum, keep-alives
+/// on an idle link would fill the graph.
 const TRAFFIC_SCALE_MIN: f64 = 65536.0;
 
 /// The colours of `afield top` for CPU usage, memory usage and network traffic, respectively.
 const COLOURS: [Color; 3] = [Color::Green, Color::Yellow, Color::Magenta];
 
-/// Returns the panel's height on a screen of `rows` rows, most of which are left to the processes.
+/// Returns the height of the machine list in `afield top`, on a screen of `rows` rows.
 pub fn height(model: &Model, rows: u16) -> u16 {
     let (available, count) = (usize::from(rows / 3), model.machines.len().max(1));
     let each = (available / count).clamp(1, if rows < 32 { 2 } else { ROWS_MAX });

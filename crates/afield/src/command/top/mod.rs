@@ -31,7 +31,7 @@ use style::Capabilities;
 /// Interval between samples of nodes and processes.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Maximum time to wait for a key before checking for a new sample.
+/// Maximum time that `afield top` waits for a key press before checking for new data to display.
 const KEY_TIME_MAX: Duration = Duration::from_millis(100);
 
 /// Displays nodes and processes until the user quits.
@@ -64,12 +64,12 @@ pub fn top(options: &Options) -> Result<u8, Failure> {
     Ok(0)
 }
 
-/// Runs process moves on background threads so that the display keeps updating.
+/// Runs the migrations requested in `afield top` on background threads, so that the display keeps updating.
 struct Movers {
     runtime: RuntimeDir,
     options: Options,
-    /// The channel to the thread that draws `afield top`. An `Err` carries a status message, and is used to
-    /// report both successful and failed migrations.
+    /// The channel that reports a migration's outcome to the thread that draws `afield top`. That thread
+    /// displays any `Err` as a status message, so even success is sent as `Err`.
     samples: SyncSender<Result<Sample, String>>,
 }
 

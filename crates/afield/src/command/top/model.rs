@@ -27,7 +27,8 @@ pub struct Row {
 #[derive(Debug, Default)]
 pub struct Meters {
     pub machine: Machine,
-    /// Bytes per second that home sends to the node and receives from it. For home, the sum over all nodes.
+    /// Bytes per second that home sends to this machine and receives from it. If this machine is home itself,
+    /// the rates are totals over all nodes.
     pub rates: Option<(f64, f64)>,
     /// Busy CPUs, used memory and link traffic of each sample, newest first.
     pub history: VecDeque<[f64; 3]>,
@@ -68,7 +69,8 @@ pub enum InputMode {
     Filter,
     /// Choosing a signal to send to this pid.
     Signal(u32),
-    /// Entering the node to move a process to: the pid and the name typed so far.
+    /// The user is typing the name of a migration's target node. Holds the pid to migrate and the text typed
+    /// so far.
     Target(u32, String),
     /// Viewing the help or the output of `afield explain`: the title, the text and the scroll offset in lines.
     Page(&'static str, String, u16),

@@ -24,7 +24,7 @@ impl Capabilities {
         }
     }
 
-    /// Replaces the colours and symbols of a finished frame that the terminal cannot display.
+    /// Adapts the rendered screen in `buffer` to the terminal, by replacing unsupported colours and symbols.
     pub fn reduce(self, buffer: &mut Buffer) {
         for cell in &mut buffer.content {
             if !self.colour {

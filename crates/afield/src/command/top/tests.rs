@@ -17,7 +17,7 @@ const FULL: Capabilities = Capabilities {
     unicode: true,
 };
 
-/// Returns the state of a build `second` seconds after `began`.
+/// Returns test data for `afield top`: made-up machines and processes, `second` seconds after `began`.
 fn sample(second: u64, began: Instant) -> Sample {
     let node = |name: &str, state, cpus: u32, own: f64| Machine {
         name: name.to_owned(),

@@ -1,4 +1,4 @@
-//! The screen of `afield top`: a heading, the machines, the processes, the queue and the keys.
+//! Draws the screen of `afield top`: a heading, machines, processes, queued jobs and keyboard shortcuts.
 
 use afield_proto::activity::program_name;
 use afield_text::printable;

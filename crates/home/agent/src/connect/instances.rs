@@ -16,7 +16,8 @@ use crate::session::SessionError;
 /// `srun`.
 const IDLE_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(10);
 
-/// Reservations and idle times of the nodes that home starts with a configured command, such as `srun`.
+/// Tracks which nodes are still needed, so that home can shut down idle ones. Covers only the nodes that home
+/// starts with a configured command, such as `srun`.
 #[derive(Debug, Default)]
 pub struct Instances {
     /// For each node, the number of reservations that keep it from being shut down as idle. Jobs hold one

@@ -81,8 +81,8 @@ pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Re
         .prefetch_listings(asking.as_ref(), request, reply, send)?)
 }
 
-/// Sends the node the files needed to start a job's program, before it asks. Returns a tracker that
-/// attributes the job's initial file requests to that program.
+/// Prefetches the files that a node needs to start a job's program. Returns a tracker initialized with that
+/// program's path.
 pub(crate) fn for_spawn(session: &Session, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {
     let mut executed = ProgramTracker::default();
     let send = |answers: PrefetchBatch| send_batch(session, &answers);

@@ -1,12 +1,12 @@
 //! Migrates a guest home when it makes a system call that only works there.
 //!
-//! The node forwards such a call like any other. The guest is then [brought home](super), which interrupts
-//! the call and restarts it natively. If the guest cannot migrate, this call and later ones fail with the
-//! errno from the system call table.
+//! The node forwards such a call like any other. The guest is then [brought home](super), where the call
+//! restarts natively. If the guest cannot migrate, such calls fail with a fixed errno, for example `EPERM`
+//! for `ptrace`.
 //!
-//! A debugger and its tracee migrate together. When a debugger starts a program, the child calls
-//! `PTRACE_TRACEME` while the debugger usually waits in `vfork`. So the child migrates first, with a copy of
-//! the memory that they share, which ends that wait. It resumes once the debugger is at home too.
+//! A debugger and its tracee migrate together. A debugger is usually blocked in `vfork` when its child calls
+//! `PTRACE_TRACEME`. The child therefore migrates first, with a copy of the shared memory, and this unblocks
+//! the debugger. The child resumes once the debugger is at home too.
 //!
 //! A guest that crashes also migrates home, so that its core is dumped according to home's `core_pattern`.
 

@@ -50,7 +50,8 @@ type Answer<T> = Pending<Result<T, String>, Remote<Writer>>;
 pub(super) struct MemoryReader<'a> {
     session: &'a Session,
     pid: u32,
-    /// Outstanding requests to the node for chunks of the guest's memory. Each reply arrives after its chunk.
+    /// Outstanding RPCs that each ask the node for a chunk of the guest's memory. The node first sends the
+    /// chunk in a separate message, and then replies with the chunk's length.
     pending: VecDeque<Answer<u32>>,
 }
 

@@ -76,9 +76,8 @@ pub(crate) enum ReturnReason<'a> {
     Call(&'a str),
     /// The guest migrates home because its job mostly waits for network round trips.
     ///
-    /// The first field holds the number of round trips and the period measured. The second identifies a
-    /// helper process that will send the job's future CPU-bound programs to the node. It is `None` if the job
-    /// already has such a helper.
+    /// The first field holds the number of round trips and the period measured. The second field is set if
+    /// the job needs a new helper process to send its future CPU-bound programs to the node.
     Waits(Loss, Option<&'a ReturnSupervisor>),
 }
 

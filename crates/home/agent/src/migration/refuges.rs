@@ -112,9 +112,10 @@ impl<'a> Refuges<'a> {
         self.migrate(pid, Destination::Home(ReturnReason::Drained, Some(hook)), retry)
     }
 
-    /// Migrates a guest that uses `bytes` of memory to another node, or else home if home has enough memory
-    /// or `force` is set. Returns the destination's name. `arrived` is passed to
-    /// [`move_home`](Self::move_home).
+    /// Migrates guest `pid`, which uses `bytes` of memory, off its node. Returns the destination's name.
+    ///
+    /// Other nodes are tried first. Home is the fallback, provided that it has enough free memory or `force`
+    /// is set. `arrived` is passed to [`move_home`](Self::move_home).
     pub(super) fn move_anywhere(
         &self,
         pid: u32,

@@ -144,8 +144,8 @@ impl Aliases {
 
     /// Returns the inode number that a migration's target node must find when it reopens `file`.
     ///
-    /// On some file systems, guests see different inode numbers than home does. A directory must still have
-    /// its real number, because a program that walks a tree would notice a change.
+    /// On some file systems, afield translates home's inode numbers for guests. A directory is expected to
+    /// have its untranslated number, because a program that walks a tree would notice a change.
     pub(super) fn expected_inode(&self, file: &OwnedFd) -> rustix::io::Result<u64> {
         if let Some(shown) = self.target.files.shown_as(file) {
             return Ok(shown.inode);

@@ -14,8 +14,7 @@ const TIME_MAX: Duration = Duration::from_secs(30);
 /// Per-process retry time limit when migrating several processes.
 const TIME_EACH: Duration = Duration::from_secs(5);
 
-/// Time limit for retrying a migration after an error that might be temporary. For example, a guest cannot
-/// migrate home while it walks a directory tree.
+/// Time limit for retrying a migration when it is unknown whether the error is temporary.
 const TIME_BRIEF: Duration = Duration::from_secs(3);
 const BRIEF_RETRIES_MAX: u32 = 7;
 

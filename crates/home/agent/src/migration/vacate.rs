@@ -258,11 +258,11 @@ impl Agent {
         nodes
     }
 
-    /// Prints `text` on a job's standard error, unless that is the job's terminal. The deputy of the job's
-    /// first process does the printing. Call this before the job can migrate home, since a process at home
-    /// has no deputy.
+    /// Asks the deputy of a job's first process to print `text` on standard error. Call this before the job
+    /// can migrate home, where it has no deputy.
     ///
-    /// Prints nothing for `--spread` jobs, because configure scripts treat such output as a failure.
+    /// Nothing is printed if standard error is the job's terminal. `--spread` jobs are skipped too: they may
+    /// run configure scripts, which treat output on standard error as a failure.
     pub(super) fn notify_stderr(&self, job: u32, text: &str) {
         if let Some((root, session)) = self.find_guest(job)
             && root.job_record.supervisor.is_none()

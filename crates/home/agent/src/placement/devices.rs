@@ -33,9 +33,11 @@ pub(crate) fn inventory(
     Ok(inventory)
 }
 
-/// Returns an error message if guests may use the devices of their node. `session` is the connection to that
-/// node. Such guests cannot migrate, because device state cannot be moved. Even a guest with no device open
-/// may have loaded a driver, or may open a device later.
+/// Checks whether access to a node's devices, such as GPUs, prevents guests from migrating. Returns an error
+/// message if so. `session` is home's connection to the node.
+///
+/// Device state cannot be moved. Even a guest with no device open may have loaded a driver, or may open a
+/// device later.
 pub(crate) fn obstacle(session: &Session) -> Option<String> {
     let devices = &session.confinement.view().devices;
     (!devices.is_empty()).then(|| {

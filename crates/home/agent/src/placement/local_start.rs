@@ -20,9 +20,9 @@ pub(crate) fn program_of(spawn: &Spawn) -> Program {
 }
 
 impl Agent {
-    /// Decides whether a job starts at home instead of on the requested node. It does if its previous run
-    /// there mostly waited for round trips to home. Returns that run's waiting time, or `None` to start on
-    /// the node.
+    /// Decides whether to start a job at home because its last run on the requested node mostly waited for
+    /// round trips. If so, returns that run's waiting time. Returns `None` if the job should start on the
+    /// node.
     pub(crate) fn begins_here(&self, pid: u32, request: &RunRequest) -> Option<Duration> {
         // Under another supervisor, the job's programs would be sent to that supervisor's nodes.
         if !request.may_start_at_home || request.stay || self.supervisor_above(pid).is_some() {

@@ -48,11 +48,10 @@ pub(crate) struct ReturnSupervisor {
 }
 
 impl Agent {
-    /// Returns whether a job must start as the child of its supervisor, the process that sends the job's
-    /// CPU-bound programs from home to a node.
+    /// Returns whether a job must start as a child of its supervisor process.
     ///
-    /// The supervisor is needed if high latency later makes the job migrate home. It uses ptrace, and home's
-    /// kernel may allow a process to trace only its descendants.
+    /// If high latency makes the job migrate home, the supervisor uses ptrace to send the job's CPU-bound
+    /// programs to a node. Home's kernel may allow the supervisor to trace only its own descendants.
     pub(crate) fn needs_parent(&self, pid: u32, request: &RunRequest, session: &Session) -> bool {
         request.may_have_parent
             && !request.stay

@@ -1,14 +1,12 @@
-//! Migrates a job home if it spends most of its time on round trips.
+//! Migrates a job home if it spends most of its time on round trips to home.
 //!
-//! Each job on a high-latency node has a monitoring thread. The thread samples the job's CPU time and its
-//! round trips to home, which are [counted](afield_proto::trips) anyway. [`ReturnPolicy`] decides when the
-//! job would finish sooner at home. The processes that spawn others ([`spawners`]) then migrate, starting
-//! with the one that waits most. Other processes stay until they exit, since they may have stored values that
-//! differ at home, such as device numbers.
+//! For each job on a high-latency node, a thread samples the CPU time and the [round-trip
+//! count](afield_proto::trips). Programs of [`--spread`](super::spread) jobs are sampled too.
+//! [`ReturnPolicy`] decides when to migrate.
 //!
-//! Programs that the job executes later start at home, and a [supervisor](super::return_supervisor) sends the
-//! CPU-bound ones to the node. Programs of [`--spread`](super::spread) jobs are monitored too; they already
-//! have a supervisor.
+//! Only processes that start other processes ([`spawners`]) migrate. The rest stay on the node, since they
+//! may have stored values that differ at home, such as device numbers. The job's later programs start at
+//! home, and afield [sends the CPU-bound ones to the node](super::return_supervisor).
 
 use std::collections::HashMap;
 use std::sync::Arc;

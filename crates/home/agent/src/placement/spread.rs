@@ -51,9 +51,10 @@ pub struct Supervisor {
 }
 
 impl Supervisor {
-    /// Returns the access rules for a `--spread` job's guests on the node `place`. If that node has `restrict
-    /// = true`, the job's processes at home must be sandboxed with the same restrictions. Fails if they are
-    /// not.
+    /// Returns the access rules for this job's guests on the node `place`.
+    ///
+    /// Fails if the node is untrusted (`restrict = true`) and the job's processes at home lack a matching
+    /// sandbox.
     pub(super) fn view_on(&self, place: &Place) -> Result<&View, String> {
         let at_home = self
             .jailed

@@ -112,7 +112,8 @@ pub struct EntryStatus {
     pub held: bool,
     /// The deputy is in a job-control stop, but runs under ptrace to take part in a migration.
     pub runs_while_stopped: bool,
-    /// The tracer thread that keeps a stopped deputy running during a migration.
+    /// The thread that uses ptrace to let this deputy run despite a job-control stop, so that its guest can
+    /// migrate.
     pub runner: Option<crate::migration::stopped::Runner>,
     /// Guard that protects the guest's executable from writes.
     pub executes: Option<Arc<WriteGuard>>,
@@ -139,15 +140,14 @@ pub struct EntryStatus {
     /// The id of the node connection whose isolation settings the deputy last received. This avoids sending
     /// the same settings, such as `--hide`, twice.
     pub confined_by: Option<u64>,
-    /// Terminal signals that were forwarded to the guest before this deputy reported them. Home forwards such
-    /// a signal to the whole process group as soon as one deputy reports it. This deputy's own report is then
-    /// ignored.
+    /// Terminal signals, such as `SIGINT`, to ignore when this deputy reports them. Another deputy in the
+    /// process group reported them first, so home has already forwarded them to all of the group's guests.
     pub early_signals: HashSet<i32>,
     /// Whether the deputy has received the memory region shared with its guest's node. Only a node that runs
     /// on the home machine has such a region.
     pub has_area: bool,
-    /// The ids of this deputy's open files that were passed between guests. If the guest uses a passed file
-    /// that is not listed, home's daemon first sends the deputy a descriptor for it.
+    /// The ids of the files passed between guests (`SCM_RIGHTS`) for which this deputy already has a
+    /// descriptor. For any other passed file, home's daemon sends the deputy a descriptor on first use.
     pub lent: HashSet<u64>,
     /// Total resource usage of the children that the guest has reaped.
     pub children_usage: Usage,
@@ -313,8 +313,8 @@ impl DeputyEntry {
         is_new
     }
 
-    /// Returns whether the deputy should answer the latest confirmation request promptly: it is not stopped,
-    /// and has answered all earlier ones.
+    /// Returns whether the deputy is likely to confirm promptly that it has executed the commands sent to it.
+    /// This is true if the deputy is not stopped and owes at most one confirmation.
     pub fn is_responsive(&self) -> bool {
         let is_behind = lock(&self.pending_confirmations).len() > 1;
         let status = lock(&self.status);
@@ -355,7 +355,7 @@ impl DeputyEntry {
         self.send(Kind::Control, id, &payload, descriptor)
     }
 
-    /// Adds a reaped child's resource usage to this process's total for children.
+    /// Adds the resource usage of the reaped child `pid` to its parent's `RUSAGE_CHILDREN` total.
     pub fn count_child(&self, pid: u32) {
         let mut status = lock(&self.status);
         if let Some(usage) = status.ended_children.remove(&pid) {

@@ -23,8 +23,8 @@ const EXIT_TIME_MAX: Duration = Duration::from_secs(5);
 /// this text.
 const HELD_UP: &str = "its node's requests timed out waiting for it";
 
-/// Interval between checks of whether an awaited deputy is stopped. Home waits for deputies to exit or start,
-/// but gives up on a stopped one.
+/// Polling interval while home waits for a deputy to start or exit. Home gives up if it finds the deputy
+/// stopped.
 const STOPPED_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks deputies that lag behind their guests. A guest can start or exit on its node before its deputy does
@@ -36,7 +36,8 @@ pub struct Exiting {
     any: AtomicBool,
     pending: Mutex<PendingChanges>,
     changed: Condvar,
-    /// Held throughout `settle`, so that a concurrent caller waits for the same deputies. Taken before `pending`.
+    /// Held while `settle` waits for deputies to start, exit or be reaped. Otherwise a concurrent call would
+    /// find nothing pending and return too early. Lock this before `pending`.
     waiter: Mutex<()>,
 }
 
@@ -103,8 +104,8 @@ impl Exiting {
         }
     }
 
-    /// Stops waiting for deputy `pid` to reap or set up its children. Call when that deputy has exited.
-    /// Otherwise home would delay the node's requests for work that will never finish.
+    /// Records that deputy `pid` has exited. Wakes any thread that is waiting for that deputy to reap or set
+    /// up a child, since this will never happen.
     pub fn parent_is_gone(&self, pid: u32) {
         let mut known = lock(&self.pending);
         known.awaited.retain(|_, parent| *parent != pid);

@@ -1,9 +1,10 @@
 //! Invalidates a node's cached results of `getppid`, `prlimit` and `uname`.
 //!
-//! They become stale when a guest's parent exits, or when another process changes the guest's limits
-//! (`prlimit --pid`) or the host name. Home checks for such changes before each frame that it sends, so the
-//! node is notified before a guest could learn of them in another way. If home cannot watch a value, it sends
-//! the invalidation ahead of the system call's result, so that the node never caches the value.
+//! A result becomes stale when a guest's parent exits, or when another process changes the guest's limits or
+//! the host name. Home checks for such changes before each message to the node. A guest therefore cannot
+//! learn of a change and then read the old value.
+//!
+//! If home cannot monitor a value, it keeps the node from caching that value.
 
 use std::collections::HashMap;
 use std::fs::File;

@@ -45,7 +45,8 @@ impl SharedObjects {
         lock(&self.objects).is_empty()
     }
 
-    /// Closes this daemon's duplicate of a descriptor passed between guests, once no guest holds it.
+    /// Closes the descriptor that home's daemon holds for a file passed between guests. Call this once no
+    /// guest has the file open.
     pub fn remove(&self, handle: u64) {
         lock(&self.objects).remove(&handle);
     }

@@ -68,8 +68,8 @@ struct Spare {
     /// The sequence number of this deputy among those forked in advance. The node assigns such deputies to a
     /// guest's new children in this order.
     number: u64,
-    /// The time from which this pre-forked deputy counts as idle. Initially this is the time of its fork. It
-    /// is reset whenever home asks the node to give up the unused deputy.
+    /// The start of this pre-forked deputy's idle timeout. When the timeout expires, home asks the node to
+    /// give up the deputy, and the timeout starts again.
     since: Instant,
 }
 
@@ -79,7 +79,7 @@ pub struct Owner {
     /// The generation of the deputies forked in advance for a guest's future children. Home increments it
     /// when it terminates those deputies, and does not use any that were requested in an earlier generation.
     round: u64,
-    /// Number of outstanding requests to pre-fork a deputy for this process's future children.
+    /// Number of outstanding requests to fork a deputy in advance for the guest's future children.
     asked: u32,
     /// Number of deputies to keep forked in advance for this guest's future children; 0 before the guest's
     /// first fork.
@@ -87,10 +87,10 @@ pub struct Owner {
     /// The time of the guest's last `fork` for which no pre-forked deputy was available. Such a fork costs a
     /// round trip to home.
     asked_last: Option<Instant>,
-    /// Whether this guest's children are expected to fork too. If so, home forks a deputy in advance for each
-    /// expected child's first child. Otherwise home does that only for the next child.
+    /// Whether all of this guest's future children are expected to fork, so that home prepares deputies for
+    /// the grandchildren too. If false, only the guest's next child is expected to fork.
     ///
-    /// The flag is set when a child's first `fork` finds no deputy ready. Later children inherit the flag.
+    /// The flag is set when a child's first `fork` finds no deputy ready.
     deep: bool,
     /// Whether home must not fork deputies in advance for this process's future children.
     never: bool,
@@ -388,13 +388,14 @@ pub(crate) fn handle_death(session: &Session, deputy: &Arc<DeputyEntry>) -> Resu
     Ok(is_one)
 }
 
-/// Asks the node to give up the pre-forked deputies that have been unused for `IDLE_MAX`.
+/// Asks the node to give up its claim on pre-forked deputies that have been unused for `IDLE_MAX`. Home can
+/// then discard those deputies.
 pub(crate) fn recall_idle(session: &Session) -> Result<(), SessionError> {
     recall(session, IDLE_MAX)
 }
 
-/// Asks the node to give up its claim on unused pre-forked deputies, so that home can discard them. A guest
-/// loses its pre-forked deputies only when all of them have been unused for at least `idle`.
+/// Asks the node to release unused deputies that home forked in advance for guests' future children. A
+/// guest's spare deputies are released only if all of them have been unused for at least `idle`.
 fn recall(session: &Session, idle: Duration) -> Result<(), SessionError> {
     let mut spares = lock(&session.guests.spares.by_pid);
     let mut owners: HashMap<u32, bool> = HashMap::new();

@@ -78,8 +78,8 @@ impl Confinement {
         self.guard.view()
     }
 
-    /// Returns whether the node connection `session` is in use, judging by its `Arc` strong count. For
-    /// example, starting jobs, migrations and `--spread` jobs each hold an extra reference.
+    /// Returns whether `session`, a connection to a node, is in use, judging by its `Arc` strong count. For
+    /// example, a migration in progress holds an extra reference.
     pub(crate) fn is_borrowed(&self, session: &Arc<Session>) -> bool {
         self.owner
             .get()

@@ -422,9 +422,11 @@ impl Session {
         }
     }
 
-    /// Cleans up after the connection to a node has ended. File requests in progress complete first, then
-    /// files are closed and their locks released, and finally the deputies exit. A kernel uses the same order
-    /// at process exit, so that no partial state is visible.
+    /// Cleans up after the connection to a node has ended. Waits for file requests in progress, then closes
+    /// files and releases their locks, and finally tells the deputies to exit.
+    ///
+    /// A kernel uses the same order at process exit. Otherwise, for example, the next holder of a lock could
+    /// see an unfinished write.
     fn shut_down(&self) {
         let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
         self.serving.wait_idle(deadline);

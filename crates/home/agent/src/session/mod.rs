@@ -170,7 +170,7 @@ pub struct Session {
     pub runtime: RuntimeDir,
     /// The node's handshake message.
     pub welcome: Welcome,
-    /// Pid of the node process, if it runs on the home machine as a child of this daemon.
+    /// Pid of the node process, if it runs on the home machine as a child of home's daemon.
     pub embedded_pid: Option<u32>,
     /// Memory shared with the node process, if it runs on the home machine as a child of this daemon.
     pub area: Option<OwnedFd>,
@@ -496,7 +496,7 @@ impl Session {
         None
     }
 
-    /// Removes the deputy of a guest that has migrated to another node.
+    /// Unregisters a deputy from this node connection after its guest has migrated to another node.
     pub(crate) fn remove_migrated(&self, entry: &DeputyEntry) {
         self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
@@ -657,7 +657,7 @@ impl Session {
         Ok(self.writer.write_frame(Kind::CallReply, id, &[head.as_bytes()])?)
     }
 
-    /// Fails a guest's operation on a descriptor held at home with `errno`, replying in place of its deputy.
+    /// Replies with `errno` to a guest's descriptor operation `id`, without involving the deputy.
     pub fn fail_operation(&self, id: u64, errno: i32) -> Result<(), SessionError> {
         let head = HandleReply {
             result: (-i64::from(errno)).into(),

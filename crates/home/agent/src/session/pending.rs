@@ -151,7 +151,7 @@ impl PendingRequests {
         }
     }
 
-    /// Discards all of the node's unanswered requests. Their destructors run after this table's lock is
+    /// Discards all of the node's unanswered requests. They are dropped after the `outstanding` mutex is
     /// released.
     pub fn clear(&self) {
         let requests = std::mem::take(&mut *lock(&self.outstanding));

@@ -478,12 +478,12 @@ impl Session {
         self.deliver(&deputy, Kind::Cancel, id, &[])
     }
 
-    /// Forwards a guest's system call or descriptor operation to the deputy, after the call has waited for
-    /// the guest's buffered writes.
+    /// Forwards to the deputy a guest's call that was postponed until the guest's buffered writes had
+    /// finished.
     ///
-    /// The call must see the effects of earlier process exits and file unlocks, but home already waited for
-    /// those when the call arrived. Waiting again could deadlock, because the calling thread may be needed to
-    /// complete a newer exit or unlock.
+    /// This function must not wait for pending process exits or file unlocks: the current thread may be
+    /// needed to complete them, and would deadlock. Those that preceded the guest's call are already
+    /// complete.
     pub(crate) fn pass_on(
         self: &Arc<Self>,
         kind: Kind,

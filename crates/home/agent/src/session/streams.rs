@@ -118,8 +118,8 @@ impl Session {
         thread.spawn(inspect).map(drop)
     }
 
-    /// Sends the node new read-ahead data and state changes of the sockets and pipes that home buffers for
-    /// guests. Whatever cannot be sent now is left to the event loop.
+    /// Sends pending updates about guests' sockets and pipes to the node. An update carries read-ahead data
+    /// or a state change. Home's event loop later sends any updates that cannot be sent now.
     pub(crate) fn send_stream_updates(&self) -> Result<(), SessionError> {
         if self.streams.send_updates(|| self.writer.try_flush_piggyback())? {
             self.streams.wake_event_loop();

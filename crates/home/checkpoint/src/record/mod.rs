@@ -51,11 +51,11 @@ impl Recorder {
         }
     }
 
-    /// Adds a stopped process to the checkpoint. `guest` and `image` describe the process in the format used
-    /// for migration.
+    /// Adds the stopped process described by `guest` and `image` to the checkpoint.
     ///
-    /// `resolve` opens one of the process's files at home. For an [`Inherited::Handle`] it must duplicate the
-    /// original descriptor; for an [`Inherited::File`], any descriptor of the file will do.
+    /// `resolve` returns a descriptor for one of the process's open files. If the file is held open at home
+    /// ([`Inherited::Handle`]), `resolve` must duplicate the existing descriptor. If the file is identified
+    /// by its inode ([`Inherited::File`]), `resolve` may reopen it.
     pub fn add(
         &mut self,
         (guest, image): (MovedGuest, Image),

@@ -85,8 +85,8 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     Ok(namespaces?.iter().try_for_each(join)?)
 }
 
-/// Drops all capabilities except `kept`, and makes those ambient so that they survive `execve`. Entering a
-/// new user namespace has given this process every capability.
+/// Limits the calling thread's capabilities to `kept`, and makes them ambient so that they survive `execve`.
+/// Call after entering a new user namespace, which grants every capability.
 pub(super) fn limit_capabilities(kept: CapabilitySet) -> rustix::io::Result<()> {
     rustix::thread::set_capabilities(
         None,

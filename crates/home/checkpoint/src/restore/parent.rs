@@ -140,12 +140,12 @@ fn is_being_restored(pid: u32) -> bool {
             .any(is_command)
 }
 
-/// Translates the pid of an `afield restore` command into the pid of the process that it restored. Any other
-/// `pid` stands for its own process.
+/// Finds a restored process and enters its namespaces. If `pid` is an `afield restore` command, the target is
+/// the process that the command restored. Otherwise the target is `pid` itself.
 ///
-/// If the process is in namespaces that a restore created, this function joins them, forks, and returns only
-/// in the child. The child's working directory is `/`. The result is then the pid inside the namespaces, and
-/// afield's runtime directory there.
+/// If a restore created namespaces for the target, this function joins them, forks, and returns only in the
+/// child, with `/` as the working directory. The result is the target's pid and afield's runtime directory
+/// inside those namespaces. Without such namespaces, the result is the target's pid and `None`.
 ///
 /// The caller must be single-threaded.
 pub fn enter(mut pid: u32, runtime: &RuntimeDir) -> Result<(u32, Option<RuntimeDir>), Error> {

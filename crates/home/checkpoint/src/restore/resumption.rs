@@ -15,8 +15,7 @@ use crate::{Effects, tree};
 /// the job's checkpoint is restored.
 const REAP_TIME_MAX: Duration = Duration::from_secs(3);
 
-/// The state needed to restore a job's checkpoint after a node failure. The deputy of the job's first process
-/// does this, and reuses its open files where possible.
+/// The state that a job's first deputy needs to restore the job from a checkpoint after a node failure.
 #[derive(Debug)]
 pub struct Resumption {
     /// The files that the deputy had open when its guest's node failed. The restore reuses those that match

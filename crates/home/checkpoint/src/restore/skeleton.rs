@@ -30,8 +30,8 @@ use crate::reading::mapping_flags;
 use crate::state::{Process, State, Target, as_path, shown};
 use crate::sys;
 
-/// The message by which a forked process reports its readiness for a checkpoint restore. On success, it holds
-/// the pid and a list of descriptors. The process keeps those descriptors if it becomes a deputy.
+/// The setup result of a process that was forked to have a checkpoint restored into it. `Ok` holds the
+/// process's pid and, for a restore on a node, the descriptors that the guest will inherit.
 pub(super) type Report = Result<(u32, Inventory), String>;
 
 /// The inputs for forking the processes into which a checkpoint is restored. Each new process inherits its
@@ -105,7 +105,8 @@ impl<'a> Skeletons<'a> {
     }
 
     /// Prepares the calling process to be restored as the checkpointed process `pid`. Forks the saved
-    /// children, sets up the descriptors, and waits for the message to call `execve`.
+    /// children and sets up the descriptors. Then calls `execve` when the process that directs the restore
+    /// asks for it.
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {
@@ -234,8 +235,9 @@ impl<'a> Skeletons<'a> {
         Ok(())
     }
 
-    /// Executes the saved program for a restore at home, or afield as a deputy for a restore on a node.
-    /// Returns only if `execve` fails.
+    /// Calls `execve` in a process that is being restored, and returns only on failure. For a restore at
+    /// home, the process executes the saved program. For a restore on a node, it executes afield and becomes
+    /// the deputy.
     fn execute(&self, process: &Process, channel: &OwnedFd) {
         let string = |text: String| CString::new(text).unwrap_or_default();
         let (program, arguments, environment) = if self.is_home {

@@ -10,7 +10,8 @@ use libc::{BPF_JEQ, BPF_JGE, BPF_JSET, seccomp_data, sock_filter};
 /// The lowest system call number of the x32 ABI.
 const X32_FIRST: u32 = 1 << 30;
 
-/// Calls whose arguments a filter cannot inspect. Programs fall back to older calls on `ENOSYS`.
+/// System calls that the sandbox rejects because seccomp cannot inspect their arguments. They fail with
+/// `ENOSYS`, so that programs fall back to older calls.
 const UNAVAILABLE: &[u32] = &[nr::IO_URING_SETUP, nr::OPENAT2];
 
 /// System calls that the sandbox denies. Most give access to the user's keyrings, kernel state or files

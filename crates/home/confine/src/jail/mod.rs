@@ -39,8 +39,8 @@ pub struct Jail {
 }
 
 impl Jail {
-    /// Prepares a sandbox for the `--spread` job that this process starts. `runtime` is the socket directory
-    /// of home's daemon. The access rules in `view` must hide that directory from the job.
+    /// Prepares a sandbox for the `--spread` job that the calling process is starting. `runtime` is the
+    /// socket directory of home's daemon. The access rules in `view` must hide that directory from the job.
     pub fn create(view: View, runtime: &Path) -> io::Result<Jail> {
         let directory = resolve(&std::path::absolute(runtime)?)
             .path

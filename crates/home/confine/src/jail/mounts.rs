@@ -43,9 +43,10 @@ struct Builder<'a> {
     placed: HashMap<&'a Path, Content>,
 }
 
-/// Builds the sandbox's file system and makes it the root of this process, which must have its own mount
-/// namespace. `program` is afield's executable. Returns the directories below which the job may use UNIX
-/// sockets.
+/// Builds the root file system of a job's sandbox, and switches the calling process to it. Returns the
+/// directories below which the job may use UNIX sockets.
+///
+/// The caller must have its own mount namespace. `program` is afield's executable.
 pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
     mount::mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     let own = [

@@ -72,8 +72,8 @@ pub(super) fn ruleset(view: &View) -> io::Result<RulesetCreated> {
     Ok(ruleset)
 }
 
-/// Allows access below the sandbox's root directory, and enforces the Landlock `ruleset` on this process. If
-/// the kernel supports it, UNIX sockets are reachable only below the `writable` paths.
+/// Enforces the Landlock `ruleset` on the caller, after adding a rule that allows file access throughout the
+/// sandbox. If the kernel supports it, UNIX sockets are reachable only below the `writable` paths.
 pub(super) fn enforce(ruleset: RulesetCreated, writable: &[PathBuf]) -> Result<(), RulesetError> {
     let all = AccessFs::from_all(ABI::V9);
     ruleset

@@ -57,8 +57,8 @@ impl Deputy {
     }
 }
 
-/// Tests, acquires or releases a lock on a handle's file. The deputy makes the call so that the right process
-/// owns the lock.
+/// Tests, acquires or releases a file lock for the guest. The deputy makes the call because a POSIX record
+/// lock belongs to the process that takes it.
 pub(super) fn lock_object(worker: &mut Worker<'_>, operation: &Operation) -> Outcome {
     let Ok((request, _)) = LockRequest::read_from_prefix(operation.data()) else {
         return Outcome::error(libc::EINVAL);

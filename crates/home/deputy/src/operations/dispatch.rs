@@ -22,8 +22,8 @@ use crate::rerun::effects;
 const READ_BYTES_MAX: usize = PAYLOAD_BYTES_MAX - 64;
 
 impl Deputy {
-    /// Executes a guest's read, write or other operation on a file that this deputy holds open, on this
-    /// thread or a worker thread. The node gets a reply to every operation except `Close`.
+    /// Starts a guest's operation, such as a read or write, on a file that the deputy holds open. The
+    /// operation may finish on a worker thread. The node gets a reply to every operation except `Close`.
     pub(crate) fn begin_operation(self: &Arc<Self>, id: u64, payload: Vec<u8>) -> Result<(), WireError> {
         let (header, _) = wire::split::<HandleHeader>(&payload, "operation")?;
         let header = *header;

@@ -63,11 +63,11 @@ impl Operation {
     }
 }
 
-/// Replays a restarted program's I/O `operation` if the earlier run already performed it. After a node
-/// failure, the program starts over and repeats its reads and writes.
+/// Keeps a program that was restarted after a node failure from performing the same I/O twice.
 ///
-/// Returns the result to give the guest, or `None` if the I/O must really be done. A write may be only partly
-/// repeated; `operation.delivered` is then set to the number of bytes to skip.
+/// If the earlier run already performed `operation`, returns the result to give the guest. Otherwise returns
+/// `None`, and the caller must perform the I/O. If the earlier run wrote only part of the data, sets
+/// `operation.delivered` to the number of bytes to skip.
 pub(crate) fn before(operation: &mut Operation) -> Option<Outcome> {
     let journal = journal()?;
     let replayed = |is_input| {

@@ -19,7 +19,7 @@ use super::effects::is_job_server;
 use super::{journal, journal_fd};
 use crate::Deputy;
 
-/// The state that a program inherited from the process that is now its deputy.
+/// The state with which a program started, saved so that its deputy can restart it after a node failure.
 pub(crate) struct InitialState {
     /// The request that started the program on the node, with its initial descriptors, working directory,
     /// limits and signal settings.
@@ -31,9 +31,9 @@ pub(crate) struct InitialState {
 
 /// Inherited files that the deputy keeps open after the guest has closed them.
 ///
-/// The close may only mean that the guest has exited or died with its node, and restarting the program would
-/// need the files. Once the node confirms that the guest still runs, the deputy closes them, since another
-/// process may be waiting for end of file.
+/// A guest's files are also closed when it exits or dies with its node, and restarting the program would need
+/// them. Once the node confirms that the guest still runs, the deputy closes the files, since another process
+/// may be waiting for end of file.
 #[derive(Debug, Default)]
 pub(crate) struct RetainedFiles {
     /// The range of handles that identify the program's inherited open files. The deputy keeps these files

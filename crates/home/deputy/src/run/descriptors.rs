@@ -28,9 +28,9 @@ pub struct Inventory {
 
 /// An index for detecting duplicates among the descriptors that a guest inherits.
 ///
-/// Maps `(device, inode number)` to the open files seen so far, each as `(id, descriptor in this process)`.
-/// For a file that the deputy keeps open, `id` is the index in the deputy's table. For a file that the node
-/// reopens by path, `id` is the guest's descriptor number.
+/// Maps `(device, inode number)` to the open files seen so far, as `(id, descriptor at home)` pairs. If the
+/// deputy keeps a file open, `id` is the file's index among the deputy's files. Otherwise, `id` is the
+/// guest's descriptor number.
 type HandlesByInode = HashMap<(u64, u64), Vec<(usize, RawFd)>>;
 
 impl Inventory {
@@ -55,8 +55,8 @@ impl Inventory {
         inventory.check()
     }
 
-    /// Lists another process's descriptors, given as pairs of the number in that process and a local
-    /// duplicate.
+    /// Builds the list of another process's descriptors. Each entry of `copies` holds a descriptor number in
+    /// that process and the caller's duplicate of that descriptor.
     pub fn of_copies(copies: &[(RawFd, OwnedFd)]) -> io::Result<Self> {
         let mut inventory = Self::default();
         let mut seen = HandlesByInode::new();
@@ -186,9 +186,9 @@ impl Inventory {
         (handles, stderr)
     }
 
-    /// Returns the duplicate descriptors that must stay open to preserve this process's POSIX record locks.
-    /// Closing any descriptor of a file releases the locks on that file. If the process holds any such lock,
-    /// the result has all duplicates of regular files; otherwise it is empty.
+    /// Returns the inherited descriptors that duplicate another descriptor of a regular file. They must stay
+    /// open, because closing any descriptor of a file releases the caller's POSIX record locks on it. The
+    /// result is empty if no inherited file has such a lock.
     fn locked_duplicates(&self) -> Vec<RawFd> {
         let regular = self
             .descriptors

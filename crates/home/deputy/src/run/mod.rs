@@ -82,7 +82,8 @@ pub struct Job {
     pub agent_arguments: Option<Vec<OsString>>,
 }
 
-/// Tells the caller of `run` to start the job again or in another way.
+/// Tells the caller of `run` how to start a job that did not start or finish as requested, for example by
+/// running it at home or queueing it again.
 #[derive(Debug, Clone)]
 pub enum AlternativeStart {
     /// Run the command natively at home, because its last run on the node was slow. Holds the time which that
@@ -365,13 +366,11 @@ struct Attempt<'a> {
 impl Attempt<'_> {
     /// Starts the job's program on the node. Returns only on error.
     ///
-    /// Two failures are retried:
+    /// Retries if the connection to the node or to home's daemon closes before the node has reported the
+    /// `execve`. This is safe because the program cannot have done anything yet. If the job has a restart
+    /// policy, returns an error instead, so that the caller can choose another machine.
     ///
-    /// - The connection to the node or to home's daemon closes before the node has reported the `execve`. The
-    ///   program cannot have done anything yet, so retrying is safe. A job with a restart policy is left to
-    ///   the caller, which may choose another machine.
-    /// - Another guest's thread already has the job's pid on the node. The next attempt uses another sandbox
-    ///   on that node.
+    /// If another guest's thread already has the job's pid, retries in a different sandbox on the same node.
     fn make(
         &self,
         snapshot: &mut Snapshot,
@@ -511,7 +510,8 @@ impl Attempt<'_> {
         }
     }
 
-    /// Turns this process into the guest's deputy for the rest of its life.
+    /// Turns the calling process into the guest's deputy. Returns only if setup fails or the job must be
+    /// restarted.
     fn become_deputy(
         &self,
         snapshot: &mut Snapshot,
@@ -635,7 +635,7 @@ fn next(channel: &OwnedFd, incoming: &mut Incoming) -> Result<ToDeputy, RunError
 }
 
 /// Waits for the next control message from home's daemon. As with `ppoll`, the signal mask is `mask` during
-/// the wait, so a signal can still kill this process.
+/// the wait, so that a signal can kill the waiting deputy.
 fn next_unless_killed(
     channel: &OwnedFd,
     incoming: &mut Incoming,

@@ -25,16 +25,18 @@ use zerocopy::IntoBytes;
 
 use super::{Deputy, DeputyConfig, Handles, MainLoop, RootJob};
 
-/// Environment variable that makes the test binary run as a deputy. Its value is the number of open files,
-/// which arrive first on the channel (standard input).
+/// The environment variable that makes the test binary run as a deputy. Its value is the number of
+/// descriptors that the deputy receives at startup, over the Unix socket on its standard input.
 const OBJECTS: &str = "AFIELD_TEST_DEPUTY_OBJECTS";
 
 /// The environment variable that tells a test deputy which open file is standard error. If it is set, the
 /// deputy acts as a job's first process.
 const STDERR: &str = "AFIELD_TEST_DEPUTY_STDERR";
 
-/// Starts the deputy before `main`, while the process is single-threaded. Forking the test process would not
-/// work: locks held by its other threads would never be released in the child.
+/// Runs a deputy instead of `main` when a test re-executes the test binary for that purpose. At that point
+/// the new process is still single-threaded.
+///
+/// A test cannot simply fork a deputy: locks held by other threads would never be released in the child.
 #[used]
 #[unsafe(link_section = ".init_array")]
 static BEFORE_MAIN: extern "C" fn() = become_deputy;
@@ -199,8 +201,8 @@ impl FakeAgent {
         self.send(Kind::Cancel, id, &[]);
     }
 
-    /// Returns the deputy's next frame, skipping bookkeeping messages for signals and readiness. Asserts that
-    /// signals were announced on the eventfd.
+    /// Returns the deputy's next frame, skipping bookkeeping messages. If the frame carries a signal, asserts
+    /// that the deputy first gave notice by writing to its eventfd.
     fn try_receive(&mut self) -> Result<DeputyFrame, ChannelError> {
         loop {
             let received = self.try_receive_unfiltered()?;

@@ -102,7 +102,8 @@ fn forks_of_other_kinds() {
     assert_eq!(sibling.exit(5 << 8), 5 << 8);
 }
 
-/// An undone fork leaves no signal and no zombie, and does not complete a pending wait.
+/// When a deputy undoes a fork by killing the child, the guest must not notice. There is no `SIGCHLD` and no
+/// zombie, and a pending `wait4` stays blocked.
 #[test]
 fn an_unfork_is_not_seen() {
     let mut parent = FakeAgent::start(&[]);

@@ -43,11 +43,14 @@ use program::Program;
 /// from other login output.
 const MARK: &str = "afield-bootstrap ";
 
-/// Timeout for each line of output from the script that starts a node. A configured login command such as
-/// `srun` may wait in a batch queue, so its first line has no timeout as long as a client is waiting.
+/// Timeout for each line of output from the script that starts a node.
+///
+/// A configured login command such as `srun` may wait in a batch queue. Its first line therefore has no
+/// timeout while an afield command still waits for the node.
 pub const LOGIN_TIME_MAX: Duration = Duration::from_secs(60);
 
-/// How often a login in progress shows its command's new output and checks that a client still waits for it.
+/// Polling interval while logging in to a node. Each poll shows the user any new output from the login
+/// command, and checks whether the login is still needed.
 const POLL_PERIOD: Duration = Duration::from_millis(200);
 
 /// Time that a cancelled login command, such as `srun`, gets to withdraw its batch request before it is
@@ -170,7 +173,8 @@ pub struct Bootstrap {
     pub messages: Messages,
 }
 
-/// Builds a command that runs with the job's `environment` and is looked up in its `PATH`.
+/// Builds a command that runs `program` with the job's `environment`. The program is looked up in the job's
+/// `PATH`.
 fn user_command(program: &str, environment: &[Vec<u8>]) -> Command {
     let mut command = Command::new(program);
     command.env_clear();
@@ -336,7 +340,7 @@ impl Bootstrap {
         Ok((self.stream, key))
     }
 
-    /// Uploads the executable and returns the number of bytes sent.
+    /// Uploads the afield executable to the node, and returns the number of bytes sent.
     fn copy(&mut self, compressed: bool, progress: Progress<'_>) -> io::Result<u64> {
         self.stream.set_write_timeout(Some(COPY_TIME_MAX))?;
         let bytes = self.program.read(compressed)?;
@@ -357,8 +361,8 @@ impl Bootstrap {
         self.line(Some(Instant::now() + time_max), &|_| Ok(()))
     }
 
-    /// Reads the next line from the script that starts afield on the node, without reading past that line.
-    /// Other login output is saved, as it may explain a failure.
+    /// Reads the next line printed by the script that starts afield on the node. Never reads past that line.
+    /// Other output from the login is saved, as it may explain a failure.
     fn line(&mut self, deadline: Option<Instant>, poll: Poll<'_>) -> Result<String, Refusal> {
         let mut line = Vec::new();
         let mut reported = 0;

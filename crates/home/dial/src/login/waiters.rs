@@ -161,7 +161,7 @@ impl Logins {
     }
 }
 
-/// The clients that wait for the login to one node to complete.
+/// The afield commands, such as `afield run`, that are waiting for home to log in to one node.
 pub struct Waiters {
     state: Mutex<State>,
     /// Signalled when a thread finishes trying to log in to the node, so that another thread may try.
@@ -182,8 +182,8 @@ struct State {
 struct Waiter {
     requester: Option<Arc<dyn Requester>>,
     since: Instant,
-    /// Number of output lines from ssh or another login command that this client has been sent. `None` until
-    /// the client gets its first progress message.
+    /// Number of lines of login output, such as ssh's, already sent to `requester`. `None` until `requester`
+    /// gets its first progress message.
     seen: Option<u64>,
 }
 
@@ -289,8 +289,8 @@ impl LoginGuard {
         Arc::downgrade(&self.waiters)
     }
 
-    /// Checks that the client that started this login to a node is still waiting for it. A login can continue
-    /// after that client has left, because other clients may need the same node.
+    /// Fails if the command that requested this login to a node, such as `afield run`, has stopped waiting
+    /// for the login. The login itself may continue, because other commands may need the same node.
     pub fn check(&self) -> Result<(), String> {
         lock(&self.waiters.state).check_id(self.id)
     }

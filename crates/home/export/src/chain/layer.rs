@@ -132,9 +132,11 @@ operations! {
         next.list(&*self.lower(next, directory, Intent::Read)?)
     }
 
-    /// Returns a function that translates a directory's stored file names into those guests see. Home needs
-    /// it because fanotify events report the stored names. Each file-system layer translates the output of
-    /// the layer below. `None` means that no translation is needed.
+    /// Returns a function that translates the on-disk file names in `directory`, such as encrypted names,
+    /// into those that guests see. Home needs the function because fanotify reports on-disk names. Returns
+    /// `None` if no translation is needed.
+    ///
+    /// An implementation must apply its own translation after that of `next`.
     fn name_map(&self, next, directory: &File) -> Result<Option<NameMap>> {
         next.name_map(&*self.lower(next, directory, Intent::Inspect)?)
     }

@@ -1,12 +1,12 @@
-//! The chain of layers between the file service and home's file system.
+//! The chain of layers between home's FUSE file server and the real file system. A layer adds a feature such
+//! as encryption or copy-on-write.
 //!
-//! The file service decodes each FUSE request from a node into calls of the [`Layer`] interface. The calls
-//! pass through the layers for that node's connection in the order of their [`Level`], and become system
-//! calls at the end. Without layers, the system calls are made directly.
+//! The server decodes each FUSE request into [`Layer`] calls. The calls pass through the layers in [`Level`]
+//! order and end as system calls. Each connection to a node has its own chain, which may be empty.
 //!
-//! Inode IDs, handles, caching, prefetching, locks and write-behind stay in the file service, above all
-//! layers. A layer that only checks or observes requests passes files on as they are. One that redirects or
-//! translates them returns its own [`Object`] and [`Handle`] types for the paths that it covers.
+//! The server itself manages inode IDs, handles, caching, prefetching, locks and write-behind. A layer that
+//! only checks or observes calls passes files on unchanged. A layer that redirects or translates calls
+//! returns its own [`Object`] and [`Handle`] types.
 
 mod host;
 mod layer;
@@ -161,8 +161,8 @@ impl Next<'_> {
         credentials: None,
     };
 
-    /// Returns the pid of the guest that made the request, as the node reports it. Returns 0 for prefetching
-    /// and the file service's own bookkeeping.
+    /// Returns the pid of the guest that requested this file operation, as reported by the node. Returns 0 if
+    /// home started the operation itself, for example to prefetch a file.
     pub fn pid(self) -> u32 {
         self.pid
     }

@@ -1,4 +1,5 @@
-//! The values that layers exchange: files, open files, directory entries and attribute changes.
+//! The types that home's file-system layers, such as encryption and copy-on-write, pass to each other: files,
+//! open files, directory entries and attribute changes.
 
 use std::any::Any;
 use std::borrow::Cow;

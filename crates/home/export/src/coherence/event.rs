@@ -4,7 +4,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::sys::HANDLE_BYTES_MAX;
 
-/// Maximum size of one info record in an event: header, file handle and name.
+/// Maximum size of one info record in a fanotify event, including its header, file handle and name.
 const RECORD_BYTES_MAX: usize = 4 + 8 + 8 + HANDLE_BYTES_MAX + 256 + 8;
 
 /// Size of the event read buffer, enough for several events of maximum size.
@@ -72,8 +72,8 @@ const FAN_EVENT_INFO_TYPE_FID: u8 = 1;
 const FAN_EVENT_INFO_TYPE_DFID_NAME: u8 = 2;
 const FAN_EVENT_INFO_TYPE_DFID: u8 = 3;
 
-/// Parses the first event in `bytes` and returns it with the remainder. Unrecognized data is an error, since
-/// it may hide a change.
+/// Parses the first fanotify event in `bytes`, and returns it with the remaining bytes. Unrecognized data is
+/// an error, because skipping it could leave a file change unnoticed.
 pub fn next_event(bytes: &[u8]) -> Result<Option<(Event, &[u8])>, Malformed> {
     if bytes.is_empty() {
         return Ok(None);

@@ -85,7 +85,7 @@ impl Log {
         end.0.store(number + 1, Ordering::SeqCst);
     }
 
-    /// Returns true if the node has yet to be notified of any logged file change.
+    /// Returns whether the log holds file changes that have not been sent to the node.
     pub fn has_pending(&self, end: &NextSequence) -> bool {
         self.sent < end.get()
     }

@@ -211,11 +211,11 @@ struct Listener {
     /// fanotify event, so home soon invalidates the node's copy. Maps each inode ID to the time at which home
     /// sent the data.
     hot: HashMap<u64, Instant>,
-    /// The position in `log` at which home stops when it resends cache invalidations.
+    /// The position in `log` from which cache invalidations are not resent.
     ///
-    /// Home resends recent invalidations after a FUSE reply, in case the reply raced with a change. The
-    /// entries from this position on only expire the files in `hot`. They report no actual change, so they
-    /// need no resending.
+    /// Home resends recent invalidations after a FUSE reply, in case the reply raced with a file change. The
+    /// entries from this position on are only precautions against undetected `mmap` writes, so they need no
+    /// resending.
     hot_from: u64,
     writable_directories: writable_directories::WritableDirectories,
     /// A callback that sends the pending file cache invalidations to this node.
@@ -272,7 +272,7 @@ pub struct Coherence {
     group: OwnedFd,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
-    /// The pid of this process, used to recognize the fanotify events that it caused itself.
+    /// The pid of home's afield daemon, used to recognize the fanotify events that the daemon itself caused.
     pid: i32,
     /// Whether this process runs as root.
     root: bool,
@@ -537,8 +537,8 @@ impl Coherence {
         }
     }
 
-    /// Determines whether a file is open for writing, by reopening and probing it. `file` may be any kind of
-    /// descriptor.
+    /// Determines whether any process at home has `file` open for writing. `file` may be any kind of
+    /// descriptor, including `O_PATH`.
     fn writers_of(&self, mark: &Mark, file: BorrowedFd<'_>) -> Writers {
         if !mark.can_lease {
             return foreign_files::writers(file);
@@ -660,10 +660,11 @@ fn notify_watchers<'a>(
     }
 }
 
-/// Calls `ask` for each node that watches the file `key`, until a call returns true. Returns whether one did.
+/// Lets the callback `ask` search for an open descriptor of the file identified by `key`. Returns true as
+/// soon as `ask` does.
 ///
-/// `ask` receives home's inode table for that node and the file's ID in the table. With these, it can look
-/// for an already open descriptor of the file.
+/// Home has an inode table for each node that watches the file. `ask` is called with each table and the
+/// file's ID in that table.
 fn with_descriptor(state: &State, key: &Key, ask: &mut dyn FnMut(&dyn InodeAccess, u64) -> bool) -> bool {
     let Some(record) = state.records.get(key) else {
         return false;

@@ -91,11 +91,11 @@ impl Session {
         ChangeGuard(&self.author)
     }
 
-    /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. `begun` marks the
-    /// start of the request; files that changed since then may have made the reply stale.
+    /// Appends to `payload` the cache invalidations that must directly follow a FUSE reply. They cover
+    /// changes since `begun`, the start of the FUSE request, which may have made the reply stale.
     ///
-    /// A reply may carry cacheable data of a file that other processes may be writing. In that case, pass the
-    /// file's inode ID as `hot`, so that home invalidates the data later.
+    /// If the reply carries cacheable data of a file that another process may be writing, pass the file's
+    /// inode ID as `hot`. Home then lets the node cache that data only briefly.
     pub fn trailer(&self, begun: LogPosition, hot: Option<u64>, payload: &mut Vec<u8>) {
         if hot.is_none() && self.end.get() == begun.0 {
             return;
@@ -114,7 +114,7 @@ impl Session {
         }
     }
 
-    /// Invalidates a watched inode's cached attributes on all nodes, including this one.
+    /// Invalidates a watched inode's cached attributes on all nodes.
     pub fn invalidate_attributes(&self, mark: &Mark) {
         let mut state = self.coherence.lock();
         notify_watchers(&mut state, &mark.key, None, |node| Change::Attributes {
@@ -307,7 +307,7 @@ impl Session {
         self.mixed_credentials.load(Ordering::SeqCst)
     }
 
-    /// Records that guests may have differing credentials from now on.
+    /// Records that the guests on this node may no longer all have the same credentials.
     pub fn set_mixed_credentials(&self) {
         if self.coherence.root && !self.mixed_credentials.swap(true, Ordering::SeqCst) {
             let mut state = self.coherence.lock();

@@ -175,7 +175,8 @@ pub fn has_no_writers(file: BorrowedFd<'_>, writable: bool) -> Result<bool> {
 
 extern "C" fn nothing(_: libc::c_int) {}
 
-/// Installs a no-op handler for the lease-break signal, since leases are only held briefly.
+/// Installs a no-op `SIGIO` handler, so that a file lease break does not kill the calling process. A break
+/// needs no action, because afield releases its leases promptly anyway.
 pub fn ignore_lease_signals() {
     // SAFETY: all zeros is a valid `sigaction`; the handler does nothing and is not inherited across
     // `execve`.

@@ -48,7 +48,7 @@ struct Home {
     directory: PathBuf,
 }
 
-/// A file cache invalidation that a test has received. Unlike `Change`, this type owns its file name.
+/// A file cache invalidation that a test has received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum OwnedChange {
     Everything,

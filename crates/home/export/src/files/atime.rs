@@ -13,8 +13,8 @@ use crate::mounts::{self, Mount};
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// The age at which an atime counts as due for an update under `relatime`. The kernel's threshold is 24
-/// hours, so a younger atime will not reach that threshold within the next hour.
+/// The atime age from which home assumes that a read updates the atime under `relatime`. This is the kernel's
+/// threshold of 24 hours, less a safety margin of one hour.
 const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
 
 /// A mount's atime policy.
@@ -28,7 +28,7 @@ enum AtimePolicy {
     Never,
 }
 
-/// A mount's atime policies, and whether it is assumed to stay mounted.
+/// The properties of a mount that matter when reading its files, such as the atime policy.
 #[derive(Debug, Clone, Copy)]
 struct Options {
     files: AtimePolicy,

@@ -77,11 +77,11 @@ impl FileService {
     }
 }
 
-/// Returns the cgroup version (1 or 2) if the cgroup `directory` contains process `pid`. Ancestors of the
-/// process's cgroup count too.
+/// Returns the cgroup version (1 or 2) if `directory` is the cgroup of process `pid`, or an ancestor of that
+/// cgroup.
 ///
-/// A guest sees the node's resource limits only in those cgroups. Other cgroups keep home's values, for
-/// programs that monitor or manage them.
+/// A guest sees the node's resource limits only in cgroups that contain the guest. Other cgroups show home's
+/// values, so that programs can still monitor or manage them.
 fn version_of_own_group(directory: impl AsFd, pid: u32) -> Option<u8> {
     let version = match rustix::fs::fstatfs(&directory).ok()?.f_type {
         libc::CGROUP_SUPER_MAGIC => 1,

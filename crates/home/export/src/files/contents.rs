@@ -1,16 +1,18 @@
-//! Attaches a file's chunk hashes or entire contents to open replies, for nodes with a content cache.
+//! Attaches a file's chunk hashes or entire contents to FUSE `OPEN` replies, for nodes with a content cache.
 //!
-//! This is done only for watched files, so the node is notified of changes. Hashes are cached across
-//! sessions, keyed by file metadata, chiefly the ctime. That is sufficient because:
+//! Home does this only for files that it watches for changes, so that it can invalidate the node's copy.
 //!
-//! * Hashes are sent only while the file is not open for writing, which rules out mmap stores (the watch
-//!   ensures this).
+//! Home caches the hashes for later connections, keyed by file metadata, chiefly the ctime. The metadata
+//! reveals every change because:
+//!
+//! * Hashes are sent only while no process has the file open for writing, which rules out mmap stores.
 //! * On the file systems where hashes are cached, the first store to a page through a new mapping updates the
 //!   ctime.
-//! * Hashes are cached only if the ctime is old enough that any later change gets a different one, and was
-//!   the same before and after reading the file.
+//! * Hashes are cached only if the ctime did not change during hashing. It must also be old enough that any
+//!   later change gets a different one.
 //!
-//! Hashes that cannot be cached, as on tmpfs, are still sent: the watch keeps them valid for that session.
+//! Hashes that home cannot cache, as on tmpfs, are still sent. They are valid until home reports a change or
+//! the connection ends.
 //!
 //! A file is hashed during the open if it is small or if the node is likely to have it: a program, a library,
 //! or a file that was just built. Other files are hashed in the background for the next open, and files over
@@ -41,9 +43,9 @@ use crate::chain::Level;
 /// takes home a few milliseconds. The hashes let the node find the file's data in its cache.
 const SYNC_HASH_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum size for synchronously hashing a file that a guest is predicted to read. The hashes let the node
-/// find the data in its cache. Hashing costs tens of milliseconds once, whereas a transfer to the node may
-/// take seconds.
+/// Maximum size of a file that home hashes as soon as it expects a guest to read the file. The hashes let the
+/// node find the data in its cache. Hashing takes tens of milliseconds, but may save a transfer that takes
+/// seconds.
 const NEEDED_BYTES_MAX: u64 = 64 << 20;
 
 /// Capacity of the background hashing queue.
@@ -55,9 +57,9 @@ const HASHES_MAX: usize = 1 << 20;
 /// Maximum number of files with cached hashes.
 const FILES_MAX: usize = 1 << 18;
 
-/// Maximum age at which home still hashes a large file during a guest's `open`. A new file is probably in
-/// home's page cache, so hashing is cheap. The hashes may also save a transfer: the node may have cached the
-/// data when it wrote this file or an identical one.
+/// How recently a large file must have changed for home to hash it during a guest's `open`. Such a file is
+/// probably in home's page cache, so hashing is cheap. If the node wrote the same data, the hashes let it use
+/// its cached copy.
 const NEW_FILE_AGE_MAX: Duration = Duration::from_secs(600);
 
 /// Maximum size of a recently changed file that home hashes during a guest's `open`. The hashes let the node
@@ -85,8 +87,8 @@ const VERSIONS_PERIOD: Duration = Duration::from_secs(10);
 /// [`VERSIONS_MAX`], the rate limit on rehashing a changing file.
 const RECENT_MAX: usize = 256;
 
-/// Age that a file's ctime must reach before any further change is certain to alter it, whatever the kernel's
-/// tick rate.
+/// An upper bound on the granularity of file timestamps. Two changes to a file that are at least this far
+/// apart get different ctimes.
 const CTIME_GRANULARITY: Duration = Duration::from_millis(50);
 
 /// The path prefix of system files, which a node may have installed too. Home sends such a file's path along

@@ -236,7 +236,7 @@ impl FileService {
         }
     }
 
-    /// Returns an inode's path for a message, with `name` appended if given. If the inode's path is unknown,
+    /// Returns an inode's path for display, with `name` appended if given. If the inode's path is unknown,
     /// the result is just `name`.
     fn shown_path(&self, node: u64, name: Option<&CStr>) -> PathBuf {
         let path = self

@@ -1,9 +1,9 @@
 //! Divides the open-file limit of home's afield daemon among its descriptor caches. The daemon has one cache
 //! for each connection to a node.
 //!
-//! While descriptors are plentiful, any cache may grow to its own maximum. Once they become scarce, each is
-//! held to an equal share, so that hundreds of nodes cannot exhaust them together. Close to the limit, caches
-//! shrink to a minimum, and nodes may no longer keep unused files open.
+//! While descriptors are plentiful, any cache may grow to its own maximum. When descriptors become scarce,
+//! every cache is limited to an equal share. Otherwise, hundreds of nodes could exhaust the limit. Close to
+//! the limit, caches shrink to a minimum, and nodes may no longer keep unused files open.
 
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

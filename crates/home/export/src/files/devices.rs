@@ -17,7 +17,7 @@ pub enum Class {
     Real,
     /// A pseudo file system that generates contents on read; sizes are meaningless.
     Pseudo,
-    /// An unrecognized file system, where a size of zero may be meaningless.
+    /// An unrecognized file system. A file that reports a size of zero may still have contents.
     Unknown,
 }
 

@@ -63,8 +63,8 @@ impl OpenDirectory {
         }
     }
 
-    /// Returns when the buffered directory entries were read, as a position in home's change log. A file
-    /// change logged after that position may have made them stale.
+    /// Returns the position that home's log of file changes had reached when this directory was last read.
+    /// Changes logged after that position may have made the buffered entries stale.
     pub fn filled(&self) -> Option<LogPosition> {
         self.listing.lock().unwrap_or_else(PoisonError::into_inner).filled
     }
@@ -281,9 +281,8 @@ impl FileService {
         self.entry(node.id, &stat, standing, named)
     }
 
-    /// Watches an inode with fanotify and returns its attributes, like
-    /// [`watch_and_stat`](Self::watch_and_stat). If the inode has no cached descriptor, opens `name` in
-    /// `directory`, which must still refer to that inode.
+    /// Watches inode `node` with fanotify and returns its attributes. If no descriptor is cached for the
+    /// inode, looks it up as `name` in `directory`. On failure, returns `stat` and marks it uncacheable.
     fn watch_and_stat_by_name(
         &self,
         directory: &PathDescriptor,

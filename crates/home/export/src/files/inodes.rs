@@ -31,7 +31,7 @@ use super::open::OpenFile;
 use crate::chain::{self, Chain, File, NameMap, Next};
 use crate::coherence::{InodeAccess, Mark};
 
-/// Maximum number of path components reopened to reach one inode.
+/// Maximum number of path components that home walks to reopen an inode whose descriptor it has closed.
 const DEPTH_MAX: usize = 4096;
 
 /// The `statx` fields needed to determine an inode's identity.
@@ -311,8 +311,9 @@ const SHARDS: usize = 16;
 /// Maps each directory's inode ID to the IDs of its known children.
 type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 
-/// The inode table. Its locks are never held across a system call. Lock order: identity shard before ID
-/// shard.
+/// Home's table of the inodes that one node uses.
+///
+/// The table's locks are never held across a system call. Lock `by_identity` before `by_id`.
 #[derive(Debug)]
 pub struct InodeTable {
     /// The file-system layers through which all operations on these inodes pass.
@@ -640,9 +641,10 @@ impl InodeTable {
         Some(node)
     }
 
-    /// Keeps an unlinked inode's descriptor open, since reopening it by name may be impossible. Call after
-    /// the unlink, even if the `nameless` flag was set beforehand: a concurrent lookup may have cleared the
-    /// flag.
+    /// Keeps an unlinked inode's descriptor open, since the inode may have no name left by which to reopen
+    /// it.
+    ///
+    /// Call after the unlink. Until then, a concurrent lookup can make the descriptor evictable again.
     pub fn unlinked(&self, node: &Inode) {
         node.nameless.store(true, Ordering::Relaxed);
     }
@@ -677,7 +679,7 @@ impl InodeTable {
         self.budget.open_count()
     }
 
-    /// Returns the number of inodes in the table, including the root.
+    /// Returns the number of inodes that home's file server is tracking, including the root.
     pub fn count(&self) -> usize {
         let shards = self.by_id.iter();
         shards

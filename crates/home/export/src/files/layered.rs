@@ -51,8 +51,8 @@ impl FileService {
         let _ = self.inodes.owner.set(session);
     }
 
-    /// Returns true if no guest on another node uses this server's file-system layers. A job's nodes share
-    /// layers such as its private `/tmp`.
+    /// Returns true if this node shares no file-system layers, such as a job's private `/tmp`, with guests on
+    /// other nodes.
     pub(super) fn is_alone(&self) -> bool {
         let peers = self.inodes.chain.peers.all();
         let others = peers.iter().filter(|table| !Arc::ptr_eq(table, &self.inodes));
@@ -112,10 +112,11 @@ impl FileService {
     }
 
     /// Returns true if options such as `--hide` would conceal the entry `name` of `directory` from guests.
-    /// The entry need not exist. Also returns true if the directory is no longer known and could have hidden
-    /// entries.
+    /// The entry need not exist. If such options are in use and `directory` is an unknown inode ID, every
+    /// name counts as hidden.
     ///
-    /// fanotify must be watching the directory, because the filter for its names is stored with the watch.
+    /// fanotify must be watching the directory, because the rules for hiding its entries are stored with the
+    /// watch.
     pub(super) fn is_hidden(&self, directory: u64, name: &[u8]) -> bool {
         self.inodes
             .name_map(directory)
@@ -189,9 +190,9 @@ impl FileService {
         Some(shown.path)
     }
 
-    /// Invalidates the inode `node` in the caches of the other nodes that use the same file-system layers,
-    /// such as a copy-on-write overlay. If `name` is given, the inode is a directory, and only that entry is
-    /// invalidated.
+    /// Invalidates an inode in the caches of other machines that use the same file-system layers, such as a
+    /// copy-on-write overlay. `node` is the inode's ID. If `name` is given, the inode is a directory, and
+    /// only that entry is invalidated.
     ///
     /// Home cannot rely on fanotify for this. A write goes to the overlay's copy of a file, while fanotify
     /// may still be watching the original.

@@ -439,8 +439,8 @@ impl FileService {
         self.inodes.get(node).is_ok_and(|node| node.lookups() > 1)
     }
 
-    /// Returns true if inode `node` must not be cached because home cannot watch it for changes. Returns
-    /// false if caching is disabled altogether.
+    /// Returns whether file caching is enabled but excludes inode `node`, because home cannot watch that
+    /// inode for changes.
     pub fn is_uncacheable(&self, node: u64) -> bool {
         self.session.is_some() && self.inodes.get(node).is_ok_and(|node| node.is_unwatchable())
     }

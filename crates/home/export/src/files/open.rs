@@ -188,7 +188,8 @@ impl Handles {
         }
     }
 
-    /// Returns the number of handles, including those whose files are closed while idle.
+    /// Returns the number of FUSE file handles. An idle handle counts even if home has temporarily closed its
+    /// file.
     pub fn count(&self) -> usize {
         self.table.read().unwrap_or_else(PoisonError::into_inner).len()
     }

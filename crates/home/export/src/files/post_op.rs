@@ -154,10 +154,11 @@ impl FileService {
 
     /// Returns a new directory's attributes for the node to cache after `mkdir`.
     ///
-    /// The `EMPTY` flag in the result lets the node answer lookups in the directory. Other processes may
-    /// already be adding entries, so home first watches the directory and then checks that it is empty.
+    /// If the result has the `EMPTY` flag, the node can fail lookups in the directory without asking home.
+    /// Other processes may already be adding entries, so home first watches the directory and then checks
+    /// that it is empty.
     ///
-    /// Home skips the check if prefetching is off. That is the case for a node on home's machine, where the
+    /// The flag is never set if prefetching is off, as it is for a node on home's own machine. There, the
     /// check would cost more than it saves and generate needless inotify events.
     fn after_new_directory(&self, node: u64) -> Option<PostOpAttributes> {
         let mut after = self.after_directory(node)?;

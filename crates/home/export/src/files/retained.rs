@@ -1,5 +1,5 @@
-//! Home's side of private temporary files whose data stays on the node. At home, such a file is sparse and
-//! has only the right size until the node sends its data.
+//! Supports temporary files whose data is stored on the node. Until the node sends that data, home keeps a
+//! sparse file of the same size.
 
 use std::ffi::CStr;
 use std::os::unix::fs::FileExt;

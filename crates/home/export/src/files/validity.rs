@@ -218,7 +218,8 @@ impl FileService {
         Some(mark)
     }
 
-    /// Puts a fanotify mark on `file` for an inode, or records that the inode cannot be watched.
+    /// Starts watching inode `node` with fanotify. `file` is a descriptor of that inode. If the inode cannot
+    /// be watched, records that fact and returns `None`.
     fn add_mark(
         &self,
         session: &coherence::Session,
@@ -348,9 +349,9 @@ impl FileService {
         }
     }
 
-    /// Checks whether a guest's `uid` or `gid` differs from the file server's. If so, home stops assuming
-    /// that all guests on the node have the same permissions. Otherwise a lookup cached for one guest could
-    /// let another bypass a permission check.
+    /// Records that a node's guests may have differing permissions, if a guest's `uid` or `gid` is not that
+    /// of home's file server. Without this record, a lookup cached for one guest could let another guest
+    /// bypass a permission check.
     pub(super) fn note_caller(&self, uid: u32, gid: u32) {
         if let Some(session) = &self.session
             && (uid, gid) != self.credentials.own()
@@ -376,8 +377,8 @@ impl FileService {
         is_unusual
     }
 
-    /// Records that a guest is about to change its IDs or capabilities, so that cached lookups may no longer
-    /// be valid for all guests.
+    /// Records that this node's guests may have different IDs or capabilities. A lookup cached for one guest
+    /// may then be invalid for another. Call before a guest changes its credentials.
     pub fn set_mixed_credentials(&self) {
         self.rights_differ.store(true, Ordering::Relaxed);
         if let Some(session) = &self.session {

@@ -76,8 +76,10 @@ impl StartPaths {
         Some(Arc::clone(&step.node))
     }
 
-    /// Returns true if a starting job may see entries in `directory` that other guests do not. When the path
-    /// to a job's working directory no longer resolves, home simulates that path for this job alone.
+    /// Returns true if lookups in `directory` may give different results for different guests.
+    ///
+    /// This happens while a job starts in an unreachable working directory, such as a removed one. Home then
+    /// makes that directory's path resolve, but only for the new job.
     pub(super) fn differs(&self, directory: u64) -> bool {
         let leads_on = |way: &StartPath| way.steps.iter().any(|step| step.parent == directory);
         self.any.load(Ordering::Relaxed)
@@ -87,7 +89,8 @@ impl StartPaths {
                 .any(|way| way.is_unreachable && leads_on(way))
     }
 
-    /// Returns true if a starting job's working directory is not normally reachable by its path.
+    /// Returns true if job `pid` is starting in a working directory whose path does not resolve, or resolves
+    /// to a different directory.
     pub(super) fn is_unreachable(&self, pid: u32) -> bool {
         self.lock().get(&pid).is_some_and(|way| way.is_unreachable)
     }
@@ -123,12 +126,11 @@ impl FileService {
         Ok(())
     }
 
-    /// Discards the path to job `pid`'s working directory that home saved for the job's start. The saved path
-    /// lets the node enter that directory even if it has been deleted. Call once the job has started or
-    /// failed to start.
+    /// Forgets the saved path of job `pid`'s initial working directory. Home saves the path so that the job
+    /// can start even in a deleted directory. Call once the job has started or failed to start.
     ///
-    /// Returns guards that keep the path's directories open, so that they stay accessible after a rename or
-    /// removal.
+    /// Returns guards for the directories on the path. While a guard is held, its directory stays accessible
+    /// even if renamed or removed.
     pub fn end_start(&self, pid: u32) -> Vec<WorkingDirectoryPin> {
         if !self.starts.any.load(Ordering::Relaxed) {
             return Vec::new();

@@ -1,7 +1,7 @@
 //! The thread that keeps one job frozen.
 //!
-//! afield's own processes are never stopped, so a program that was being started or moved can appear later.
-//! The job's process tree is therefore scanned again, at growing intervals.
+//! A program that afield was starting or migrating at the time of the freeze can begin running afterwards. To
+//! stop such programs too, the thread rescans the job's process tree at growing intervals.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::mpsc::Receiver;

@@ -20,7 +20,7 @@ use crate::Cluster;
 /// Signals that thaw a frozen job, so that Ctrl-C and `kill` work. Other signals stay pending.
 pub const THAWING_SIGNALS: [i32; 3] = [libc::SIGINT, libc::SIGQUIT, libc::SIGTERM];
 
-/// Maximum number of commands queued for the thread of one frozen job.
+/// Maximum number of commands queued for the thread that keeps a job frozen.
 const COMMANDS_MAX: usize = 64;
 
 /// Who has asked to freeze a job: the user or the job queue. The job stays frozen until every such request is
@@ -45,7 +45,8 @@ enum Command {
     /// Withdraw the user's or the job queue's request to keep the job frozen. `None` withdraws all such
     /// requests.
     Thaw(Option<Holder>, Reply),
-    /// Scan the job's processes again at once, because one has migrated and may be running.
+    /// Freeze any of the job's processes that are running. Sent after a migration, which may have resumed a
+    /// frozen process.
     Refresh,
 }
 
@@ -111,7 +112,8 @@ impl Freezer {
         self.ask(pid, |reply| Command::Thaw(Some(holder), reply))
     }
 
-    /// Thaws every job, so that processes at home survive the exit of the afield daemon.
+    /// Thaws every job. Home's afield daemon calls this before exiting, because its exit would kill any
+    /// process at home that is still frozen to disk.
     pub fn thaw_all(&self) {
         let pids: Vec<u32> = lock(&self.jobs).keys().copied().collect();
         for pid in pids {
@@ -129,7 +131,7 @@ impl Freezer {
         self.tell(pid, Command::Refresh);
     }
 
-    /// Returns whether `holder` has frozen the job whose topmost process is `pid`.
+    /// Returns whether `holder` (the user or the job queue) is keeping the process tree under `pid` frozen.
     pub fn holds(&self, pid: u32, holder: Holder) -> bool {
         lock(&self.jobs)
             .get(&pid)

@@ -67,7 +67,8 @@ impl Native {
         Ok(file.bytes)
     }
 
-    /// Lets the process continue. It is killed if its memory cannot be restored.
+    /// Resumes the frozen process, first restoring any memory that afield swapped out to disk. Kills the
+    /// process if that memory cannot be restored.
     pub(super) fn resume(self) -> Result<(), String> {
         if let Some((swap, file)) = &self.swapped
             && let Err(why) =

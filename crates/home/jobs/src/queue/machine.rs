@@ -164,10 +164,11 @@ impl<'a> Machine<'a> {
         });
     }
 
-    /// Assigns this machine's `free` idle CPUs to jobs. Returns true if no idle CPU remains.
+    /// Assigns a machine's idle CPUs, of which there are `free`, to jobs. Returns true if no idle CPU
+    /// remains.
     ///
-    /// Jobs resumed by a signal come first, then waiting jobs. Only jobs queued before sequence number
-    /// `ticket` are taken from the queue.
+    /// Jobs that `SIGCONT` has resumed without an assigned CPU come first. Queued jobs come next, but only
+    /// those with a sequence number below `ticket`.
     pub(super) fn fill(&mut self, mut free: f64, ticket: u64) -> bool {
         for run in &mut self.runs {
             let State::Continued(deadline) = run.state else {

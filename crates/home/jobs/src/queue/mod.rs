@@ -74,8 +74,8 @@ pub struct JobQueue {
     home: Dispatcher,
     /// Nodes that accept no jobs, with the reason.
     closed: Mutex<HashMap<Place, String>>,
-    /// The candidate nodes of the most recently submitted job. If the next job names the same nodes, it
-    /// shares this allocation.
+    /// The list of candidate nodes of the most recently submitted job. If the next job names the same nodes,
+    /// it shares this list to save memory.
     latest_nodes: Mutex<Arc<[(Place, String)]>>,
 }
 

@@ -28,8 +28,8 @@ impl FullNodes {
     /// Chooses which of the `wanted` nodes to ask for their load. Every node that may have a free CPU is
     /// chosen. Of the busy nodes, only the `SAMPLE_MAX` with the oldest load reports are chosen.
     ///
-    /// `running` returns how many of the queue's jobs run on a node. A node stops counting as busy if that
-    /// number has changed or is `None`.
+    /// `running` returns the number of jobs that the job queue is running on a node. A node counts as busy
+    /// only if that number is known and has not changed since the node's last load report.
     pub(super) fn select(
         &mut self,
         wanted: &HashMap<Place, String>,

@@ -39,9 +39,10 @@ impl AsFd for Reader {
 }
 
 impl Handle for Reader {
-    /// Returns the descriptor on which to take file locks. If the file's permissions allow writing, it is
-    /// first copied into the copy-on-write store. A later writer would lock that copy, and both must lock the
-    /// same inode.
+    /// Returns the descriptor on which to lock this file.
+    ///
+    /// A file with write permission is first copied into the copy-on-write store. Otherwise a reader would
+    /// lock the original and a later writer the copy, and their locks would not conflict.
     fn lockable(&self) -> Result<BorrowedFd<'_>> {
         let locks_copy = self.locks_copy.get_or_init(|| {
             if let Some(layer) = self.layer.upgrade()

@@ -74,11 +74,11 @@ struct Scratch {
     /// that no path lookup sees only one of the two updates.
     names: RwLock<()>,
     inodes: Table<Inode>,
-    /// Maps a copy's inode number to the mount and inode of home's original. Copy-on-write must not change
-    /// the identity that jobs see.
+    /// Maps the inode number of a file in the copy-on-write store to the mount and inode of its original at
+    /// home. Jobs must keep seeing the original's identity after a file is copied.
     ///
-    /// Only renamed directories and bind-mounted files need an entry. For other copies, a lookup can derive
-    /// the original identity.
+    /// Only renamed directories and bind-mounted files need an entry. For other files, a path lookup finds
+    /// the original.
     inherited: Mutex<HashMap<u64, Key>>,
 }
 

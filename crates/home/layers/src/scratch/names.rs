@@ -95,11 +95,12 @@ impl Scratch {
         target.map_or(Ok(()), |target| self.after_removal(next, &target))
     }
 
-    /// Prepares to remove or replace `victim` under copy-on-write. Home's original will only be hidden, so
-    /// the kernel cannot check for `EISDIR`, `ENOTDIR` and `ENOTEMPTY`. This function makes those checks.
+    /// Prepares to remove or replace `victim` under copy-on-write. Checks for `EISDIR`, `ENOTDIR` and
+    /// `ENOTEMPTY`. The kernel cannot make these checks, because home's original file is only hidden, never
+    /// deleted.
     ///
-    /// For a directory, it also creates a copy for the caller to delete. Without a real deletion, a process
-    /// that has the directory open could still create files in it.
+    /// If `victim` is a directory, this function copies it into the copy-on-write store. The caller then
+    /// deletes that copy, so that a process with the directory open can no longer create files in it.
     fn before_removal(&self, next: Next<'_>, victim: &Found, expects_directory: bool) -> Result<()> {
         match (victim.inode.is_directory(), expects_directory) {
             _ if victim.at_home.is_none() => Ok(()),

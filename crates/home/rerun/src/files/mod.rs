@@ -84,8 +84,8 @@ enum Change {
     /// The program set the mode or timestamps of the file at this path. The `Status` holds the previous
     /// values.
     Touched(OsString, Status),
-    /// Attributes a file's changes to the program, so that a rollback may undo them. Logged when the program
-    /// creates or links the file, opens it for writing, or sets its attributes.
+    /// The program created or linked this file, opened it for writing, or set its attributes. A rollback
+    /// treats changes to the file as the program's own, and may undo them.
     Owned(Identity),
     /// The program closed a file, which then had these attributes. Any later change was made by another
     /// process.

@@ -17,8 +17,8 @@ use super::{Change, Identity, Status, append, check_space, is_used_early};
 use crate::journal::Word;
 use crate::{Journal, Severity};
 
-/// Logs how to undo a program's changes to home's files, so that it can be restarted if its node is lost. It
-/// covers all of the program's processes, on any node, until the next restart.
+/// Writes an undo log of a program's changes to home's files, so that the program can be restarted if its
+/// node is lost. The log covers all of the program's processes, on any node, until the next restart.
 #[derive(Debug)]
 pub struct Recorder {
     journal: Arc<Journal>,

@@ -123,8 +123,9 @@ impl<'a> Location<'a> {
 /// changed, so that other processes' files are left alone.
 #[derive(Default)]
 struct Rollback {
-    /// The files that the program created or changed. Each value holds the file's attributes when the program
-    /// closed it, or `None` if it did not. The rollback uses them to detect later changes by other processes.
+    /// Maps each file that the program created or changed to its attributes at `close`. The value is `None`
+    /// if the program never closed the file. The rollback compares these attributes to detect later changes
+    /// by other processes.
     owned: HashMap<Identity, Option<Status>>,
     /// Maps each recreated file's identity to that of the removed original. Undoing a removal creates a new
     /// inode, but the undo log still refers to the old one.

@@ -162,12 +162,12 @@ struct StreamTable {
     /// Handles of the sockets, pipes, terminals and files whose state may have changed since it was last sent
     /// to the node. The value is `true` if the kernel signalled an event on the file.
     dirty: HashMap<u64, bool>,
-    /// Files that home has stopped tracking, but for which the node may still have permission to buffer
-    /// writes. The next update to the node revokes that permission. Otherwise a guest that migrates there
-    /// with such a file open could buffer writes that home no longer expects.
+    /// Files for which home has yet to revoke the node's permission to buffer writes. Without the revocation,
+    /// a guest that migrates to the node with such a file open could buffer writes that home no longer
+    /// expects.
     ///
-    /// Each item holds a file's handle and the ID of the node's last request on that file. The items stay
-    /// counted in `flows`, because no update is sent while that counter is zero.
+    /// Each item holds a file's handle and the ID of the node's last request on that file. The
+    /// `Streams::flows` counter must include these files, because home sends no revocations while it is zero.
     withdrawn: Vec<(u64, u64)>,
     /// Handles of the sockets, pipes, terminals and files whose buffered writes have drained. Guest I/O that
     /// was queued behind those writes can now proceed.
@@ -185,7 +185,8 @@ struct StreamTable {
 #[derive(Debug)]
 pub struct Streams {
     table: Mutex<StreamTable>,
-    /// Notified when a deputy has executed the requests that were delaying its guest's output.
+    /// Notified when a deputy has executed system calls that its guest made before a buffered write. Home
+    /// delays such a write so that it cannot overtake those calls.
     confirmed: Condvar,
     entries: AtomicUsize,
     flows: AtomicUsize,
@@ -241,7 +242,7 @@ impl Streams {
         [self.epoll.as_fd(), self.wake.as_fd()]
     }
 
-    /// Returns true if the table holds no socket, pipe, terminal or file of any guest.
+    /// Returns true if home tracks no open file of this node's guests for read-ahead or write-behind.
     pub fn is_empty(&self) -> bool {
         self.entries.load(Ordering::Acquire) == 0
     }
@@ -356,9 +357,9 @@ impl Streams {
         self.retain_awaited(|(other, _)| *other != pid);
     }
 
-    /// Stops holding back guests' output for requests that are no longer pending.
+    /// Releases guests' buffered output that no longer has to wait for a deputy.
     ///
-    /// Home holds back a guest's output until the deputy has executed the guest's earlier requests. `is_left`
+    /// Home delays a guest's output until the deputy has executed the guest's earlier requests. `is_left`
     /// receives a deputy's pid and a request's sequence number, and returns true if that request is still
     /// pending.
     fn retain_awaited(&self, is_left: impl Fn(&(u32, u64)) -> bool) {
@@ -670,8 +671,11 @@ impl Streams {
         Some(order)
     }
 
-    /// Waits, with a timeout, until deputy `writer` has executed the requests that delay output to `handle`.
-    /// The node's next request, such as a `kill`, would otherwise take effect before that output.
+    /// Waits, with a timeout, until guest `writer`'s buffered output may be written to the open file
+    /// `handle`.
+    ///
+    /// Home holds the output back until the deputy has executed the guest's earlier system calls. Without
+    /// this wait, a later call such as `kill` could overtake the output.
     pub fn wait_for_confirmation(&self, handle: u64, writer: u32) {
         let is_delayed = |table: &mut StreamTable| {
             let flow = table.entries.get(&handle).and_then(|entry| entry.flow.as_ref());
@@ -721,8 +725,8 @@ impl Streams {
         result.map(|()| tells)
     }
 
-    /// Returns true if home has flushed all buffered writes to guest `pid`'s open files. These include
-    /// sockets, pipes and terminals.
+    /// Returns true if home has no buffered writes left for any socket, pipe, terminal or file that guest
+    /// `pid` has open.
     pub fn are_drained(&self, pid: u32) -> bool {
         if self.is_empty() {
             return true;

@@ -90,9 +90,8 @@ impl Streams {
         known.dirty = left;
     }
 
-    /// Wakes the event loop at home that serves this node. The loop sends the node pending updates, such as
-    /// read-ahead data and how much guests may write. It also forwards the requests that were queued behind
-    /// buffered writes.
+    /// Wakes home's event loop for this node. The loop then sends the node any pending updates, and forwards
+    /// guest I/O that was queued behind buffered writes.
     pub fn wake_event_loop(&self) {
         let _ = rustix::io::write(&self.wake, &1u64.to_ne_bytes());
     }

@@ -22,9 +22,11 @@ impl Supervisor {
         [Question::Best, Question::AnyNode].into_iter().find(is_asked)
     }
 
-    /// Chooses where to restart a program whose node was lost. `call` is the dummy `execve` with which the
-    /// program's deputy asks for a machine. If a node is chosen, the parameters for starting there are
-    /// written into the deputy's memory.
+    /// Chooses where to restart a program whose node was lost.
+    ///
+    /// The program's deputy asks for this choice by calling `execve` with special arguments; `call` is the
+    /// resulting seccomp notification. The chosen node, if any, is written to a buffer in the deputy's
+    /// memory.
     pub(super) fn place_again(
         &mut self,
         call: &Notification,

@@ -66,12 +66,11 @@ pub enum Supervised {
     /// intercepts `execve` in the child and all its descendants from the start. The fields are the child's
     /// pid and the filter's listener.
     Child(u32, OwnedFd),
-    /// The job started on a node, and is not a child of the afield process that schedules its programs. That
-    /// scheduler intercepts a guest's `execve` calls only after the guest has migrated home. The channel
-    /// reports such migrations.
+    /// The job started on a node, and is not a child of the afield process that schedules it. The channel
+    /// reports each guest that migrates home, so that its `execve` calls can be intercepted from then on.
     Returned(ReturnChannel),
-    /// The job starts on a node, and the deputy of its first process is a child of the calling process. Holds
-    /// the deputy's pid, and a channel that reports when the job's processes migrate home.
+    /// The job starts on a node. Its first deputy is a child of the afield process that schedules the job's
+    /// programs. Holds the deputy's pid, and a channel that reports when the job's processes migrate home.
     Guest(u32, ReturnChannel),
 }
 
@@ -79,15 +78,15 @@ pub enum Supervised {
 #[derive(Debug)]
 struct Listener {
     file: OwnedFd,
-    /// The process that answers the seccomp notifications after the job's supervisor exits. Without it,
-    /// `execve` would fail in the job's surviving processes. `None` if it could not be started, or if the
-    /// seccomp filter belongs to an earlier job.
+    /// The helper process that takes over this seccomp listener when the job ends. Without the helper,
+    /// `execve` would fail in the job's surviving processes. `None` if the helper could not be started, or if
+    /// the listener belongs to an earlier job.
     standby: Option<Standby>,
 }
 
 impl Listener {
-    /// Closes the seccomp listener, and leaves its notifications to the helper process in `standby`. If no
-    /// process uses the seccomp filter any more, kills the helper instead.
+    /// Closes a job's seccomp listener. If any process still uses the filter, the helper process in `standby`
+    /// stays to answer the notifications. Otherwise the helper is killed.
     fn release(self) {
         if let Some(keeper) = self.standby {
             keeper.release(self.file.as_fd());
@@ -133,7 +132,7 @@ struct Node {
 #[derive(Debug)]
 pub struct Supervisor {
     pub(crate) spread: Spread,
-    /// The pid of the job's first process, if that is a child of this process.
+    /// The pid of the job's first process, if it is a child of the process that runs this `Supervisor`.
     pub(crate) child: Option<u32>,
     /// True if the job's top-level command, such as `make`, must start at home. If that command ran on a
     /// node, the programs that it starts could not be distributed over machines.
@@ -572,11 +571,11 @@ impl Supervisor {
         }
     }
 
-    /// Makes future runs of a job start on the node again if the job proves CPU-bound at home.
+    /// Lets future runs of a job start on the node again if the job proves CPU-bound at home.
     ///
-    /// afield starts a job at home if an earlier run on a node lost too much time waiting for home. The job
-    /// counts as CPU-bound once `cpu`, the CPU time of `process`, reaches that lost time. Does nothing unless
-    /// `process` is the job's first process.
+    /// This applies to a job that started at home because an earlier run lost too much time on round trips.
+    /// The job is CPU-bound once its CPU time, `cpu`, reaches the time lost. Does nothing unless `process` is
+    /// the job's first process.
     pub(crate) fn review_home_start(&mut self, process: u32, cpu: Duration) {
         let is_much = |begun: &mut HomeStart| cpu >= begun.lost;
         if Some(process) == self.child

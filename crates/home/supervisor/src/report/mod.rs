@@ -261,9 +261,8 @@ impl Reporter {
 
     /// Sends buffered log entries to home's afield daemon and updates the status line, when due.
     ///
-    /// Also checks whether processes that migrated home have exited. The caller is not notified of every
-    /// exit, for example that of a guest's child. `is_watched` returns true for the pids whose exit the
-    /// caller will notice; those are skipped.
+    /// Also polls for the exits of processes that migrated home, since some of those exits raise no event.
+    /// `is_watched` returns true for pids that need no polling.
     pub fn run_timers(&mut self, agent: Option<&mut Connection>, is_watched: impl Fn(u32) -> bool) {
         let now = Instant::now();
         if self.next_timer().is_none_or(|due| due > now) {

@@ -14,17 +14,16 @@ use serde_json::{Value, json};
 
 use super::ledger::{Ledger, Origin, Run};
 
-/// Maximum number of rows per machine in a job's timeline. The timeline is a Chrome trace in which each row
-/// needs a thread ID, so each machine gets this many IDs. Rows from `LANES_MAX / 2` up show programs that
-/// mostly wait rather than compute.
+/// Number of rows reserved for each machine in a job's timeline. The first half is for programs that compute,
+/// and the second half for programs that mostly wait.
 const LANES_MAX: usize = 200_000;
 
 /// Maximum CPU count assumed for one machine in a job's timeline. The timeline has a row for each CPU, even
 /// an idle one.
 const CPUS_MAX: u32 = 4096;
 
-/// The run time above which a childless program's sampled CPU time is considered reliable. A job's timeline
-/// always shows a shorter run as computing rather than waiting.
+/// Minimum run time for a job's timeline to show a program as mostly waiting. CPU time is sampled too
+/// coarsely to judge shorter runs. This minimum does not apply to programs with child processes.
 const SAMPLED_AFTER: Duration = Duration::from_millis(200);
 
 /// One machine's rows in a job's timeline. Each element is the end time of the last program drawn in that

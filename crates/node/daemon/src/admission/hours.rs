@@ -27,7 +27,7 @@ impl fmt::Display for Moment {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Hours {
     text: String,
-    /// The weekdays on which a home's permitted hours begin, as a bitmap. Bit 0 is Monday.
+    /// A bitmap of the days of the week on which this time window begins. Bit 0 is Monday.
     days: u8,
     /// Start of the period in which a home may start jobs, in minutes since midnight.
     begin: u16,

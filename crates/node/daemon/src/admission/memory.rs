@@ -21,8 +21,8 @@ use tracing::{debug, warn};
 
 use crate::session::start;
 
-/// Maximum and minimum interval between checks of guests' memory usage. Guests can exceed their memory limit
-/// between checks.
+/// Maximum interval between checks of guests' memory usage. Guests can exceed their memory limit between
+/// checks.
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(1);
 
@@ -52,11 +52,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// would free too little.
 const EVICTED_BYTES_MIN: u64 = 16 << 20;
 
-/// Margin in the memory threshold above which the node kills its largest guest without waiting for a
-/// migration. The threshold for all guests together is `2 * limit_bytes + EXCESS_BYTES_MAX`.
+/// How far the guests' total memory use may exceed twice the node's limit. Beyond that, the node kills its
+/// largest guest without waiting for a migration to free memory.
 ///
-/// Pausing the guests is not enough, because a system call in progress or an incoming migration can still
-/// allocate.
+/// Merely pausing the guests would not stop the growth, because a system call in progress or an incoming
+/// migration can still allocate.
 const EXCESS_BYTES_MAX: u64 = 1 << 30;
 
 /// The memory usage of one guest.

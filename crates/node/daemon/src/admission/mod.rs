@@ -350,9 +350,10 @@ fn format_line(options: &[String], key: Fingerprint, remark: &str) -> String {
     format!("{}\n", line.trim())
 }
 
-/// Changes a home's limits in `authorized_homes`, and returns the new entry. `home` is the key fingerprint or
-/// the comment after it. Limits not named in `changes` are kept. `NAME=none` removes one limit, and `none`
-/// removes all.
+/// Changes a home's limits in the `authorized_homes` file, and returns the new entry.
+///
+/// `home` selects the entry by its key fingerprint or trailing comment. Limits not named in `changes` are
+/// kept. `NAME=none` removes one limit, and `none` removes all.
 pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, FileError> {
     let invalid = |why| FileError::Content {
         path: path.to_owned(),
@@ -406,8 +407,8 @@ pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, Fi
     })
 }
 
-/// Removes from the file of authorized homes all lines with the fingerprint or remark `home`. Returns their
-/// fingerprints as they were written.
+/// Revokes a home's access by editing the `authorized_homes` file at `path`. Removes every line whose key
+/// fingerprint or remark matches `home`, and returns the fingerprints from those lines.
 pub fn remove(path: &Path, home: &str) -> Result<Vec<String>, FileError> {
     files::change(path, |text| {
         let (gone, kept): (Vec<&str>, Vec<&str>) = text

@@ -24,7 +24,7 @@ use super::{Moves, Step, common, reply, sharing};
 /// Timeout for a guest's threads to stop.
 pub(super) const PAUSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Initial and maximum polling interval while waiting for a migrating guest's threads to stop.
+/// Initial polling interval while waiting for a migrating guest's threads to stop.
 pub(super) const POLL_INTERVAL_MIN: Duration = Duration::from_micros(100);
 pub(super) const POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
@@ -138,8 +138,8 @@ pub(super) fn stay(moves: &Moves, pid: u32) {
     moves.set_priority_boost(pid, false);
 }
 
-/// Kills the local copy of a guest that now runs elsewhere. The descriptors that this closes stay open in the
-/// deputy at home.
+/// Kills the process that a guest has left on this node after migrating away. The deputy's descriptors at
+/// home stay open.
 pub(super) fn end(supervisor: &SupervisorState, pid: u32) {
     sharing::disown_mutexes(&supervisor.mount.guests, pid);
     if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.end_copy(pid)) {

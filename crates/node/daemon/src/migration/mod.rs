@@ -288,9 +288,11 @@ impl Moves {
         }
     }
 
-    /// Gives a guest's threads normal priority if `hurries` is set, and idle priority otherwise. During
-    /// checkpoint and restore, the threads execute injected system calls. At idle priority, those calls would
-    /// delay the migration and the thread that traces all guests.
+    /// Raises a guest's threads from idle to normal priority if `hurries` is set, and lowers them again
+    /// otherwise. Does nothing on a node that runs guests at normal priority.
+    ///
+    /// A migration injects system calls into the guest's threads. At idle priority, those calls would delay
+    /// the migration and the thread that traces all guests.
     fn set_priority_boost(&self, pid: u32, hurries: bool) {
         let leader = self.supervisor.mount.guests.leader_of(pid);
         let Some(leader) = leader.filter(|_| !self.compete) else {

@@ -30,8 +30,8 @@ impl ChildClocks {
         })
     }
 
-    /// Sets the clocks of this process's future children to `wanted`. Creates a new time namespace, unless
-    /// their clocks already match or are only slightly ahead.
+    /// Creates a time namespace in which the caller's future children see the clock values `wanted`. Does
+    /// nothing if the children would already see those values or slightly later ones.
     pub(super) fn align(&mut self, wanted: Clocks) -> io::Result<()> {
         let offsets = wanted.minus(Clocks::now().minus(self.own_offsets));
         if self.child_offsets.lag_behind(offsets).is_zero()

@@ -17,8 +17,8 @@ use afield_mount::fs::handles::HIDDEN_ROOTS;
 
 use super::{SandboxError, Step};
 
-/// The message tag that the sandbox's init sends to the FUSE server before it mounts a job's devices. The
-/// directory entries that the server must add for those devices follow.
+/// The first byte of a message that lists the directory entries for a job's devices. The sandbox's init
+/// process sends the message to the FUSE server before mounting the devices.
 pub(super) const TAG: u8 = b'G';
 
 impl From<InstallError> for SandboxError {

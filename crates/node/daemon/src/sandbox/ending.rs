@@ -52,11 +52,11 @@ impl SessionEnd {
         ))
     }
 
-    /// Waits for the sandbox's FUSE server to exit, then answers the remaining FUSE requests with errors.
-    /// `devices` holds the `/dev/fuse` descriptors.
+    /// Waits until the sandbox's FUSE server begins to exit, then answers the remaining FUSE requests with
+    /// errors. `devices` holds the `/dev/fuse` descriptors.
     ///
     /// An unanswered request could block the server's cache invalidation thread forever, even after
-    /// `SIGKILL`. This function returns once that thread has exited too, or all FUSE connections are closed.
+    /// `SIGKILL`. This function returns once that thread has exited, or all FUSE connections are closed.
     ///
     /// # Errors
     ///

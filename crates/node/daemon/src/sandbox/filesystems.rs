@@ -1,15 +1,11 @@
 //! Recreates home's mounts in the sandbox, so that guests see the same file system boundaries.
 //!
-//! Each file system has its own FUSE connection with a synthetic root directory.
-//! [`afield_mount::fs::mount_points`] resolves a name in that directory to one of home's mount points, which
-//! is then bind-mounted into place.
+//! Each file system has its own FUSE connection. Home's mount points appear as entries in that connection's
+//! root directory ([`afield_mount::fs::mount_points`]), and are bind-mounted into place from there.
 //!
-//! Before any guest exists, up to sixteen threads mount the file systems, one nesting level at a time.
-//! Mounting walks the same paths repeatedly. During this phase the kernel may therefore cache names for a
-//! second even where home does not watch for changes (`/proc`, `/sys`, `/dev`).
-//!
-//! A separate process mounts the file systems whose server may hang. The sandbox's init waits at most one
-//! second for that process.
+//! Up to sixteen threads create the mounts, one nesting level at a time, before any guest starts. A separate
+//! process mounts the file systems that may hang, such as NFS. Sandbox setup waits at most one second for
+//! that process.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};

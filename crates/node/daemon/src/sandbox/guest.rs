@@ -252,8 +252,8 @@ fn open_all(
 /// Reopens a migrating guest's descriptors and sends them to the process that will run the guest on this
 /// node. Runs in a forked helper, which then exits.
 ///
-/// The helper receives the socket to send on through `answers`, and reports the outcome there. Descriptors
-/// are sent in numerical order, with a dummy for each unused number.
+/// The helper first receives a socket over `answers`. It sends the descriptors on that socket in numerical
+/// order, with a dummy for each unused number. It then reports the outcome on `answers`.
 pub(super) fn send_descriptors(descriptors: &[Descriptor], hidden: &OwnedFd, answers: UnixStream) -> ! {
     let mut step = "moving descriptors".to_owned();
     match relocate_channel(answers, descriptors) {

@@ -290,9 +290,7 @@ fn make_guest(guest: Box<GuestCommand>, hidden: &OwnedFd, answers: UnixStream) -
     }
 }
 
-/// Returns true if `pid` is a child of the caller, the sandbox's init process. Init checks this when the pid
-/// needed for a new guest is taken. Init can free a child's pid by reaping it, but cannot free an ID used by
-/// a guest's thread, for example.
+/// Returns true if `pid` is a child of the calling process. Does not reap the child.
 fn is_child(pid: u32) -> bool {
     let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
     Pid::from_raw(pid as i32).is_some_and(|pid| rustix::process::waitid(WaitId::Pid(pid), options).is_ok())

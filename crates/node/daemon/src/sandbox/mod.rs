@@ -1,16 +1,15 @@
-//! Creates the sandbox in which a home's guests run. [`init`] then manages it from inside.
+//! Creates the sandbox in which a home's guests run. [`init`] then manages the sandbox from inside.
 //!
-//! A time namespace applies only to children, so an intermediate process, the *stage*, is needed. The stage
-//! enters the user namespace, sets up the clocks and FUSE devices, and forks init. `CLONE_PARENT` makes init
-//! a child of the process that serves the home, so that init dies with that process.
+//! A new time namespace applies only to its creator's children. So an intermediate process, the *stage*, sets
+//! up the clocks and then forks init. The stage uses `CLONE_PARENT`, so that init dies with the stage's
+//! parent, which handles the connection to home.
 //!
-//! Guests hold ambient capabilities in their user namespace. These let guests choose pids and bypass the
-//! node's file permission checks; home checks permissions instead. `SECBIT_NOROOT` and
-//! `SECBIT_NO_SETUID_FIXUP` are locked, so changing IDs does not affect capabilities. Guests cannot inspect
-//! init, or its children before `execve`, because those hold more capabilities.
+//! Guests hold ambient capabilities in their user namespace, even after changing IDs. The capabilities let
+//! guests choose pids and bypass the node's file permission checks; home checks permissions instead. Guests
+//! cannot inspect init, or its children before `execve`, because those processes hold more capabilities.
 //!
 //! A node run as root maps guest IDs to a high range, so that no guest is the node's root. An unprivileged
-//! node maps its user's subordinate IDs (`subordinate`), or else a single user and group.
+//! node maps its user's subordinate IDs, or else a single user and group.
 
 mod clocks;
 mod devices;
@@ -242,8 +241,8 @@ impl Sandbox {
         mounts::read_report(&mut ours)
     }
 
-    /// Returns true if the sandbox's init process has exited. Checks whether init's command socket has
-    /// closed. That happens before the kernel kills the guests in init's pid namespace.
+    /// Returns true if the sandbox's init process has exited. The result turns true before the kernel kills
+    /// the guests in init's pid namespace.
     pub fn has_lost_init(&self) -> bool {
         let mut polls = [PollFd::new(&self.commands, PollFlags::empty())];
         let now = Timespec {

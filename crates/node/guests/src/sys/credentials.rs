@@ -166,8 +166,10 @@ pub fn set_ids_if_changed(ids: [u32; 6]) -> io::Result<()> {
     if own == ids { Ok(()) } else { set_ids(ids) }
 }
 
-/// Sets `no_new_privs`, so that more seccomp filters can be added later. Nothing is lost, because all mounts
-/// in the sandbox are `nosuid`. A guest that queries the flag gets home's value.
+/// Sets `no_new_privs`, so that more seccomp filters can be added later.
+///
+/// Guests do not notice the flag: the sandbox's mounts are already `nosuid`, and `PR_GET_NO_NEW_PRIVS` is
+/// forwarded to the deputy.
 pub fn set_no_new_privs() -> io::Result<()> {
     // SAFETY: integers only.
     super::check(unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) }.into()).map(drop)

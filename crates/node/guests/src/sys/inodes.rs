@@ -3,7 +3,8 @@
 use std::ffi::CStr;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 
-/// Type of FUSE file handles, which hold an inode ID (high half first) and a generation.
+/// The `handle_type` that `name_to_handle_at` returns for a FUSE file. Such a handle holds an inode ID (high
+/// half first) and a generation.
 const FUSE_KIND: i32 = 0x81;
 
 /// The kernel's `struct file_handle`, sized for a FUSE handle.

@@ -12,9 +12,10 @@ use super::credentials;
 
 const PAGE: u64 = 4096;
 
-/// Retries a failed access to guest memory with the guest's fsuid and fsgid. Only `EFAULT` is retried. The
-/// access may have faulted in a page of a FUSE file. FUSE rejects that if the caller's IDs are not mapped in
-/// the sandbox, as with the node's root user.
+/// Retries an access to guest memory that failed with `EFAULT`, using the guest's fsuid and fsgid.
+///
+/// The memory may be backed by a FUSE file. FUSE refuses to page it in for a user who is not mapped in the
+/// sandbox, such as the node's root.
 fn as_guest<T>(tid: i32, error: io::Error, copy: impl Fn() -> io::Result<T>) -> io::Result<T> {
     if error.raw_os_error() != Some(libc::EFAULT) {
         return Err(error);

@@ -324,9 +324,9 @@ pub fn test_lock(leader: i32, number: RawFd, start: i64) -> io::Result<()> {
 
 /// Sets `O_DIRECT` on descriptor `number` of process `leader`.
 ///
-/// Call this from inside the sandbox, never from the FUSE server's process. The caller briefly holds a
-/// duplicate of the descriptor. If the server exited meanwhile, closing the duplicate would wait forever for
-/// the server's own reply.
+/// Call this from inside the sandbox, never from the FUSE server's process. This function briefly duplicates
+/// the descriptor, and closing a FUSE file waits for the server. A server that exited while holding the
+/// duplicate would wait for itself forever.
 pub fn set_direct(leader: i32, number: RawFd) -> io::Result<()> {
     let file = descriptor_of(leader, number)?;
     let flags = rustix::fs::fcntl_getfl(&file)?;

@@ -170,7 +170,7 @@ impl Channel {
     }
 }
 
-/// The address and key with which other nodes reach and authenticate this process.
+/// This node's IP address and cryptographic key for direct connections with other nodes.
 #[derive(Debug, Default)]
 pub(super) struct PeerIdentity {
     /// The IP address at which home reaches this node.
@@ -195,8 +195,8 @@ impl PeerIdentity {
     }
 }
 
-/// Starts listening for the peer node with key `from`. Returns the listening address and the fingerprint of
-/// this process's own key.
+/// Starts listening for a direct connection from another node, whose public key has the fingerprint `from`.
+/// Returns the listening address and the listener's own key fingerprint.
 pub fn listen(
     supervisor: &Arc<SupervisorState>,
     number: u64,

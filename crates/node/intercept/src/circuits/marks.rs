@@ -81,8 +81,9 @@ impl Marks {
         }
     }
 
-    /// Records that home has relayed the sequence number `mark` from the peer node. Messages received
-    /// directly from the peer can now be delivered if they carry this number or a lower one.
+    /// Records that the peer node's barrier number `mark` has arrived through home. Barriers keep direct
+    /// node-to-node messages from overtaking traffic through home. Messages that wait for this barrier or an
+    /// earlier one can now be delivered.
     pub fn record_relayed(&mut self, mark: u64) {
         self.relayed = self.relayed.max(mark);
     }

@@ -1,27 +1,24 @@
-//! Circuits: mailbox messages between guests that bypass home ([`afield_coordination::circuits`]). A mailbox
-//! is a named message queue that programs reach through a Unix socket.
+//! Delivers mailbox messages directly between guests, bypassing home.
 //!
-//! Like its other sockets, a guest's mailbox connection lives at home, where the deputy reads and writes it.
-//! While home has *lent* the connection to the node, the node answers in place of the deputy: the guest's
-//! writes go to the circuit's other endpoint, and its reads (blocking, non-blocking or polled) return what
-//! that endpoint sent. Any other request that affects messages is held until home has taken the connection
-//! back, and is then forwarded along with any blocked reads. Requests are intercepted just before they would
-//! be sent home, so the FUSE server, the seccomp notification handler and the tracer are unaware of circuits.
+//! A mailbox is a named message queue that programs reach through a Unix socket. A *circuit*
+//! ([`afield_coordination::circuits`]) connects two such sockets, in one sandbox or on two nodes.
 //!
-//! **Starting a loan.** Home lends a connection when it sees nothing in flight on it. The loan takes effect
-//! on the node once the guest has no unanswered requests either. A read that is blocked at home is cancelled
-//! there and continues to wait on the node.
+//! Normally the deputy reads and writes a guest's socket. To set up a circuit, home *lends* the socket to the
+//! node, which then answers reads and writes itself. Writes never block. Any other call that affects messages
+//! waits until home has taken the socket back.
 //!
-//! **Polling** goes through the node's kernel, as for all home objects. The FUSE server tracks sleeping
-//! pollers ([`Handles::set_served_locally`](afield_mount::fs::handles::Handles::set_served_locally)). They
-//! are woken when a message arrives, and also when the connection returns home, because home does not know
-//! about them. Writers never block.
+//! **Starting a loan.** Home lends a socket only when no messages are in flight on it. The loan takes effect
+//! once the guest's pending calls on the socket have been answered. A read that is blocked at home is
+//! cancelled there and continues to wait on the node.
 //!
-//! **Circuits are disabled** for sockets that have options set or were passed to other processes, and on a
-//! node on home's own machine, which is no closer than home. A socket's state migrates with its guest
-//! ([`migration`]).
+//! **Polling.** The node wakes threads that poll a lent socket when a message arrives
+//! ([`Handles::set_served_locally`](afield_mount::fs::handles::Handles::set_served_locally)). The node also
+//! wakes them when the loan ends, because home does not know that they are waiting.
 //!
-//! A circuit's endpoints are either in one sandbox or on two nodes (`channel`).
+//! **Limits.** A socket is not lent if it has options set or was passed to another process. A node on home's
+//! own machine uses no circuits, because they would save no time.
+//!
+//! A socket's state migrates with its guest ([`migration`]).
 
 mod channel;
 mod clock;
@@ -61,7 +58,8 @@ const SOCKETS_MAX: usize = 4096;
 /// node must be handed back before it can pass to another process or node.
 const RETURN_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// Work on guests' sockets to mailboxes (message queues), deferred until the socket table is unlocked.
+/// A deferred action on a guest's message-queue socket. The action runs after the node has unlocked its table
+/// of those sockets.
 #[derive(Debug)]
 enum Task {
     /// Answer a guest's system call on a mailbox (message queue) without involving home. The fields are the
@@ -69,8 +67,8 @@ enum Task {
     Answer(Kind, u64, Vec<u8>),
     /// Ask home to interrupt a guest's forwarded call on a message-queue socket. Holds the call's frame id.
     Cancel(u64),
-    /// Tell home that the node now answers calls on the message-queue connection with this number. This also
-    /// confirms that all earlier messages on the connection have arrived.
+    /// Tell home that the node has taken over the message-queue connection with this number. The guest's
+    /// earlier messages have all been sent to home, and later ones bypass home.
     Lent(u64),
     /// Ask home to resume serving the message-queue connection with this number. Home had delegated the
     /// connection's reads and writes to the node.
@@ -94,7 +92,7 @@ enum Task {
     Flush(Arc<Channel>),
     /// Wake the guest threads that are polling the message-queue socket with this handle.
     Wake(u64),
-    /// At this time, wake the thread that times out guests' reads from afield mailboxes (message queues).
+    /// Schedule a check, at the given time, for guests' message-queue reads that have timed out.
     WakeAt(Instant),
 }
 
@@ -102,7 +100,8 @@ enum Task {
 /// queue). Such messages bypass home, whether the guests are on the same node or on different nodes.
 #[derive(Debug, Default)]
 pub struct Circuits {
-    /// The count of frames exchanged with home, and unsent reports of guests' message-queue reads.
+    /// Counts the frames exchanged with home. Also buffers the reports that tell home of guests'
+    /// message-queue reads.
     pub traffic: Arc<Traffic>,
     presence: PeerIdentity,
     /// True once any guest has connected a socket to an afield mailbox (message queue). While it is false,
@@ -121,7 +120,7 @@ impl Circuits {
         self.presence.set_address(address);
     }
 
-    /// Returns the key fingerprint by which other nodes authenticate this process.
+    /// Returns the fingerprint of the key that this node presents on direct connections to other nodes.
     pub fn key(&self) -> Result<Fingerprint, String> {
         self.presence.key()
     }
@@ -319,11 +318,10 @@ pub fn recall(supervisor: &Arc<SupervisorState>, number: u64) {
     run_tasks(supervisor, state, ThreadKind::Link);
 }
 
-/// Delivers a peer node's messages that were waiting for sequence number `mark`. `way` identifies the direct
-/// connection to the peer.
+/// Delivers the messages held back on node-to-node connection `way`, up to sequence number `mark`.
 ///
-/// Direct messages must not overtake traffic through home. The peer therefore sends `mark` through home,
-/// after that traffic.
+/// These messages must not overtake the peer node's earlier traffic through home. Call this when home relays
+/// `mark`, which shows that the earlier traffic has arrived.
 pub fn pass_mark(supervisor: &Arc<SupervisorState>, way: u64, mark: u64) {
     supervisor.circuits.traffic.discount();
     let mut state = supervisor.circuits.lock();
@@ -370,11 +368,12 @@ pub fn restore(supervisor: &Arc<SupervisorState>, number: u64) {
     }));
 }
 
-/// Permanently hands the message-queue sockets in `handles` from the node back to home. Called before a guest
-/// passes them to another process. Returns false if the handover takes longer than `RETURN_TIME_MAX`.
+/// Permanently stops bypassing home for the mailbox (message queue) sockets in `handles`. Called before a
+/// guest passes the sockets to another process. Returns false if home has not taken over message delivery
+/// within `RETURN_TIME_MAX`.
 ///
-/// Must not be called on the thread that accesses guest memory, because that thread takes part in the
-/// handover.
+/// Must not be called on the thread dedicated to accessing guest memory, because this function waits for that
+/// thread.
 pub fn return_permanently(supervisor: &Arc<SupervisorState>, handles: &[u64]) -> bool {
     if !supervisor.circuits.in_use.load(Ordering::Acquire) {
         return true;

@@ -24,8 +24,8 @@ const PLAIN_RECEIVE: i32 = libc::MSG_NOSIGNAL
     | libc::MSG_PEEK
     | libc::MSG_TRUNC;
 
-/// The 64-bit-time variants of `SO_RCVTIMEO` and `SO_SNDTIMEO`. On this architecture both variants have the
-/// same layout.
+/// The variant of `SO_RCVTIMEO` with 64-bit time. On this architecture its value has the same layout as that
+/// of `SO_RCVTIMEO`.
 const SO_RCVTIMEO_NEW: i32 = 66;
 const SO_SNDTIMEO_NEW: i32 = 67;
 
@@ -187,8 +187,8 @@ fn limit_of(header: &CallHeader, buffers: &[u8]) -> RequestKind {
     })
 }
 
-/// Returns the poll events of a message-queue socket while the node answers its calls. The socket is always
-/// writable, and is readable if `has_next` is true.
+/// Returns the poll events of a message-queue socket that the node serves without involving home. The socket
+/// is always writable, and is readable if `has_next` is true.
 pub(super) fn ready(has_next: bool) -> u32 {
     if has_next { WRITABLE | READABLE } else { WRITABLE }
 }

@@ -49,8 +49,8 @@ pub(super) struct PendingRequest {
     /// True once the guest's call has been written to the connection to home. Until then, home cannot be
     /// asked to cancel the call.
     pub is_sent: bool,
-    /// True if this forwarded read is being cancelled at home. Home is delegating the socket to the node,
-    /// which will answer the read itself.
+    /// True if this read of a mailbox (message queue) socket is being cancelled at home, so that the node can
+    /// answer the read itself.
     is_taken_back: bool,
     /// True if this forwarded call is being cancelled because a signal has interrupted the calling thread.
     is_cancelled: bool,
@@ -59,8 +59,8 @@ pub(super) struct PendingRequest {
 }
 
 impl PendingRequest {
-    /// Returns whether home must be asked to cancel this forwarded socket call. The cause is a signal, a
-    /// timeout, or the node taking over the socket.
+    /// Returns whether home must be asked to cancel this forwarded socket call. That is the case after a
+    /// signal or timeout, or if the node will now answer the call itself.
     fn needs_cancel(&self) -> bool {
         self.is_taken_back || self.is_cancelled || self.is_timed_out
     }
@@ -492,11 +492,10 @@ impl State {
         }
     }
 
-    /// Delivers a peer node's messages that were waiting for sequence number `mark`. `number` identifies the
-    /// direct connection to the peer.
+    /// Delivers the messages held back on node-to-node connection `number`, up to sequence number `mark`.
     ///
-    /// Direct messages must not overtake traffic through home. The peer therefore sends `mark` through home,
-    /// after that traffic.
+    /// These messages must not overtake the peer node's earlier traffic through home. Call this when home
+    /// relays `mark`, which shows that the earlier traffic has arrived.
     pub fn pass_mark(&mut self, supervisor: &SupervisorState, number: u64, mark: u64) {
         if let Some(way) = self.routes.get_mut(&number) {
             way.marks.record_relayed(mark);

@@ -3,9 +3,8 @@
 //! These messages must not overtake traffic that goes through home. To enforce that order, the node counts
 //! the frames that it exchanges with home.
 //!
-//! The node also reports each message that a guest reads, so that home can log it. The guest does not wait
-//! for this. The report travels with the next frame to home, or alone after a short delay, so it precedes the
-//! guest's later requests.
+//! When a guest reads a message, the node sends home a report for the event log, without blocking the guest.
+//! The report may be delayed briefly, but always reaches home before the guest's later requests.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,9 +25,9 @@ const REPORT_DELAY_MAX: Duration = Duration::from_millis(100);
 const REPORT_BYTES_MAX: usize = 4096 * size_of::<DirectMessage>();
 
 thread_local! {
-    /// True while direct node-to-node messages may overtake the frames that this thread sends to home. That
-    /// is allowed for frames that only manage guests' message-queue connections. All other frames are
-    /// counted, so that direct messages can be ordered after them.
+    /// True while the current thread sends frames to home that only manage guests' message-queue connections.
+    /// Direct node-to-node messages may overtake such frames, so the frames are left out of the count that
+    /// enforces message order.
     static IS_UNCOUNTED: Cell<bool> = const { Cell::new(false) };
 }
 
@@ -126,8 +125,8 @@ impl Traffic {
     }
 }
 
-/// Runs `write`, and exempts the frames that it sends to home from message ordering. Normally, a guest's
-/// message that goes directly to another node must not overtake earlier frames to home.
+/// Runs `write`, and allows direct node-to-node messages to overtake the frames that `write` sends to home.
+/// Normally, such messages must not overtake any earlier frame to home.
 pub(super) fn uncounted<T>(write: impl FnOnce() -> T) -> T {
     IS_UNCOUNTED.set(true);
     let written = write();

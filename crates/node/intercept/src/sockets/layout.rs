@@ -137,14 +137,15 @@ impl Layout {
         Ok(())
     }
 
-    /// Returns whether the first buffer is mapped. A receive into invalid memory must not consume data that
-    /// other readers could get.
+    /// Returns whether the first byte of a guest's receive buffers is mapped in thread `tid`. A receive into
+    /// invalid memory must not consume data that other readers of the socket could get.
     pub(super) fn is_mapped(&self, tid: i32) -> bool {
         let first = self.pieces.iter().find(|piece| piece.length > 0);
         first.is_none_or(|piece| memory::read(tid, piece.base, &mut [0]).is_ok())
     }
 
-    /// Returns the addresses and lengths that cover `limit` bytes from offset `start`.
+    /// Returns the address and length of each piece of guest memory that holds a range of a socket message's
+    /// data. The range begins `start` bytes into the data and is at most `limit` bytes long.
     pub(super) fn spans(&self, start: usize, limit: usize) -> impl Iterator<Item = (u64, usize)> {
         let (mut skip, mut left) = (start, limit);
         self.pieces.iter().filter_map(move |piece| {

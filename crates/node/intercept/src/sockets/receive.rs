@@ -374,9 +374,8 @@ impl ReceiveTarget {
     /// Copies socket messages from home's reply to guest memory, and installs any `SCM_RIGHTS` descriptors in
     /// the guest.
     ///
-    /// Returns the work that is left for the guest's tracer. The tracer must install any `O_PATH`
-    /// descriptors, because seccomp cannot. It must also start intercepting `lseek` if the guest received a
-    /// seekable file.
+    /// Returns the remaining setup, which needs ptrace. For example, seccomp cannot install `O_PATH`
+    /// descriptors.
     fn put(
         &self,
         supervisor: &Arc<SupervisorState>,
@@ -458,8 +457,8 @@ impl ReceiveTarget {
 struct Installed<'a> {
     objects: &'a [message::Object],
     next: usize,
-    /// The setup that the tracer must finish before the guest can use the descriptors that it has received.
-    /// For example, the tracer must install `O_PATH` descriptors, because seccomp cannot.
+    /// The setup that must be done through ptrace before the guest can use its received descriptors. One
+    /// example is installing `O_PATH` descriptors, which seccomp cannot do.
     received: afield_trace::Received,
 }
 
@@ -625,8 +624,8 @@ fn open(
     }
 }
 
-/// Asks the tracer to answer a guest's `recvmsg` or `recvmmsg`, and to finish setting up the descriptors that
-/// the call received with `SCM_RIGHTS`.
+/// Hands a guest's `recvmsg` or `recvmmsg` over to the node's ptrace thread. That thread answers the call,
+/// and finishes setting up the descriptors received with `SCM_RIGHTS`.
 fn settle_received(
     supervisor: &SupervisorState,
     call: Call,

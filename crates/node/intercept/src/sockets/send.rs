@@ -241,9 +241,9 @@ impl SyscallSupervisor {
         Ok(())
     }
 
-    /// Returns the description to send to home for descriptor `number`, which a guest is passing with
-    /// `SCM_RIGHTS`. A descriptor that the deputy holds is described by its handle. Any other descriptor is
-    /// also listed in `letter`, the batch of messages being built.
+    /// Converts descriptor `number`, which a guest is passing with `SCM_RIGHTS`, to the form that is sent to
+    /// home. Unless the deputy already holds the descriptor, records it in `letter`, the batch of outgoing
+    /// messages.
     fn object_of(
         &mut self,
         tid: i32,
@@ -295,9 +295,10 @@ impl SyscallSupervisor {
         })
     }
 
-    /// Handles a guest's send on a socket in the node's kernel. The message may pass descriptors for files
-    /// that are open at home. Home is then first asked to keep duplicates, so that the receiver's deputy can
-    /// obtain those files.
+    /// Handles a guest's send on a socket in the node's kernel.
+    ///
+    /// If the message passes files that are open at home (`SCM_RIGHTS`), first asks home to duplicate their
+    /// descriptors. The receiving guest's deputy needs the duplicates to access those files.
     fn send_on_local_socket(
         &mut self,
         notification: &Notification,
@@ -476,9 +477,9 @@ fn send_from(
     })
 }
 
-/// Determines whether a socket's peer is a guest, then sends a guest's `SCM_RIGHTS` messages. A receiving
-/// guest can be given the sender's descriptors on the node. Any other process can receive only files that are
-/// open at home.
+/// Sends a guest's `SCM_RIGHTS` messages, after checking whether the receiver is also a guest on this node.
+/// If so, the descriptors can be passed within the node. Any other receiver can get only files that are open
+/// at home.
 fn send_files(
     supervisor: &Arc<SupervisorState>,
     mut call: Call,
@@ -705,10 +706,11 @@ fn fail_unsent(supervisor: &SupervisorState, outcome: Result<(), Unsent>, reply:
     }
 }
 
-/// Asks the sandbox's init to hold the files that one guest passes to another with `SCM_RIGHTS`.
+/// Asks the sandbox's init process to hold the files that one guest passes to another with `SCM_RIGHTS`.
 ///
 /// The message travels through a socket at home, so it carries only placeholders. The receiver gets the real
-/// descriptors from init. Any file that init cannot hold is reopened instead.
+/// descriptors from init. If init cannot hold a file, the deputy reopens that file by path and sends the new
+/// descriptor.
 fn hold_files(supervisor: &SupervisorState, pid: u32, letter: &mut OutgoingMessages) {
     for file in std::mem::take(&mut letter.files) {
         match supervisor

@@ -17,8 +17,9 @@ use crate::session::Shared;
 pub enum Inspection {
     /// No guest is executing the file, so a truncating open need not fail with `ETXTBSY`.
     Unexecuted,
-    /// The FUSE lookup must go to home as usual. It could be skipped only if the guest were creating the name
-    /// exclusively, as with `mkdir` or `O_EXCL`.
+    /// The FUSE lookup must be served normally, because it is not part of an exclusive create such as
+    /// `mkdir`. Only an exclusive create can skip the lookup, since home detects an existing name during the
+    /// create itself.
     OrdinaryLookup,
     /// A guest's `/proc` file, such as `status`, as the node's kernel reports it. The text will be merged
     /// with home's version, which describes the deputy. `None` if the guest has exited.

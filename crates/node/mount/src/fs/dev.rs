@@ -74,8 +74,8 @@ impl SpecialFiles {
         lock(&self.nodes).known.get(&own).map(|opened| opened.node)
     }
 
-    /// Returns the deputy's handle for the FIFO or device behind the proxy inode `own`. Returns `None` until
-    /// the deputy has opened the file.
+    /// Returns the deputy's handle for a FIFO or device at home, or `None` if the deputy has not opened it
+    /// yet. `own` is the regular-file inode that represents the FIFO or device on the node.
     pub fn handle(&self, own: u64) -> Option<u64> {
         lock(&self.nodes).known.get(&own)?.handle
     }

@@ -25,8 +25,8 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, TRANSFER_BYTES_MAX, lock};
 
-/// Number of sequential reads after which the node asks home for a file's descriptor. The node can then read
-/// the file directly. This works only if both are on the same machine.
+/// Number of sequential reads after which the node asks home for a file's descriptor, in order to read the
+/// file directly. Applies only if home and the node are on the same machine.
 const READS: u32 = 8;
 
 /// Minimum size of a read that counts towards detecting a sequential scan of a file.
@@ -64,10 +64,11 @@ struct State {
     /// The next expected offset and the number of sequential reads so far for each open file, by home's file
     /// handle.
     followed: HashMap<u64, ReadPattern>,
-    /// Pending reads that also ask home to pass the file's descriptor to the node, by FUSE request ID.
+    /// Pending reads that also ask home for the file's descriptor, by FUSE request ID. Home can pass a
+    /// descriptor only to a node on the same machine.
     asked: HashMap<u64, PendingHandover>,
-    /// File descriptors that home has passed to the node, by home's file handle. The node requests a
-    /// descriptor as part of a read. The descriptor arrives separately, and waits here for the read's reply.
+    /// File descriptors that home has passed to a node on the same machine, by home's file handle. Each
+    /// descriptor was requested along with a FUSE read, and is stored here until that read's reply arrives.
     received: HashMap<u64, OwnedFd>,
 }
 
@@ -209,8 +210,8 @@ impl LocalHome {
         }
     }
 
-    /// Drops the direct-read state of a file that home is about to close. If home passed the node a
-    /// descriptor for the file, that descriptor is closed.
+    /// Forgets the open file `handle`, which home is about to close. If the node runs on the home machine and
+    /// has its own descriptor for the file, closes that descriptor.
     pub fn closed(&self, handle: u64) {
         let Some(state) = &self.state else { return };
         let mut state = lock(state);
@@ -233,8 +234,8 @@ impl LocalHome {
         }
     }
 
-    /// Returns whether the node has any of home's files open for direct reading. This is possible only if
-    /// both are on the same machine.
+    /// Returns whether the node has any of home's files open for direct reading. Direct reading is possible
+    /// only if the node runs on home's machine.
     pub fn has_files(&self) -> bool {
         self.state
             .as_ref()

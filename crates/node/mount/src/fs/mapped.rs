@@ -1,12 +1,13 @@
-//! Sends a guest's stores to shared file mappings home before the guest's next externally visible operation.
+//! Flushes the dirty pages of shared file mappings to home before a guest's next externally visible
+//! operation.
 //!
-//! The kernel may delay writeback, but a process that a guest communicates with must see the guest's earlier
-//! stores. So while a writable shared mapping may exist, the node first flushes dirty pages with `syncfs`.
-//! The sandbox's init makes that call, because the FUSE server must hold no file open in the sandbox's root.
+//! A process that a guest communicates with must see the guest's earlier writes, but the kernel may delay
+//! writeback. So while a writable shared mapping may exist, the node forces writeback with `syncfs`. The
+//! sandbox's init makes that call, because the FUSE server must hold no file open in the sandbox's root.
 //!
-//! Forwarded system calls wait for the flush in the seccomp notification handler. FUSE requests are queued
-//! for a separate thread, because the FUSE server's thread must stay free to serve the writeback. Two kinds
-//! of FUSE request do not wait:
+//! Forwarded system calls and most FUSE requests wait for the flush. FUSE requests wait on a separate thread,
+//! because the FUSE server's thread must stay free to serve the writeback. Two kinds of FUSE request do not
+//! wait:
 //!
 //! - Requests that have no visible effect.
 //! - Changes to files that may be mapped. These can block writeback until they are answered, so waiting could

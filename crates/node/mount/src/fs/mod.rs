@@ -9,23 +9,23 @@
 //! | [`SPECIAL`] | [`handles`], created by [`dev`] | FIFOs and devices in home's tree, opened by the deputy |
 //! | [`HANDLE`], [`HIDDEN`] | [`handles`] | the objects behind inherited descriptors, and their directory |
 //!
-//! Home has several file systems, so this server serves several FUSE mounts ([`connections`]). [`coherent`]
+//! The server has several FUSE mounts ([`connections`]), because home has several file systems. [`coherent`]
 //! manages the node's caches of home's files.
 //!
-//! **Closed files.** Once a guest has exited, its locks must be free and the programs that it wrote must be
-//! executable. But the kernel sends `RELEASE` asynchronously. A single thread therefore reads the FUSE
-//! devices, and the requests read before a guest exits are sent before the exit is reported. Home closes
-//! locked or writable files in the order received.
+//! **Closed files.** Home must close a guest's files before it handles the guest's exit. Otherwise locks
+//! would stay held, and newly written programs could not be executed. The kernel sends `RELEASE`
+//! asynchronously, so a single thread reads the FUSE devices, and queued requests are sent home ahead of the
+//! exit. Home closes locked or writable files in the order received.
 //!
-//! **Working directories.** A deputy has the same working directory as its guest. On `chdir`, the kernel's
-//! last FUSE request checks search permission. The node flags that request, and home changes the deputy's
-//! directory before replying. The node answers `getcwd` itself only if home would report a change to any
-//! component of the path. `chroot` runs in the deputy first, so that home's kernel decides whether it is
-//! allowed.
+//! **Working directories.** A deputy has the same working directory as its guest. Home changes the deputy's
+//! directory before answering the last FUSE request of a `chdir`. The node answers `getcwd` itself only if
+//! home watches every component of the path for changes. `chroot` runs in the deputy first, so that home's
+//! kernel checks the permission.
 //!
 //! **Inspecting processes.** A thread that serves FUSE requests must not read `stat`, `maps`, `exe` or `fd/N`
 //! in `/proc/PID` if that process may be in `execve`. The read could deadlock: `execve` blocks such reads
-//! while it closes descriptors, and each close waits for the FUSE server. Use `deferred` instead.
+//! while it closes descriptors, and each close waits for the FUSE server. The `deferred` module does such
+//! reads on another thread.
 
 pub mod coherent;
 pub mod contents;
@@ -108,7 +108,7 @@ impl Request<'_> {
             .map_err(|_| libc::EINVAL)
     }
 
-    /// Copies the complete request, including any data in shared memory.
+    /// Returns a copy of this FUSE request's bytes, including any data held in shared memory.
     pub fn to_vec(&self) -> Vec<u8> {
         let mut bytes = self.bytes.to_vec();
         if let Some(data) = &self.data {
@@ -617,8 +617,8 @@ pub fn drain_requests(shared: &Arc<Shared>) -> Result<(), rustix::io::Errno> {
     drain_batch(shared).map(drop)
 }
 
-/// Serves the FUSE requests that the kernel has queued. Unlike [`drain_requests`], also returns whether the
-/// kernel's queue is now empty.
+/// Serves a batch of the FUSE requests that the kernel has queued. Returns whether the kernel's queue is now
+/// empty.
 fn drain_batch(shared: &Arc<Shared>) -> Result<bool, rustix::io::Errno> {
     drain_connections(shared, None)
 }
@@ -677,8 +677,8 @@ fn serve_held(shared: &Arc<Shared>, bytes: &mut [u8]) {
     }
 }
 
-/// Takes the `reading` lock and serves a deferred FUSE request. The lock keeps FUSE requests in order. A
-/// request may be deferred, for example, while a worker thread inspects the calling guest.
+/// Serves a FUSE request that was postponed earlier. Takes the `reading` lock, which keeps FUSE requests in
+/// order.
 fn serve_again(shared: &Arc<Shared>, bytes: &mut [u8]) {
     let _reading = lock(&shared.files.reading);
     serve_held(shared, bytes);

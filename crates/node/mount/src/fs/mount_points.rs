@@ -54,8 +54,8 @@ type Entry = (u64, Box<[u8]>);
 /// that lead to them, and the resulting mount IDs.
 #[derive(Debug, Default)]
 pub struct MountPoints {
-    /// The parent directory and name of each component of the mount points' paths, by inode. Entries are
-    /// recorded while the sandbox's init process resolves these paths.
+    /// The directory entries that lead to the sandbox's mount points. Maps an inode to its parent directory
+    /// and name. Filled in as the sandbox's init process looks up the mount points.
     found: Mutex<HashMap<u64, Entry>>,
     /// The mount points of home's file systems, with the root mount last.
     points: Mutex<Vec<MountPoint>>,
@@ -75,7 +75,8 @@ impl MountPoints {
         *lock(&self.points) = points.to_vec();
     }
 
-    /// Finishes mount setup and records the resulting IDs. `made` is `None` if setup failed.
+    /// Records that the node has finished mounting home's file systems. `made` holds their mount IDs and
+    /// device numbers, or is `None` if mounting failed.
     pub fn end(&self, made: Option<MountIds>) {
         if let Some(made) = made {
             *lock(&self.made) = made;
@@ -153,9 +154,8 @@ impl MountPoints {
         inner == INIT || inner == MOUNT_HELPER && !self.is_made.load(Ordering::Relaxed) || self.is_building()
     }
 
-    /// Returns whether a FUSE request concerns the synthetic directory entries used to mount home's file
-    /// systems in the sandbox. This includes requests on root directories that exist only to hold those
-    /// entries.
+    /// Returns whether a FUSE request concerns a directory or name that afield creates only to mount home's
+    /// file systems in the sandbox.
     pub fn wants(&self, request: &Request<'_>) -> bool {
         match request.header.node {
             ROOT_INODE => connection_of(request.header.unique) != 0,

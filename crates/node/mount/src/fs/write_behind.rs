@@ -462,10 +462,11 @@ impl WriteBehind {
         }
     }
 
-    /// Returns whether the open file `handle` has a write-behind lease, even an expired one.
+    /// Returns whether the open file `handle` has a write-behind lease, even an expired one. Such a lease
+    /// lets writes return without waiting for home.
     ///
-    /// A lease lets writes return without waiting for home. Even an expired lease shows that the file system
-    /// does nothing on `close`, because home grants leases only on such file systems.
+    /// If this returns true, the caller may assume that home's file system does no work on `close`. Home
+    /// grants leases only on such file systems.
     pub fn has_lease(&self, handle: u64) -> bool {
         let state = lock(&self.state);
         let file = state.files.get(&handle);

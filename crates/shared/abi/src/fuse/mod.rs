@@ -203,7 +203,8 @@ pub enum Notification {
     Store = 4,
     /// Requests data from a file's page cache: [`NotifyRetrieve`].
     Retrieve = 5,
-    /// Deletes a dentry, and its inode if unused: [`NotifyDelete`], name and NUL.
+    /// Deletes a dentry, and also its inode if the inode is unused. Payload: [`NotifyDelete`] and a
+    /// NUL-terminated name.
     Delete = 6,
     /// Asks the kernel to resend pending requests.
     Resend = 7,

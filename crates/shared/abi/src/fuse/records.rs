@@ -394,7 +394,8 @@ records! {
 
     /// Reads or lists extended attributes.
     GetExtendedRequest, 8 {
-        /// Buffer size for the value or list in bytes. Zero queries the required size.
+        /// Size in bytes of the buffer for an extended attribute's value, or for the list of attribute names.
+        /// Zero queries the required size.
         size: u32,
         /// Padding; zero.
         padding: u32,
@@ -529,7 +530,7 @@ records! {
         flags: u32,
         /// The `ioctl` command number.
         command: u32,
-        /// The caller's argument: a number, or an address in its memory.
+        /// The third argument of the `ioctl` call: a number, or an address in the caller's memory.
         argument: u64,
         /// Input size in bytes.
         in_size: u32,
@@ -551,9 +552,11 @@ records! {
         result: i32,
         /// Bits of [`ioctl_flag`](super::ioctl_flag).
         flags: u32,
-        /// Number of input iovecs, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
+        /// Number of input iovecs that follow. Used only if `flags` contains
+        /// [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
         in_vectors: u32,
-        /// Number of output iovecs, with [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
+        /// Number of output iovecs that follow. Used only if `flags` contains
+        /// [`ioctl_flag::RETRY`](super::ioctl_flag::RETRY).
         out_vectors: u32,
     }
 

@@ -55,7 +55,7 @@ pub enum Outcome {
     /// Migration succeeds but resets this kind of state, a usage counter. The counter then covers only the
     /// process's usage on its new machine.
     Reset,
-    /// The case cannot arise: a process cannot have this kind of state on the migration's source machine.
+    /// A process cannot have this kind of state on the machine that it is migrating from.
     Impossible,
 }
 
@@ -86,7 +86,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// Returns whether this state survives or prevents migration in the given direction.
+    /// Returns how a migration in the direction `route` treats this kind of process state.
     pub fn outcome(&self, route: Route) -> Outcome {
         self.outcomes[route as usize]
     }
@@ -103,12 +103,11 @@ impl Row {
         text
     }
 
-    /// Checks whether this kind of process state, such as real-time scheduling, permits migration in the
+    /// Checks whether a process with this kind of state, such as real-time scheduling, may migrate in the
     /// direction `route`.
     ///
     /// # Errors
-    /// Returns an [error message](Self::refusal) if the state cannot be migrated. State that afield never
-    /// expects to find on the source machine is also refused.
+    /// Returns an [error message](Self::refusal) unless migration can preserve or reset the state.
     pub fn check(&self, route: Route, detail: impl Display) -> Result<(), String> {
         match self.outcome(route) {
             Outcome::Carried | Outcome::Reset => Ok(()),
@@ -117,10 +116,11 @@ impl Row {
     }
 }
 
-/// A section of the table of process state, such as memory or descriptors.
+/// A group of related kinds of process state, such as memory or descriptors. Each group is one section of
+/// `docs/state.md`.
 #[derive(Debug, Clone, Copy)]
 pub struct Area {
-    /// The name of the Rust module that defines this section of the table of process state.
+    /// The name of the Rust module that describes this category of process state, such as `memory`.
     pub name: &'static str,
     /// The section's heading in `docs/state.md`.
     pub title: &'static str,

@@ -1,4 +1,4 @@
-//! Table rows for process identity: users, groups, capabilities and the host name.
+//! Defines how afield handles the system calls for users, groups, capabilities and the host name.
 
 use super::Arg::{In, InOut, Out, Value};
 use super::Class::{Both, Home, Node};

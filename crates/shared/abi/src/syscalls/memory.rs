@@ -1,4 +1,4 @@
-//! Table rows for memory and thread calls, which the node's kernel executes.
+//! The system call table's entries for memory and thread management. The node's kernel executes these calls.
 
 use super::Class::{Event, Never, Node};
 use super::Interception::Notify;

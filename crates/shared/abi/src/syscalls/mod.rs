@@ -1,11 +1,11 @@
 //! The system-call table: where each call is executed, and which memory a forwarded call reads and writes.
 //!
-//! The table is plain data, with one file per area. It drives the filter ([`crate::filter`]), dispatch on the
-//! node, validation at home and the published list ([`markdown`]). A call without a row does not exist in
-//! Linux 6.18, which the table describes; its class is `Never(ENOSYS)`, as on a kernel that lacks the call.
+//! The table drives the seccomp filter ([`crate::filter`]), dispatch on the node, validation at home and the
+//! generated documentation ([`markdown`]). It covers every call in Linux 6.18. Any other call fails with
+//! `ENOSYS`.
 //!
-//! Rules compare 32 bits, because every argument they test is an `int` or `unsigned int` in the kernel (which
-//! uses only the low half of `clone`'s flags).
+//! Where a call's handling depends on an argument, only the low 32 bits are compared. The kernel ignores the
+//! upper bits of all such arguments.
 
 mod descriptors;
 mod files;
@@ -27,20 +27,20 @@ pub use descriptors::{OPTION_BYTES_MAX, SET_FILE_ATTRIBUTES, SET_FILE_FLAGS};
 pub use handler::Handler;
 pub use process::{HOME_LIMITS, TRACERS_FILTER};
 
-/// A fake system call number that the tracer substitutes for `lseek` on a file whose offset is kept at home.
-/// No kernel has this call, so it raises a seccomp user notification that afield answers.
+/// A fake system call number for a guest's `lseek` on a file whose offset is kept at home. afield substitutes
+/// this number with ptrace, and answers the resulting seccomp user notification.
 pub const SEEK_AT_HOME: u32 = 0x2000_0000;
 
-/// A fake system call number that the tracer makes a guest thread call. The resulting seccomp user
-/// notification lets afield install descriptors in that thread's process.
+/// A fake system call number for installing descriptors in a guest. The node injects the call with ptrace,
+/// and installs the descriptors through the resulting seccomp user notification.
 pub const TAKE_DESCRIPTORS: u32 = 0x2000_0001;
 
-/// A fake system call number that the tracer substitutes for a `readlink` of `/proc/PID/fd/N`, so that afield
-/// answers the call instead of the node's kernel.
+/// A fake system call number for a guest's `readlink` of `/proc/PID/fd/N`. afield substitutes this number
+/// with ptrace, so that it can answer the call in place of the node's kernel.
 pub const READLINK_AT_HOME: u32 = 0x2000_0002;
 
-/// A fake system call number that the tracer substitutes for a `readlinkat` of `/proc/PID/fd/N`, so that
-/// afield answers the call instead of the node's kernel.
+/// A fake system call number that replaces a guest's `readlinkat` of `/proc/PID/fd/N`. It lets afield answer
+/// the call instead of the node's kernel.
 pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 
 /// Where a call is executed.
@@ -66,7 +66,7 @@ pub enum Class {
 /// The seccomp mechanism by which a node intercepts a guest's system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Interception {
-    /// The tracer stops the thread before the call (`SECCOMP_RET_TRACE`).
+    /// The guest thread enters a ptrace stop before the system call runs (`SECCOMP_RET_TRACE`).
     Trace,
     /// afield's syscall supervisor on the node is notified (`SECCOMP_RET_USER_NOTIF`).
     Notify,
@@ -109,7 +109,7 @@ pub struct Rule {
     pub class: Class,
     /// How each argument is forwarded to home if this rule matches. `None` keeps the system call's default.
     pub shape: Option<[Arg; 6]>,
-    /// Restart behavior of an interrupted call if the rule matches.
+    /// How the system call is restarted after a signal, if its arguments match this rule.
     pub restart: Restart,
     /// Description of the condition, for `docs/syscalls.md`.
     pub when: &'static str,
@@ -489,8 +489,9 @@ pub fn named(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.name == name)
 }
 
-/// Returns whether a guest migrates home if the node cannot execute system call `number`. If not, the call
-/// simply fails; programs already expect some kernels to lack such calls.
+/// Returns true if a guest should migrate home when its node cannot execute system call `number`.
+///
+/// Returns false if the call should fail instead. Programs already expect some kernels to lack those calls.
 pub fn migrates_home(number: u32) -> bool {
     row(number).is_some_and(|row| {
         matches!(

@@ -1,4 +1,4 @@
-//! Table rows for process creation, exit, relationships and resource limits.
+//! System call table rows for process creation, exit, process relationships and resource limits.
 
 use super::Arg::{Fd, In, InOut, Out, Value};
 use super::Class::{Both, Event, Home, Never, Node};

@@ -1,4 +1,5 @@
-//! Table rows for signals. Home checks permission to send; the node handles delivery, masks and handlers.
+//! Describes how afield handles each signal-related system call. Home checks permission to send a signal; the
+//! node handles delivery, masks and handlers.
 
 use super::Arg::{In, None, Value};
 use super::Class::{Both, Event, Home, Node};

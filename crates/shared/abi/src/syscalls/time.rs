@@ -27,7 +27,7 @@ const fn sized_by(index: u8) -> Len {
     }
 }
 
-/// Creates the table row for a scheduling call whose first argument is a thread ID.
+/// Describes how afield handles a scheduling system call whose first argument is a thread ID.
 const fn scheduling(number: u32) -> Row {
     call(number, Home)
         .handler(Handler::Scheduling)

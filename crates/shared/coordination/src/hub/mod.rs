@@ -67,7 +67,7 @@ pub struct Now {
 #[derive(Debug)]
 struct Peer {
     pid: u32,
-    /// The key that identifies the client's home machine, if the client is remote.
+    /// The key fingerprint of the home from which this peer has connected, or `None` for a local peer.
     home: Option<String>,
     /// The name of the mailbox (message queue) to which this client is bound, if any. It is set when the
     /// client connects to that queue's own socket.
@@ -147,7 +147,7 @@ impl Hub {
         self.locks.tokens_left() == 0
     }
 
-    /// Returns whether a lock request may be blocked only because the server has run out of [fencing
+    /// Returns true if a lock request is waiting and the lock server has run out of [fencing
     /// tokens](Self::add_tokens).
     pub fn lacks_tokens(&self) -> bool {
         self.locks.lacks_tokens()
@@ -176,7 +176,8 @@ impl Hub {
         self.peers.insert(connection, peer);
     }
 
-    /// Removes a disconnected client and releases everything that it holds.
+    /// Removes a disconnected client of the coordination server, along with its locks, service names and
+    /// pending requests.
     pub fn close(&mut self, now: Now, connection: Connection) {
         let Some(peer) = self.peers.remove(&connection) else {
             return;

@@ -376,8 +376,8 @@ impl Simulation {
     }
 }
 
-/// Runs one simulation of a lock granted by a majority of servers. Returns how often the protected counter
-/// rejected a stale fencing token, and how often a holder lost the lock.
+/// Runs one simulation in which a shared counter is protected by a lock that a majority of servers must
+/// grant. Returns how often the counter rejected a stale fencing token, and how often a holder lost the lock.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut simulation = Simulation::new(seed);
     for _ in 0..steps {

@@ -25,8 +25,8 @@ pub type End = usize;
 enum State {
     #[default]
     Open,
-    /// The client has timed out and stopped sending, but leaves the connection open. Closing would make the
-    /// server release the client's lock, which may still be in use.
+    /// This end of the connection belongs to a lock client that has timed out and stopped sending. The end
+    /// stays open, because a close would make the server release a lock that may still be in use.
     Quiet,
     /// This end of the simulated connection is closed. It keeps notifying its peer until the peer has closed
     /// too.

@@ -97,7 +97,7 @@ struct Client {
     is_cut_off: bool,
     /// Messages from the coordination server that the client has not read yet.
     inbox: VecDeque<String>,
-    /// Index of the client's unfinished counter operation in the history that is checked for linearizability.
+    /// The index in `Simulation::history` of this simulated client's unfinished operation, if any.
     call: Option<usize>,
 }
 
@@ -321,8 +321,8 @@ impl Simulation {
     }
 }
 
-/// Runs one simulation of a lock server and its clients. Returns how often the protected counter rejected a
-/// stale fencing token, and how often a holder lost the lock.
+/// Runs one simulation in which clients use a lock server to protect a shared counter. Returns how often the
+/// counter rejected a stale fencing token, and how often a client lost the lock.
 fn run(seed: u64, steps: u64) -> (u32, u32) {
     let mut simulation = Simulation::new(seed);
     for _ in 0..steps {

@@ -66,8 +66,8 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
     free_range
 }
 
-/// Returns whether a restored process needs a new [page of migration data](crate::origin), even if its vDSO
-/// needs no patching. The page describes the CPU on which the program started. It also holds the offsets that
+/// Returns whether a restored process needs a new [page of migration data](crate::origin) for its CPU
+/// description or its clocks. The page records which CPU the program started on. It also holds offsets that
 /// keep the CPU-time clocks from restarting at zero.
 fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
     let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);

@@ -113,10 +113,10 @@ impl Restore {
         self.injector.call_checked(&self.caller, STEP, call).map(drop)
     }
 
-    /// Copies the source machine's vDSO into the restored process, if the process needs it. If this is the
-    /// vDSO that the program started with, its functions are patched to call the current kernel's vDSO.
+    /// Copies the source machine's vDSO into the restored process, if the process needs it. The first time
+    /// that a program gets such a copy, the copy's functions are patched to call the running kernel's vDSO.
     ///
-    /// The process's other memory contents need not have been restored.
+    /// May be called before the rest of the process's memory is restored.
     pub(super) fn connect_vdso(&mut self) -> Result<(), Error> {
         let mut origin = self.image.origin;
         if let Some((area, address)) = self.layout.foreign {

@@ -268,8 +268,8 @@ impl Running {
         moved
     }
 
-    /// Moves the test program back into its original process. Since `depart`, that process has been running a
-    /// shell as a mock deputy.
+    /// Migrates the test program from the process `moved` back into its original process, `self`. The program
+    /// must have left `self` through `depart`.
     pub fn come_home(&self, moved: Self, directory: &Directory) {
         let held = StoppedProcess::stop(moved.pid).unwrap();
         let image = held.capture();

@@ -1,12 +1,12 @@
 //! Compresses file data and memory pages when that makes their transfer faster.
 //!
-//! The decision depends on the link's bandwidth. This is measured end to end, because the socket's own
-//! statistics cover only the path to the first relay, such as ssh. Occasionally a large frame is followed by
-//! a [`Kind::Probe`], and the peer's echo is timed. Scheduling delays can only make the link look slower, so
-//! the fastest recent sample is used.
+//! The decision depends on the link's bandwidth. Socket statistics cover only the path to the first relay,
+//! such as ssh. The sender therefore occasionally follows a large frame with a [`Kind::Probe`], and times the
+//! peer's echo. The fastest recent sample is used, since scheduling delays can only make the link look
+//! slower.
 //!
-//! The timed frame is never compressed. Scheduling delays dominate the timing of a small frame, so the link
-//! would look slow and compression would never switch off.
+//! The timed frame is sent uncompressed so that it stays large. Otherwise scheduling delays would dominate
+//! its timing, the link would look slow, and compression would never switch off.
 //!
 //! Data of sockets, pipes and terminals is never compressed. It can mix secrets with text that an
 //! eavesdropper has chosen, and the compressed length would then reveal the secrets.

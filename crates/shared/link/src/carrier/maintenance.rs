@@ -14,7 +14,7 @@ use crate::resume::handshake::Handshake;
 use crate::resume::proof::ConnectionParameters;
 use crate::resume::{Phase, Timeout};
 
-/// Initial and maximum delay between reconnection attempts. The delay doubles after each failure.
+/// Initial delay between reconnection attempts. The delay doubles after each failure, up to `BACK_OFF_MAX`.
 const BACK_OFF_FIRST: Duration = Duration::from_millis(20);
 const BACK_OFF_MAX: Duration = Duration::from_secs(2);
 
@@ -32,8 +32,9 @@ struct Dialler {
 }
 
 impl Shared {
-    /// Runs timers, finishes blocked writes and reconnects until the home-node session ends. If possible,
-    /// notifies the peer of the end before returning.
+    /// Maintains the link between home and a node until the link is closed for good. Runs timers, finishes
+    /// blocked writes, and reconnects with `dial`, if given. Before returning, tries to tell the peer that
+    /// the link is closing.
     pub(super) fn run_maintenance(&self, dial: Option<Dial>) {
         let mut dialler = dial.map(|dial| Dialler {
             dial,

@@ -310,8 +310,8 @@ impl Carrier {
         self.shared.session
     }
 
-    /// Registers a callback for connection state changes. One thread invokes it, in event order, so it should
-    /// return quickly.
+    /// Registers a callback for connection state changes. The callback should return quickly, because a
+    /// single thread delivers all events in order.
     pub fn on_event(&self, callback: impl FnMut(LinkEvent) + Send + 'static) {
         let mut inner = self.shared.lock();
         inner.on_event = Some(Box::new(callback));

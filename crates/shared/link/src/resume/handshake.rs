@@ -120,8 +120,9 @@ impl Handshake {
         }
     }
 
-    /// Processes a message of [`next_message_bytes`](Self::next_message_bytes) bytes. `received` is the
-    /// number of frame fragments that this end has received so far.
+    /// Processes the peer's next handshake message, whose length must be
+    /// [`next_message_bytes`](Self::next_message_bytes). `received` is the number of frame fragments received
+    /// from the peer so far.
     pub fn handle_message(&mut self, message: &[u8], received: u64) -> Result<Step, ProtocolError> {
         let done = |say: &[u8], agreed| Step {
             output: say.to_vec(),

@@ -41,7 +41,7 @@ use outbox::Outbox;
 use proof::ConnectionParameters;
 use record::{Head, RecordKind};
 
-/// A timestamp, relative to an origin that each end chooses for itself.
+/// A timestamp, relative to an arbitrary origin. Home and the node each choose their own origin.
 pub type Time = Duration;
 
 /// Maximum number of slices in one vectored write.
@@ -285,7 +285,7 @@ impl Core {
         self.keepalive.silent(now)
     }
 
-    /// Returns the number of bytes buffered at this end, in both directions.
+    /// Returns the total number of incoming and outgoing bytes buffered at the local end of the link.
     pub fn buffered_bytes(&self) -> usize {
         self.outbox.unacknowledged_bytes()
             + self.outbox.waiting_bytes()

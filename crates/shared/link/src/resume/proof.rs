@@ -163,7 +163,8 @@ impl Begun {
 }
 
 impl Resume {
-    /// Creates a resume request. `received` is the number of fragments that home has received.
+    /// Creates home's request to resume a session with a node over a new connection. `received` is the number
+    /// of frame fragments that home has received in that session.
     pub fn new(limits: &Limits, epoch: u64, received: u64, nonce: Nonce) -> Self {
         Self {
             kind: U64::new(RESUME),

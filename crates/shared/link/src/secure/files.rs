@@ -196,8 +196,8 @@ pub fn change<T>(
     change_with(path, OthersAccess::Read, change)
 }
 
-/// Updates a file under a lock, like [`change`]. `others` is the access that other users may have to the
-/// file, and the callback may return its own error type.
+/// Updates the text file at `path` under an exclusive lock. `change` receives the old text, and returns the
+/// new text and a value for the caller. `others` is the access that other users may have to the file.
 pub fn change_with<T, E: From<FileError>>(
     path: &Path,
     others: OthersAccess,

@@ -151,7 +151,7 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Loads the key from `path`, generating it first if the file does not exist.
+    /// Loads a private Ed25519 key from `path`. If the file does not exist, first creates it with a new key.
     pub fn load_or_make(path: &Path) -> Result<Self, FileError> {
         match Self::load(path) {
             Err(error) if error.is_missing() => {}
@@ -167,10 +167,10 @@ impl Identity {
         Self::load(path)
     }
 
-    /// Reads the key from its file.
+    /// Reads an Ed25519 private key from the PEM file at `path`.
     ///
     /// # Errors
-    /// The file is missing, unsafe, or not an Ed25519 key in PEM form.
+    /// Fails if the file is missing, is accessible to other users, or does not hold such a key.
     pub fn load(path: &Path) -> Result<Self, FileError> {
         let text = files::read(path, OthersAccess::Nothing)?;
         Self::from_pem(&text).ok_or_else(|| FileError::Content {

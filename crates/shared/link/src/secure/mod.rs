@@ -1,14 +1,16 @@
-//! Authenticated and encrypted links: TLS 1.3, with the raw public key (RFC 7250) of either side in place of
-//! a certificate.
+//! Authenticates and encrypts links with TLS 1.3. Both sides use raw public keys (RFC 7250) instead of
+//! certificates.
 //!
 //! * [`files`]: files that only their owner may change, or even read.
 //! * [`identity`]: this machine's key, and the fingerprints that identify keys.
 //! * [`handshake`]: turns a connected socket into a [`Secured`] one, using rustls.
 //! * [`stream`]: the encrypted stream that a link runs over.
 //!
-//! A home pins the key of its node, so that a wrong node learns nothing but the home's public key. A node
-//! completes the handshake with any key, which proves that the home owns it, and checks authorization
-//! afterwards, so that it can report the reason for a refusal. It ignores all other data from a refused home.
+//! Home pins each node's key, so an impostor learns nothing but home's public key.
+//!
+//! A node accepts any key in the handshake, which only proves that home owns the key. The node checks
+//! authorization afterwards, so that it can tell home the reason for a refusal. All other data from a refused
+//! home is ignored.
 
 pub mod files;
 pub mod handshake;

@@ -30,7 +30,7 @@ pub struct SecondCopy {
     /// The CPU reservation for a speculative duplicate of a slow program. Pass it to [`Planner::forget`] to
     /// release the CPU.
     pub reservation: Ticket,
-    /// The machine on which to start the second copy of the slow program.
+    /// The machine on which to start a speculative duplicate of a slow program.
     pub site: Site,
 }
 

@@ -27,8 +27,8 @@ const ENTRIES_MAX: usize = 4096;
 
 /// The programs that a compiler driver such as `cc` executes.
 ///
-/// They normally run on the driver's machine. If the user has chosen a location for one of them but not for
-/// the driver, each is scheduled separately.
+/// They normally run on the driver's machine. They are scheduled separately if the user has chosen a location
+/// for one of them but not for the driver.
 const COMPILER_STEPS: &str = "cc1 cc1plus cc1obj cc1objplus f951 as collect2 ld";
 
 /// Build tools, which stay at home even on their first run. If one ran on a node, all programs of its build
@@ -80,8 +80,8 @@ pub(super) struct Family {
 }
 
 impl Planner {
-    /// Chooses a machine for `program`, which a descendant of `parent` is about to execute. The planner
-    /// tracks the new program as a child of `parent`.
+    /// Chooses a machine for `program`, which the running program `parent` is launching directly or
+    /// indirectly. Records `program` as a child of `parent`.
     pub fn place_child(&mut self, program: Program, parent: Ticket, now: Duration) -> Placement {
         let Some(followed) = self.tickets.get(&parent.0) else {
             return self.place(program, now);
@@ -133,11 +133,10 @@ impl Planner {
             && !self.drivers.rejected.contains(program.name())
     }
 
-    /// Learns from a finished program and its descendants.
+    /// Adds a finished program's resource usage to its averages and to its parent's totals. `own` is that
+    /// usage, excluding descendants that were scheduled separately.
     ///
-    /// Adds the run's resource usage to the program's averages and to its parent's totals. Also decides
-    /// whether later runs should be placed on one machine together with their descendants. `own` is the
-    /// program's usage, excluding descendants that were placed separately.
+    /// Also decides whether to schedule the program and its descendants as one unit in future.
     pub(super) fn learn_tree(&mut self, followed: TrackedProgram, own: &RunUsage) {
         let TrackedProgram {
             mut program, family, ..

@@ -1,8 +1,7 @@
 //! Takes the checkpoints of `--checkpoint-every`, with one thread per job.
 //!
-//! If a guest is lost, its deputy performs the recovery, not this daemon. The daemon writes a file that tells
-//! the deputy where the checkpoint is. The deputy cancels periodic checkpointing, restores the last
-//! checkpoint as `afield restore` would, and turns periodic checkpointing back on.
+//! Home's daemon writes the checkpoint's location to a file, so that the job's deputy can restore the job
+//! after a node failure. The deputy turns periodic checkpoints off during the restore.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;

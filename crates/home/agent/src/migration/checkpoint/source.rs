@@ -1,7 +1,7 @@
-//! Restores a checkpoint on a node by treating the file as the source of a migration.
+//! Restores a checkpoint on a node by treating the checkpoint file as the source of a migration.
 //!
-//! `afield restore` has already forked one process per saved process and reopened its files. Each becomes a
-//! deputy when it receives its first message.
+//! `afield restore` has already forked one process at home per saved process, and reopened the saved files.
+//! The forked processes become the deputies.
 
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};

@@ -25,8 +25,7 @@ impl Guests<'_> {
     /// Flushes a stopped guest's buffered output before a checkpoint. The readers of the guest's pipes must
     /// still be running, or a full pipe would block the flush.
     ///
-    /// Also waits for deputies whose guests have already exited, so that home's process tree matches the
-    /// node's.
+    /// Also waits for the deputies of exited guests to exit, so that home's process tree matches the node's.
     pub(in crate::migration) fn settle(&self, pid: u32) -> Result<(), Refusal> {
         let member = self.member(pid)?;
         self.source.guests.exiting.settle();

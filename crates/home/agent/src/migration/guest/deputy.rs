@@ -1,6 +1,6 @@
 //! Reconnects a deputy to the machine to which its guest migrates.
 //!
-//! Each node connection has an event loop, and only one of these reads the deputy's socket at a time. The
+//! Home runs one event loop per node connection. Only one loop at a time reads the deputy's socket. The
 //! deputy's messages to the guest are queued during the migration, and delivered wherever the guest resumes.
 
 use std::sync::{Arc, Weak};
@@ -13,8 +13,8 @@ use afield_proto::messages::{FromDeputy, ToDeputy};
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 
-/// Maximum time to wait for a migrating guest's buffered output to be flushed. The guest is paused meanwhile,
-/// and its peers may not be reading.
+/// Maximum time to wait for a migrating guest's buffered output to be flushed. Without a limit, a pipe or
+/// socket that nobody reads would keep the guest paused forever.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Limit on the messages queued from a deputy to its paused guest. At the limit, further signals are dropped.

@@ -265,8 +265,8 @@ impl InboundMigration<'_> {
         })
     }
 
-    /// Restores the guest into its deputy's process and returns its stopped threads. An error here destroys
-    /// the process, which is why a dry run comes first.
+    /// Replaces the deputy with the restored guest in the same process, and returns the guest's stopped
+    /// threads. An error destroys the process, so the caller must do a dry run first.
     pub(super) fn restore(
         &self,
         mut guest: Guest,

@@ -56,7 +56,8 @@ pub(super) fn restore_image(
 /// A child of a deputy, used for a dry run of restoring the guest at home.
 #[derive(Debug)]
 pub(super) struct DryRun {
-    /// Pid of the dry-run process, a child of the deputy. Zero until that process has reported its pid.
+    /// Pid of the child that the deputy forks to test whether its guest can be restored at home. Zero until
+    /// the child has reported its pid.
     pid: i32,
     /// The deputy's credentials. The guest must have the same ones after being restored at home.
     pub(super) credentials: Credentials,

@@ -56,7 +56,7 @@ impl NativeGroup {
     }
 }
 
-/// A native process whose checkpoint is being taken. It resumes when this is dropped.
+/// A process at home that is being checkpointed. Dropping this value resumes the process.
 pub(in crate::migration) struct Native {
     pid: u32,
     stopped: Option<Process>,

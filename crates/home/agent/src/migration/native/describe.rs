@@ -133,9 +133,9 @@ impl Captured {
 
     /// Describes a running process for the pre-copy phase of its migration to a node.
     ///
-    /// The result lists only descriptors whose file offset is kept at home, plus a few placeholders for files
-    /// opened during pre-copy. The node needs these descriptor numbers early, to build the guest's seccomp
-    /// filter.
+    /// The result lists only the descriptors on which the node's seccomp filter must intercept `lseek`,
+    /// because their file offsets stay at home. A few unused descriptor numbers are added for files that the
+    /// process may open during pre-copy.
     pub(super) fn describe_for_precopy(&self) -> Result<MovedGuest, String> {
         let mut guest = self.describe(0)?;
         if guest

@@ -1,4 +1,5 @@
-//! Assembles prefetched replies by executing each predicted request and keeping the cacheable results.
+//! Prefetches FUSE replies for a node. Home executes the requests that it expects the node to send, and
+//! collects the replies that may be cached.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::RangeInclusive;
@@ -325,8 +326,9 @@ impl<'a> Round<'a> {
 
     /// Prefetches the listing of the directory with inode ID `node`.
     ///
-    /// `attributes` is the range of entry counts for which the listing includes file attributes. With more
-    /// entries, only the names are sent, up to a size limit. With fewer, nothing is sent.
+    /// If the number of entries is within the range `attributes`, home sends both names and file attributes.
+    /// For a larger directory, home sends only the names, up to a size limit. For a smaller one, home sends
+    /// nothing.
     fn list_with(&mut self, node: u64, attributes: RangeInclusive<usize>, is_read: bool) {
         let files = self.files;
         let Ok(known) = files.inodes.get(node) else { return };

@@ -42,16 +42,18 @@ const SMALL_DIRECTORY_MAX: usize = 32;
 /// Gaps are allowed because a program may skip files, such as all but `*.c`.
 const GAP_MAX: usize = 16;
 
-/// Size of the prefetch window, in files, at which home expects sequential access to continue.
+/// The read-ahead window size, in files, at which home starts prefetching a directory's first files as soon
+/// as a guest opens the directory.
 ///
-/// The window grows while a guest reads files in order. From this size on, home prefetches a directory's
-/// first files as soon as a guest opens the directory.
+/// The window is the number of files that home prefetches ahead of a guest. It grows while the guest reads
+/// files in order.
 const CONFIDENT_WINDOW: usize = 32;
 
 /// Maximum size of a prefetched file.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Maximum bytes prefetched at once for the files that follow an opened file. The last file may exceed it.
+/// Maximum number of bytes prefetched in one batch for a guest that reads a directory's files in order. The
+/// last file may take the batch over this limit.
 const BYTES_MAX: usize = 512 << 10;
 
 /// Maximum number of a directory's entries that are considered when choosing what to prefetch next.
@@ -126,8 +128,8 @@ impl SequentialState {
     /// Records that a guest has opened `file`, and returns how many of the next files in `directory` to
     /// prefetch. The number grows while the guest opens files in sequence.
     ///
-    /// `follows` is the order (by `readdir` or by name) in which `file` comes shortly after the
-    /// [last](Self::last) file used. It is `None` if `file` is out of sequence.
+    /// `follows` says which sequence this open continues: `readdir` order or name order. `None` means
+    /// neither.
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
@@ -164,8 +166,8 @@ impl SequentialState {
         self.directories.contains_key(&directory) && self.several.insert(directory)
     }
 
-    /// Updates the guess of whether a guest reads the files in directories that it opens. Opening a file
-    /// suggests that it does; unlinking one suggests that it does not. Only the last guest to open a
+    /// Updates the prediction of whether a guest that walks directories will also read their files. Opening a
+    /// file sets the prediction to true; unlinking a file sets it to false. Only the last guest to open a
     /// directory is tracked.
     fn note_request(&mut self, pid: u32, opcode: Option<Opcode>) {
         match (opcode, self.walker.0 == pid) {
@@ -363,9 +365,9 @@ impl FileService {
         Ok(looked)
     }
 
-    /// Returns true if opening `file` continues a guest's sequential reading of a directory tree. `file` must
-    /// be the first file in `directory`. The previous file, `last`, must be the final one in another
-    /// directory, `before`.
+    /// Returns true if a guest that is reading a whole tree has just finished directory `before` and started
+    /// on `directory`. That is the case if `last` is the final file in `before`, and `file` is the first file
+    /// in `directory`.
     fn continues_walk(&self, (before, last): (u64, u64), (directory, file): (u64, u64)) -> bool {
         let files = |directory| self.ordered_children(directory, libc::S_IFREG);
         before != directory
@@ -455,7 +457,8 @@ fn follows(files: &[(u64, CString)], (last, file): (u64, u64), used: Order) -> O
 }
 
 impl Round<'_> {
-    /// Prefetches the reply to opening a file, and tells the node to fetch the data.
+    /// Opens a file before a guest asks for it. Sends the node the FUSE `OPEN` reply, and tells the node to
+    /// fetch the file's data.
     ///
     /// Returns the file's path and its size in chunks. Returns `None` if the file is empty, too large or
     /// cannot be opened.

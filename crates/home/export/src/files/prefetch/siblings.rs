@@ -31,8 +31,8 @@ const FILES_MAX: usize = 4096;
 /// Maximum bytes of replies prefetched at once for a file's siblings. The last reply may exceed it.
 const BYTES_MAX: usize = 512 << 10;
 
-/// Minimum number of new files that makes a directory scan worthwhile. Home scans directories to prefetch
-/// their files' metadata, and backs off when a scan finds fewer.
+/// Minimum number of files for which a directory scan must prefetch metadata to be worthwhile. Files that
+/// were already prefetched do not count. After a scan with fewer files, home scans that directory less often.
 const USEFUL_SCAN_MIN: usize = 8;
 
 /// Name of the xattr that stores a file's ACL. `DEFAULT_ACL` names a directory's default ACL.
@@ -113,8 +113,8 @@ impl Series {
 }
 
 impl FileService {
-    /// Finds the files in the same directory as inode `node` that have no ACL, and passes the result to
-    /// `send` for the node to cache. Call before replying to an ACL query.
+    /// Tells the node, through `send`, which files in a directory have no ACL. Call this before replying to
+    /// an ACL query on a file in that directory. The `node` argument is the queried file's inode ID.
     ///
     /// # Errors
     ///

@@ -15,7 +15,8 @@ const PROGRAMS_MAX: usize = 256;
 /// Maximum number of file requests recorded for one program. Further requests are ignored.
 const ENTRIES_MAX: usize = 4096;
 
-/// Maximum total size of the file requests recorded for all programs. Beyond it, programs are evicted.
+/// Maximum total size of all programs' file request histories, in bytes. Above this size, the histories of
+/// some programs are discarded.
 const BYTES_MAX: usize = 16 << 20;
 
 /// A program, identified by the path at which it was opened for execution.
@@ -86,7 +87,8 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// Returns a program's recorded requests in order; empty for an unknown program.
+    /// Returns the file requests recorded in earlier runs of `program`, in order. The list is empty for an
+    /// unknown program.
     pub fn of(&mut self, program: &[u8]) -> Vec<Arc<TraceEntry>> {
         self.now += 1;
         let Some(trace) = self.of.get_mut(program) else {

@@ -29,8 +29,8 @@ const BYTES_MAX: usize = 512 << 10;
 enum Step {
     /// The opened directory is the next one in a pre-order walk of the tree.
     Next,
-    /// The opened directory is near the previous one, but is not next in pre-order. It is a child of the
-    /// previous directory, or of one of that directory's ancestors.
+    /// The newly opened directory is close to the last directory visited, but is not next in a pre-order
+    /// walk. Its parent is the last directory visited, or an ancestor of that directory.
     Near,
     Away,
 }
@@ -80,8 +80,9 @@ impl Walk {
 }
 
 impl FileService {
-    /// If a guest is walking a directory tree, prefetches the listings of `directory` and of those it will
-    /// visit next, and passes them to `send`. Call before replying to the open of `directory`.
+    /// Prefetches directory listings if a guest is walking a tree, as `find` does. `send` receives the
+    /// listings of `directory` and of the next directories in the walk. Call before replying to the guest's
+    /// open of `directory`.
     pub(super) fn prefetch_walk<E>(
         &self,
         directory: u64,

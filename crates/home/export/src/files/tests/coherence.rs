@@ -30,7 +30,7 @@ pub fn caching_client() -> Client {
     client
 }
 
-/// Creates a client with caching and prefetch enabled, like a remote node.
+/// Creates a test client for home's file server, with caching and prefetch enabled as for a remote node.
 pub fn prefetching_client() -> Client {
     let mut client = Client::new();
     let coherence = Coherence::start().expect("fanotify");

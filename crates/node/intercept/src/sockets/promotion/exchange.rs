@@ -36,11 +36,10 @@ impl DescriptorRef {
 }
 
 impl Promotion {
-    /// Blocks guests in an injected system call so that their descriptors can be replaced. Seccomp can
-    /// install descriptors only during an intercepted call.
+    /// Prepares guests to have their descriptors replaced when a pipe, socket or file moves to home.
     ///
-    /// This affects every guest that holds a pipe, socket or file being moved to home. The guest that made
-    /// `call` is skipped, since it is already blocked.
+    /// Seccomp can install descriptors only during an intercepted system call, so a blocking call is injected
+    /// into each affected guest. The guest that made `call` is skipped, since it is already blocked.
     pub(super) fn inject_waits(mut self, supervisor: &Arc<SupervisorState>, call: Call) {
         let own = call.pid;
         let others: BTreeSet<u32> = self.holdings.iter().map(|holding| holding.pid).collect();
@@ -84,7 +83,8 @@ impl Promotion {
         Some(ways)
     }
 
-    /// Points every guest descriptor for the moved pipes, sockets or files at their replacements at home.
+    /// Replaces guests' descriptors for the pipes, sockets or files being moved to home. The new descriptors
+    /// refer to the objects recreated at home.
     fn replace(self, supervisor: &Arc<SupervisorState>, call: Call) {
         let Some(ways) = self.notifications(supervisor, &call) else {
             return self.retry(supervisor, call);
@@ -211,11 +211,11 @@ impl Promotion {
 }
 
 impl Promotion {
-    /// Recreates guests' epoll registrations and memory mappings for files just moved to home. This is done
-    /// by injecting system calls into the guests.
+    /// Recreates guests' epoll registrations and memory mappings by injecting system calls. This is needed
+    /// after an `SCM_RIGHTS` send has moved open files from the node to home.
     ///
-    /// One guest is still blocked in the `SCM_RIGHTS` send that triggered the move. The send is interrupted
-    /// so that this guest can run injected calls too. It then restarts, and finds the files already at home.
+    /// The sending thread is still blocked in `call`. That call is interrupted so that the thread can run
+    /// injected calls, and restarts afterwards.
     fn rebind_watches_and_mappings(mut self, supervisor: &Arc<SupervisorState>, call: &Call) {
         self.moved.close(supervisor, call.pid);
         self.turn.release_waiters();

@@ -27,10 +27,9 @@ pub(in crate::sockets) struct SharedFile {
 }
 
 /// Returns home's file handle for descriptor `number` of guest `pid`. Returns `None` unless the open file
-/// holds a lock.
+/// holds a lock. The lock belongs to that handle, so reopening the file would not share the lock.
 ///
-/// The lock belongs to that handle, so processes that share the open file must use the handle rather than
-/// reopen the file. Blocks until the sandbox's init has responded.
+/// Blocks while the sandbox's init process probes the descriptor.
 pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Option<u64> {
     let files = &supervisor.mount.files.home.locked_files;
     if files.is_empty() {
@@ -63,8 +62,9 @@ pub(in crate::sockets) fn begin_files(
     enter(supervisor, call, what, (moved, Vec::new()), then);
 }
 
-/// Asks the tracer to intercept `lseek` in the thread that made `call`. Interception starts when that call
-/// returns. `then` runs once the tracer has processed this command and all earlier ones.
+/// Asks the node's ptrace thread to intercept `lseek` in the guest thread that made `call`. Interception
+/// starts when `call` returns. `then` runs once the ptrace thread has processed this command and all earlier
+/// ones.
 pub(super) fn when_watched(
     supervisor: &Arc<SupervisorState>,
     call: Call,
@@ -80,7 +80,8 @@ pub(super) fn when_watched(
 }
 
 impl Promotion {
-    /// Asks home to open a file that a guest is passing, with the flags and offset of the guest's descriptor.
+    /// Asks home to open the file behind the guest's descriptor `number`, with the same flags and offset. The
+    /// guest can then share the open file description with processes at home.
     pub(super) fn open_file(
         mut self,
         supervisor: &Arc<SupervisorState>,
@@ -123,11 +124,8 @@ impl Promotion {
         ask(supervisor, call, what, (locked, 0), Box::new(then));
     }
 
-    /// Starts intercepting `lseek` in every guest that shares the open file `end`. The file has moved to
-    /// home, so seeks must now change the offset there.
-    ///
-    /// The tracer needs one thread per guest to set this up. It uses the thread blocked in `call`, and the
-    /// main thread of every other guest.
+    /// Starts intercepting `lseek` in every guest that shares the open file `end`. Home has taken over this
+    /// file from the node's kernel, so seeks must now change the offset at home.
     pub(super) fn watch_seeks(&self, supervisor: &SupervisorState, end: &End, call: &Call) {
         let thread = |holding: &DescriptorRef| match holding.pid == call.pid {
             true => call.tid,

@@ -39,7 +39,8 @@ pub(super) struct Copied {
 /// Callback that receives the result of copying a guest's memfd, timerfd or similar kernel object to home.
 pub(super) type OnCopied = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Copied, Refusal>) + Send>;
 
-/// Duplicates descriptor `number` of the guest that made `call` into this process (`pidfd_getfd`).
+/// Returns a duplicate of a guest's descriptor `number`, obtained with `pidfd_getfd`. `call` identifies the
+/// guest.
 pub(super) fn open(supervisor: &SupervisorState, call: &Call, number: u32) -> Result<OwnedFd, Refusal> {
     // `pidfd_getfd` takes a process, not a thread.
     let register = supervisor.mount.guests.lock();
@@ -49,7 +50,7 @@ pub(super) fn open(supervisor: &SupervisorState, call: &Call, number: u32) -> Re
         .map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error)))
 }
 
-/// Copies the memfd at the sender's descriptor `number` to home.
+/// Copies a guest's memfd to home. `number` is the guest's descriptor for the memfd.
 pub(super) fn copy(
     supervisor: &Arc<SupervisorState>,
     call: Call,

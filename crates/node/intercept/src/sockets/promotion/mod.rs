@@ -248,8 +248,8 @@ impl Promoted {
     }
 }
 
-/// Callback that receives home's reply to one of the requests that recreate a guest's pipe, socket or file
-/// there.
+/// A callback that receives a deputy's reply to a file operation. Used while moving a guest's pipe, socket or
+/// file to home.
 type OnAnswer = Box<dyn FnOnce(&Arc<SupervisorState>, Call, Result<Reply, Refusal>) + Send>;
 
 /// Asks the deputy of the guest that made `call` to perform the file operation `op`. Passes the deputy's

@@ -22,9 +22,9 @@ pub(super) type AsyncEnd = (HandleOp, u64, (i64, u64, usize));
 type Then = Box<dyn FnOnce(Promotion, &Arc<SupervisorState>, Call) + Send>;
 
 impl Promotion {
-    /// Returns the `fcntl` operations that restore signal-driven I/O on a file moved to home. They copy the
-    /// `O_ASYNC` flag, signal owner and signal number. `thing` is the index of the file, pipe or socket pair
-    /// in `self.objects`.
+    /// Returns the `fcntl` operations that restore signal-driven I/O when a guest's file, pipe or socket pair
+    /// is recreated at home. The operations set `O_ASYNC`, the signal owner and the signal number. `thing` is
+    /// the object's index in `self.objects`.
     pub(super) fn async_ends(
         &self,
         supervisor: &SupervisorState,

@@ -80,7 +80,7 @@ impl SockDiag {
         socket.map(Self).map_err(|_| Refusal::NoSockDiag)
     }
 
-    /// Opens a `NETLINK_SOCK_DIAG` socket in this process's network namespace.
+    /// Opens a `NETLINK_SOCK_DIAG` socket in the caller's network namespace.
     #[cfg(test)]
     pub(super) fn here() -> Self {
         Self(crate::installer::open_sock_diag().unwrap())

@@ -27,7 +27,7 @@ pub(super) fn is_possible(link: &[u8]) -> bool {
     [TIMER, SIGNALS, EPOLL].contains(&link)
 }
 
-/// Asks home to create an equivalent of the sender's timerfd, signalfd or `epoll` instance.
+/// Asks home to create an equivalent of a guest's timerfd, signalfd or `epoll` instance.
 pub(super) fn copy(
     supervisor: &Arc<SupervisorState>,
     call: Call,

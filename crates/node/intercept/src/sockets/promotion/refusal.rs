@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// The reason, shown to the user, why a node-local object cannot be moved to home.
+/// The reason why a guest's pipe, socket or other kernel object cannot be moved from the node to home. It is
+/// shown to the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::sockets) enum Refusal {
     /// The descriptor refers to a type of kernel object that cannot be recreated at home. Holds the type's
@@ -53,8 +54,8 @@ pub(in crate::sockets) enum Refusal {
     /// A guest could not be paused in time for its descriptor to be replaced. Possible causes are that the
     /// guest has its own seccomp filter, is still starting, or does not stop.
     Busy,
-    /// The file is a directory, so its offset cannot be shared with home's processes. The field is home's
-    /// inode id for the directory.
+    /// The descriptor refers to a directory, and a guest cannot share a directory's offset with a process at
+    /// home. Holds the directory's inode ID.
     Directory(u64),
     /// A system call failed with this errno.
     Failed(i32),

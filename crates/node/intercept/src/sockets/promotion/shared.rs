@@ -27,9 +27,11 @@ pub struct SharedDescriptors {
 /// and files that other guests also use must move there before the guest can leave.
 pub type OnSharedPromoted = Box<dyn FnOnce(Result<(), migration::Refusal>) + Send>;
 
-/// Moves a migrating guest's shared pipes, sockets and files to home. These are the ones that other guests
-/// also have open. One of the guest's threads [waits in an injected call](afield_trace::InjectedCall::take)
-/// to receive the new descriptors, and is resumed afterwards.
+/// Moves to home the pipes, sockets and files that a migrating guest shares with other guests.
+///
+/// The guest's thread `waiting` must be [blocked in an injected system
+/// call](afield_trace::InjectedCall::take), through which it receives the replacement descriptors. The thread
+/// is resumed afterwards.
 pub fn promote_shared(
     supervisor: &Arc<SupervisorState>,
     (pid, waiting): (u32, BlockedThread),

@@ -16,9 +16,8 @@ use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
 use crate::SupervisorState;
 
-/// A pipe, socket pair or other open file that must be replaced, usually by an equivalent at home. This is
-/// needed, for example, when a guest passes it to a process at home. Every guest's descriptors for it are
-/// redirected to the replacement.
+/// A pipe, socket pair or other open file that afield must replace in guests' descriptor tables. For example,
+/// when a guest passes a pipe to a process at home, a pipe in home's kernel replaces the one in the node's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Object {
     /// A pipe, identified by inode.
@@ -73,14 +72,14 @@ pub(super) struct DescriptorRef {
     pub(super) cloexec: bool,
     /// File status flags, without `O_CLOEXEC`.
     pub(super) flags: u32,
-    /// The pipe, socket or file that this descriptor refers to. The value is an index into the list of
-    /// objects whose descriptors the node is replacing, usually in order to move those objects to home.
+    /// The index of this descriptor's pipe, socket or file among those that the node is replacing, usually
+    /// with equivalents at home.
     pub(super) object: usize,
     pub(super) end: usize,
 }
 
-/// A guest's epoll registration that must be recreated. The watched pipe, socket or file is being replaced,
-/// usually by one at home.
+/// A guest's epoll registration that must be recreated because the node is replacing the watched descriptor.
+/// This happens, for example, when a pipe moves from the node to home.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Watch {
     pub(super) pid: u32,
@@ -112,16 +111,17 @@ pub(super) struct References {
     pub(super) holdings: Vec<DescriptorRef>,
     pub(super) watches: Vec<Watch>,
     pub(super) mappings: Vec<Mapping>,
-    /// Guests that must be paused because they could observe their descriptors being replaced.
+    /// The guests to pause while afield replaces their descriptors, for example to move a pipe to home. A
+    /// running guest could observe the replacement.
     pub(super) pids: BTreeSet<u32>,
 }
 
 /// Finds guests' descriptors, epoll registrations and mappings that refer to `things`. These pipes, sockets
 /// or files are about to move to home, so each reference must be replaced.
 ///
-/// `still` lists the guests that are already paused. The scan fails if one of them has a reference that
-/// cannot be replaced. Running guests can change their references at any time, so the result lists those to
-/// pause and scan again.
+/// `still` lists the guests that are already paused. The scan fails if a paused guest has a reference that
+/// cannot be replaced. A running guest can change its references at any time, so the result says which guests
+/// the caller must pause before scanning again.
 pub(super) fn find_references(
     supervisor: &SupervisorState,
     sender: i32,
@@ -258,8 +258,8 @@ impl Guest {
     }
 }
 
-/// Scans one guest's descriptor table. Adds descriptors that refer to `things` to `found`, and all epoll
-/// instances to `epolls`.
+/// Searches one guest's descriptor table for the pipes, sockets and other objects in `things`. Appends
+/// matching descriptors to `found`, and all of the guest's epoll instances to `epolls`.
 fn scan_table(
     sender: i32,
     (pid, leader): (u32, i32),

@@ -115,11 +115,11 @@ impl SupervisorState {
         });
     }
 
-    /// Asks the tracer to inject system calls into one thread of each listed guest. The guests must be
-    /// paused.
+    /// Asks the node's ptrace thread to inject system calls into one thread of each listed guest. The guests
+    /// must be paused.
     ///
-    /// An injected call may block in seccomp, so that descriptors can be installed in the guest. The callback
-    /// `then` receives the threads that are blocked in this way.
+    /// The callback `then` receives the threads whose injected calls are blocked on a seccomp notification.
+    /// Such a notification lets the node install descriptors in the guest.
     pub(super) fn inject_calls(
         self: &Arc<Self>,
         calls: Vec<(u32, Vec<InjectedCall>)>,
@@ -153,8 +153,8 @@ pub struct QuiesceGuard {
     /// Handles of the pipes, sockets and files created at home to replace ones on the node, but not yet
     /// installed in guests. They are closed if the replacement fails.
     pub(super) made: Vec<u64>,
-    /// Handles of the replacement pipes, sockets and files at home that several guests will share. Home keeps
-    /// a duplicate descriptor of each, to pass to those guests' deputies.
+    /// Handles of the pipes, sockets and files that are moving from the node to home and that several guests
+    /// share. Home keeps a duplicate descriptor for each handle, to pass to those guests' deputies.
     pub(super) copied: Vec<u64>,
     /// The guest threads that afield has blocked in an injected system call. Seccomp can install replacement
     /// descriptors only during such an intercepted call.

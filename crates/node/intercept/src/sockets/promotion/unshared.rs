@@ -15,7 +15,8 @@ use super::survey::{EPOLL, socket_in};
 use super::{Refusal, contents, pairs, recreate};
 use crate::SupervisorState;
 
-/// The type of a node-local object, derived from its link in `/proc/PID/fd`.
+/// The type of a file that is open in the node's kernel, such as a pipe or eventfd. The type is derived from
+/// the file's link in `/proc/PID/fd`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// One end of a pipe.

@@ -130,11 +130,10 @@ impl Coherence {
         lock(&self.state).predict_attributes(request)
     }
 
-    /// Invalidates the node's cached replies about a file, for a FUSE `SETATTR` answered without waiting for
-    /// home.
+    /// Updates the node's caches for a FUSE `SETATTR` that the node answers without waiting for home.
     ///
-    /// `attributes` is the predicted result of the `SETATTR`. It is cached, unless the attributes on which
-    /// the prediction was based have since changed or been invalidated.
+    /// Drops the cached replies about the file. Then caches `attributes`, the predicted result of the
+    /// `SETATTR`, unless that prediction has become stale.
     pub fn set_behind(&self, shared: &Shared, request: &Request<'_>, attributes: &Attributes) {
         let node = request.header.node;
         let (closings, back) = {

@@ -23,8 +23,8 @@ use super::kernel_cache::Invalidation;
 use crate::fs::lock;
 use crate::session::{Shared, TracerCommand};
 
-/// Maximum time to block while the kernel applies a cache invalidation. After that, incoming frames from home
-/// are queued until the invalidation finishes.
+/// Maximum time that the thread handling home's frames waits for the kernel to finish a cache invalidation.
+/// After that, incoming frames are queued until the invalidation finishes.
 const WAIT: Duration = Duration::from_micros(500);
 
 /// Maximum number of frames from home that may wait for the node's kernel to finish a cache invalidation.
@@ -61,7 +61,8 @@ impl Gate {
         Ok(())
     }
 
-    /// Adds kernel cache invalidations that must be applied before the delivery of home's frames resumes.
+    /// Queues invalidations of the kernel's file caches. The node must apply them before it delivers any more
+    /// messages from home.
     pub fn queue_invalidations(&mut self, notices: Vec<Invalidation>) {
         self.invalidations.extend(notices);
     }
@@ -183,8 +184,8 @@ impl Barrier {
     }
 }
 
-/// Applies cache invalidations to the kernel in order of arrival. If that does not finish promptly, suspends
-/// the delivery of frames from home.
+/// Applies cache invalidations to the node's kernel in order of arrival. If the invalidations do not finish
+/// promptly, later messages from home are held back until the invalidations are complete.
 pub fn invalidate_kernel(shared: &Shared, gate: &mut Gate, mut notices: Vec<Invalidation>, at_once: bool) {
     if at_once {
         shared.files.invalidate_nonblocking(&mut notices);

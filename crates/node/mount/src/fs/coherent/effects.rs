@@ -40,21 +40,22 @@ pub(super) enum ReplyEffect {
     Permissions {
         sets_owner: bool,
     },
-    /// The reply is the result of an access check or extended attribute lookup. The second field is the
-    /// cache's generation when the request was sent. If the generation has advanced since, the result may be
-    /// stale and is not cached.
+    /// Home's FUSE reply answers an access check or extended attribute lookup.
+    ///
+    /// The second field is the generation that the node's cache of such answers had when the request was
+    /// sent. If the generation has advanced since, the answer may be stale and is not cached.
     Answer(InodeQuery, QueryGeneration),
     /// The reply confirms that home has closed a cached file handle. afield issued the FUSE `RELEASE` itself,
     /// so the reply is not passed to the kernel.
     Closed,
-    /// The reply says whether home has agreed to close an idle file temporarily. If so, home reopens the file
-    /// on its next use. The field is home's file handle.
+    /// Home is answering a request to temporarily close the idle file with this handle. If home has agreed,
+    /// it will reopen the file on the next use.
     Suspended(u64),
-    /// The reply carries home's handle for a file that a guest has already opened. No other `open` will share
-    /// that handle. The `u64` identifies the guest's open file on the node.
+    /// Home is replying to a FUSE `OPEN` that the node sent on its own initiative. The returned handle is
+    /// solely for the guest's open file that the `u64` identifies.
     ///
-    /// This happens when the guest's `open` returned without waiting for home, or when home reopens the file
-    /// so that the guest can lock it.
+    /// The node sends such a request when it completes a guest's `open` without waiting for home, or when a
+    /// guest needs a separate handle to lock a file.
     ExclusiveOpen(u64, OpenKey),
 }
 

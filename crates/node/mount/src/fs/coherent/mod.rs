@@ -535,7 +535,8 @@ impl Coherence {
         ))))
     }
 
-    /// Closes file handles at home. Must not be called by a thread that is delivering frames from home.
+    /// Asks home to close the FUSE file handles in `closings`. Must not be called while handling a message
+    /// from home.
     pub fn close(&self, shared: &Shared, closings: Vec<HandleToClose>) {
         self.release(shared, closings, 0);
     }
@@ -723,8 +724,9 @@ impl Coherence {
         }
     }
 
-    /// Drops the node's copy of a newly written file when a guest writes to it synchronously. The copy cannot
-    /// be updated, because the order of that write relative to others is unknown.
+    /// Discards the cached contents of a newly written file when a guest's write to it must wait for home.
+    /// The node cannot update the cache, because it does not know in which order home applies concurrent
+    /// writes.
     pub fn written_at_home(&self, node: u64) {
         lock(&self.state).new_files.forget(node);
     }

@@ -66,8 +66,10 @@ impl NewFileCache {
         self.limit();
     }
 
-    /// Applies a guest's write to the node's copy of a newly written file. Use only for writes that home
-    /// executes before any later FUSE request.
+    /// Applies a guest's write to the node's cached copy of a new file.
+    ///
+    /// The write must be one that home executes in order with other FUSE requests. Otherwise the copy could
+    /// differ from home's file.
     pub fn write(&mut self, node: u64, offset: u64, data: &[u8]) {
         let Some(draft) = self.of.get_mut(&node) else {
             return;

@@ -66,10 +66,10 @@ struct LocalHandle {
 /// file shares.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExclusiveHandle {
-    /// The file can be locked through this handle from home, because no other open file shares the handle.
+    /// Home's handle for the open file. No other open file shares the handle, so it can be used for locking.
     Ready(u64),
-    /// Home must reopen the file with these parameters before it can be locked. The file's current handle at
-    /// home is shared with other open files.
+    /// Home must reopen the file with these parameters before locking it. Other open files share the current
+    /// handle, so they would share the lock too.
     NeedsReopen(OpenKey),
 }
 
@@ -109,8 +109,8 @@ impl OpenFileCache {
         number
     }
 
-    /// Opens a file without contacting home, if a matching handle from home is cached. Returns a new
-    /// node-allocated handle that refers to it.
+    /// Opens a file without contacting home, by reusing a cached open of the same inode with the same flags.
+    /// Returns a new FUSE file handle, or `None` on a cache miss.
     pub fn open(&mut self, way: OpenKey) -> Option<u64> {
         let home = *self.by_key.get(&way)?;
         let held = self.held.get_mut(&home)?;
@@ -197,11 +197,12 @@ impl OpenFileCache {
         Some(ExclusiveHandle::Ready(home))
     }
 
-    /// Maps the node's file handle `number` to `home`, a newly opened handle at home. No other open file will
-    /// share `home`.
+    /// Gives the node's open file `number` exclusive use of a newly opened handle at home, passed as `home`.
     ///
-    /// Returns any handle that home should now close. Normally that is the file's previous handle, if it is
-    /// no longer needed. It is `home` itself if the file has been closed or already has an unshared handle.
+    /// Returns a handle for home to close, if any:
+    ///
+    /// * the new handle, if the file is already closed or already has an exclusive handle;
+    /// * otherwise the file's previous handle, if that is no longer needed.
     pub fn set_own(&mut self, number: u64, home: u64, way: OpenKey) -> Option<HandleToClose> {
         let Some(local) = self.local.get_mut(&number).filter(|local| !local.own) else {
             return Some((home, way));
@@ -242,11 +243,14 @@ impl OpenFileCache {
         }
     }
 
-    /// Releases `number`, a FUSE file handle that the node allocated. It maps to a handle at home, which
-    /// several open files may share.
+    /// Releases `number`, a node-local FUSE file handle that maps to a file handle at home.
     ///
-    /// If home's handle was not shared, returns it as `Err`, and the caller must forward the FUSE `RELEASE`.
-    /// If it was shared and can now be closed, returns it in `Ok(Some(..))`.
+    /// Returns:
+    ///
+    /// - `Err` with home's handle, if that handle was not shared. The caller must forward the FUSE `RELEASE`
+    ///   to home.
+    /// - `Ok(Some(..))` if home's handle was shared among open files and can now be closed.
+    /// - `Ok(None)` if there is nothing to close now.
     pub fn release(&mut self, number: u64) -> Result<Option<HandleToClose>, u64> {
         match self.local.remove(&number) {
             Some(local) if local.home == PROMISED => Ok(None),
@@ -282,10 +286,11 @@ impl OpenFileCache {
         all.into_iter().filter_map(|home| self.end(home)).collect()
     }
 
-    /// Returns the idle cached file handles that home should close, temporarily or permanently.
+    /// Returns the idle file handles that home should close. They stay cached for reopening, except that a
+    /// nearly full cache evicts the least recently used ones.
     ///
     /// Call this function periodically. A handle becomes idle after more than `most` periods without use, or
-    /// sooner if the cache is filling up.
+    /// sooner if many handles are open.
     pub fn trim(&mut self, most: u64) -> Idle {
         self.now += 1;
         let now = self.now;
@@ -329,10 +334,10 @@ impl OpenFileCache {
         }
     }
 
-    /// Evicts a file handle from the node's cache, after a request to close the file temporarily at home has
-    /// failed. The argument is home's ID for the handle.
+    /// Evicts a file handle from the node's cache. `home` is home's ID for the handle. Called when home has
+    /// refused to close the idle file and reopen it on demand.
     ///
-    /// Returns the handle if no guest uses it, so that the caller can close it permanently.
+    /// Returns the handle if no guest uses it, so that the caller can release it.
     pub fn refused(&mut self, home: u64) -> Option<HandleToClose> {
         self.end(home)
     }

@@ -701,8 +701,7 @@ mod tests {
         /// changes to each directory entry.
         versions: HashMap<u64, u64>,
         names: HashMap<(u64, u64), u64>,
-        /// The simulated home's FUSE lookup count for each inode. `open` holds the handles of that home's
-        /// open files.
+        /// The simulated home's FUSE lookup count for each inode.
         counted: HashMap<u64, i64>,
         open: HashSet<u64>,
         handles: u64,

@@ -352,9 +352,8 @@ impl Coherence {
         }
     }
 
-    /// Resumes the FUSE requests that were waiting for home to open a file. `error` and `body` are home's
-    /// reply to that `OPEN`. On success, the node's `handle` is mapped to home's new, unshared handle.
-    /// Otherwise the waiting requests fail.
+    /// Resumes the FUSE requests that were waiting for home to open the file `handle`. `error` and `body` are
+    /// home's reply to that `OPEN`. If the open failed, the waiting requests fail too.
     fn resume_waiting(
         &self,
         shared: &Arc<Shared>,

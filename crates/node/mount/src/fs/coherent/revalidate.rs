@@ -75,15 +75,15 @@ impl Coherence {
         *lock(&self.revalidation.current) = None;
     }
 
-    /// Answers a FUSE lookup from the revalidation helper. That process looks a file up only to make the
-    /// kernel refresh the file's attributes.
+    /// Answers a FUSE lookup that afield's helper process made to refresh a file's attributes in the node's
+    /// kernel.
     ///
-    /// The reply is marked uncacheable. The kernel therefore keeps the new file size, but asks again for the
-    /// other attributes.
+    /// The reply has a cache timeout of zero. The kernel still adopts the new file size, but asks again for
+    /// the other attributes.
     ///
     /// # Errors
     ///
-    /// `ENOENT` if the kernel has forgotten the inode.
+    /// `ENOENT` if the inode is not being refreshed, or if the kernel has forgotten it.
     pub fn answer_revalidation(&self, request: &Request<'_>) -> Result<Outcome, i32> {
         let node = std::str::from_utf8(request.name()?)
             .ok()

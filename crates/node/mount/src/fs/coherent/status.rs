@@ -12,8 +12,7 @@ use crate::fs::Request;
 /// Maximum number of cached birth times. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// The `statx` mask bits for the basic attributes (`STATX_BASIC_STATS`) and for the birth time
-/// (`STATX_BTIME`).
+/// `STATX_BASIC_STATS`: the `statx` mask for the attributes that `stat` also returns.
 const BASIC: u32 = 0x7ff;
 const BIRTH: u32 = 0x800;
 

@@ -508,8 +508,8 @@ impl ContentCache {
         self.received.is_busy() || self.disk_writes.is_busy()
     }
 
-    /// Writes all queued file chunks to the node's disk cache before this process exits. Gives up after
-    /// `FINISH_TIME_MAX`.
+    /// Writes all queued file chunks to the node's disk cache. Gives up after `FINISH_TIME_MAX`. Call before
+    /// exiting.
     pub fn finish(&self) {
         let until = Instant::now() + FINISH_TIME_MAX;
         self.received.finish(until, |came| self.process_received(came));

@@ -28,10 +28,10 @@ use crate::session::Shared;
 /// wrote, and home sends the file's data only if it differs.
 const PREDICTIONS_MAX: usize = 64;
 
-/// File size above which the node drops its cached handles for a file that guests have finished writing.
+/// File size above which the next `open` of a newly written file must go to home.
 ///
-/// The next `open` then goes to home and fetches the file's new content hashes. The node needs those hashes
-/// to find the written data in its cache. A smaller file is not worth that round trip.
+/// Home's reply carries the file's new content hashes, which let the node find the written data in its cache.
+/// A smaller file is not worth that round trip.
 const REOPEN_BYTES_MIN: u64 = 256 << 10;
 
 /// Copies of the file data that guests are writing. The node caches this data so that later reads need not

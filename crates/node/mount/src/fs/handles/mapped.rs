@@ -22,12 +22,12 @@ use super::{OperationKind, PendingOperation};
 use crate::fs::{HANDLE, Outcome, Pending, data_reply, error_reply, lock, serve_again};
 use crate::session::Shared;
 
-/// How long after a mapped file's first page read its cached pages are exempt from invalidations caused by
-/// paging I/O.
+/// How long a mapped file's cached pages are protected from invalidation by other files' paging I/O. The
+/// period starts when the file's first page is read.
 ///
-/// Processes at home can modify a file that they have passed to a guest. The node therefore normally
-/// invalidates the mapped pages of all such files on each message from home. Without the exemption, the reply
-/// to one file's page read would evict the pages of all the others.
+/// This applies to files that a process at home has passed to a guest. That process can still modify the
+/// files, so each message from home normally invalidates their pages. Without a grace period, the reply to
+/// one file's page read would evict the pages of all the other files.
 const PAGE_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// Maximum time to wait for deputies to acknowledge the dirty `mmap` pages that the node has sent them. An
@@ -71,11 +71,11 @@ impl MappedObjects {
         lock(&self.filled).remove(&node);
     }
 
-    /// Returns whether guest `pid` still has file `handle` mapped. Called when the guest closes its last
-    /// descriptor for the file.
+    /// Returns whether guest `pid` still has file `handle` mapped after closing its last descriptor for the
+    /// file.
     ///
-    /// If so, the deputy must keep the file open. The pid is recorded so that the deputy can close the file
-    /// on the final FUSE release.
+    /// The deputy must keep a mapped file open. This method records `pid` in that case, so that the deputy
+    /// can close the file on the final FUSE release.
     pub(super) fn keeps(&self, handle: u64, (pid, tid): (u32, i32)) -> bool {
         let has = maps(tid, HANDLE | handle);
         if has {
@@ -153,13 +153,12 @@ impl MappedObjects {
         self.any.load(Ordering::SeqCst)
     }
 
-    /// Returns the inodes whose mapped pages must be invalidated, and records them as no longer cached. Call
-    /// before delivering each message from home: the message could tell a guest that a process at home has
-    /// written to those pages.
+    /// Returns the inodes whose mapped pages must be invalidated, and marks them as uncached. Call before
+    /// delivering each message from home, since the message could tell a guest that those pages have changed.
     ///
-    /// If the message only completes a page read or writeback, pass that file's inode as `pages`. The result
-    /// then omits that file, and files first read within the last `PAGE_GRACE_PERIOD`. Otherwise, loading one
-    /// page would evict all the others.
+    /// If the message only completes a page read or writeback, pass that file's inode as `pages`. That file
+    /// then stays cached, as do files first read within the last `PAGE_GRACE_PERIOD`. Without this exception,
+    /// loading one page would evict all other pages.
     pub fn outdated(&self, pages: Option<u64>) -> Vec<u64> {
         if !self.has_pages() {
             return Vec::new();

@@ -3,13 +3,13 @@
 //! Each open file description appears as an inode in a hidden directory, and uses FUSE direct I/O. The
 //! calling guest's deputy executes the requests on that inode.
 //!
-//! An inherited regular file shares its offset with home. The node intercepts `lseek` on the inherited
-//! descriptor numbers, and detects a seek through any other descriptor at the next operation. If a guest maps
-//! such a file, its deputy writes the dirty pages back.
+//! An inherited regular file shares its offset with home, so the node intercepts `lseek` on inherited
+//! descriptors. A seek on a duplicate descriptor is detected only at the next operation on the file. If a
+//! guest maps the file, the guest's deputy writes the dirty pages back.
 //!
 //! **Large transfers.** If the node runs on home's own machine, reads and writes of 8 KiB or more pass
-//! through shared memory ([`crate::leases`]). The FUSE server and the deputies access that memory only
-//! through system calls, so neither relies on the other to leave the data unchanged.
+//! through shared memory ([`crate::leases`]). Another process could change that memory at any time, so the
+//! FUSE server and the deputies access it only through system calls.
 
 mod closing;
 mod hidden;
@@ -54,7 +54,7 @@ pub use table::{Handles, ReadinessSample, readiness_of};
 pub struct PendingOperation {
     /// Home pid of the caller's process.
     pub pid: u32,
-    /// The caller has a pending signal, and a cancellation has been sent to home.
+    /// True once the node has asked home to cancel this FUSE request, because the guest has a pending signal.
     interrupted: bool,
     /// The ID of the calling guest thread, as seen from outside the guests' pid namespace.
     tid: i32,
@@ -64,7 +64,7 @@ pub struct PendingOperation {
 }
 
 impl PendingOperation {
-    /// If the request only reads or writes back pages of a mapped file, returns that file's inode.
+    /// Returns the file's inode if this operation only reads or writes back memory-mapped pages.
     pub fn pages_of(&self) -> Option<u64> {
         match self.kind {
             OperationKind::Read { filling, .. } => filling.map(|filling| filling.node),

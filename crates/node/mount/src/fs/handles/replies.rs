@@ -293,7 +293,8 @@ pub(super) fn give_status(
     Ok(())
 }
 
-/// Raises the `SIGPIPE` or `SIGXFSZ` that home's kernel raised for a failed write, which FUSE does not do.
+/// Sends `SIGPIPE` or `SIGXFSZ` to a guest thread if its failed write raised that signal at home. A FUSE
+/// error reply alone would raise no signal.
 pub fn raise_signals(shared: &Shared, (pid, tid): (u32, i32), notes: u32) {
     for (signal, note) in [
         (libc::SIGPIPE, reply_flags::PIPE_SIGNAL),

@@ -37,11 +37,10 @@ const DIRECT_READ_BYTES_MAX: usize = 4 << 20;
 const BUFFERS_MAX: usize = 4;
 const BUFFER_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of consecutive socket writes that are made synchronous in order to let home catch up.
+/// Maximum number of consecutive socket writes for which the node waits until home has caught up.
 ///
-/// A node on the same machine as home may write directly to a guest's socket, but only once home has
-/// processed all of the node's messages. Waiting for the reply to a write achieves that, unless the node
-/// sends other messages meanwhile.
+/// A node on home's own machine may write directly to a guest's socket once home has processed all of the
+/// node's messages. Home may never catch up if the node keeps sending other messages, hence the limit.
 const SYNC_WRITES_MAX: u32 = 4;
 
 const IN: u32 = libc::POLLIN as u32;

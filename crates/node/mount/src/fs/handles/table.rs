@@ -444,9 +444,10 @@ impl Handles {
         watchers.remove(&handle).unwrap_or_default()
     }
 
-    /// Returns the number of processes that poll a file or socket at home. The node sends that many wake-ups
-    /// when it becomes ready. A single wake-up would reach only one `EPOLLEXCLUSIVE` waiter, whose event
-    /// another process may already have consumed.
+    /// Returns the number of processes that poll the file or socket `handle`, which is open at home.
+    ///
+    /// The node sends one wake-up per process, because each wake-up reaches only one `EPOLLEXCLUSIVE` waiter.
+    /// That waiter may find that another process has already consumed its event.
     pub fn poller_count(&self, handle: u64) -> usize {
         let pollers = self.pollers.lock().unwrap_or_else(PoisonError::into_inner);
         pollers.get(&handle).map_or(1, Vec::len)

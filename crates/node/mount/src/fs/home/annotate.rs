@@ -53,8 +53,9 @@ pub(super) fn share_read(shared: &Shared, request: &mut Request<'_>) {
     request.data = lease;
 }
 
-/// Builds the lock request to send to home for a guest's `flock` on a directory. The tracer (`trace::locks`)
-/// turns such a call into a special ioctl, which arrives here as `request`. Returns `None` for any other
+/// Converts a `FLOCK_DIRECTORY` ioctl into a FUSE lock request for home. Returns `None` for any other ioctl.
+///
+/// The kernel does not pass `flock` on a directory to FUSE servers, so the node replaces such calls with this
 /// ioctl.
 pub(super) fn directory_lock(request: &Request<'_>) -> Result<Option<Vec<u8>>, i32> {
     let control: IoctlRequest = request.record()?;

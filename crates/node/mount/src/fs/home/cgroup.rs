@@ -22,7 +22,8 @@ pub struct LimitFiles {
 }
 
 impl LimitFiles {
-    /// Records the memory limit that the node enforces by means other than a control group.
+    /// Records a memory limit that the node enforces on guests without using a cgroup. The cgroup limit files
+    /// that guests read then take this limit into account.
     pub fn limit_memory(&self, bytes: u64) {
         self.memory_bytes.get_or_init(|| bytes);
     }

@@ -42,8 +42,8 @@ const WAIT_KNOWN: Duration = Duration::from_secs(1);
 /// the creating guest to request it soon.
 const PERIOD: Duration = Duration::from_millis(10);
 
-/// Maximum number of remembered predictions of whether a program will `flock` a file that it creates. The
-/// table is cleared on overflow.
+/// Maximum size of the cache that predicts which programs `flock` the files they create, in entries. The
+/// cache is cleared on overflow.
 const PREDICTIONS_MAX: usize = 1024;
 
 /// The key for predicting whether a program will `flock` a file after creating it. The key consists of the
@@ -59,9 +59,9 @@ struct CreatePattern {
 }
 
 impl CreatePattern {
-    /// Builds the key for predicting whether `program` will `flock` the file that it is creating. Returns
-    /// `None` for an open with `O_EXCL`, `O_TRUNC` or `O_APPEND`, because such files are unlikely to be
-    /// locked.
+    /// Classifies a file creation by program, access mode and permissions, in order to predict whether an
+    /// `flock` will follow. Returns `None` for an open with `O_EXCL`, `O_TRUNC` or `O_APPEND`, because such
+    /// files are unlikely to be locked.
     fn of(program: u64, create: &CreateRequest) -> Option<Self> {
         let others = (libc::O_EXCL | libc::O_TRUNC | libc::O_APPEND) as u32;
         (create.flags & others == 0).then_some(Self {
@@ -92,7 +92,8 @@ pub struct PendingCreate {
 struct Unused {
     making: PendingCreate,
     node: u64,
-    /// If home has taken a speculative `flock` on this new file, the time at which that lock expires.
+    /// The expiry time of the `flock` that home took on this new file, if any. Home takes such a lock in
+    /// advance when the guest is expected to request it.
     locked: Option<Instant>,
 }
 
@@ -108,14 +109,14 @@ struct UnclaimedLock {
 /// creates the file, if the guest is expected to request one.
 #[derive(Debug, PartialEq, Eq)]
 enum Use {
-    /// The node need not grant or release a speculative `flock`. Home takes such a lock on a new file if it
-    /// expects the guest to ask for one. Here, either no such lock is held, or the guest's own `flock` call
-    /// converts or releases it.
+    /// No action is needed. Either home has not locked the new file in advance, or the guest's own `flock`
+    /// call will convert or release that lock.
     Other,
     /// The guest's exclusive `flock` can be granted at once. Home predicted the call and took the lock when
     /// it created the file.
     Claimed,
-    /// The caller does not want the `flock` that home took speculatively, so it must be released.
+    /// Home locked a new file in advance, expecting the guest to call `flock`. The guest used the file
+    /// without doing so, and the lock must be released.
     Unclaimed(UnclaimedLock),
 }
 
@@ -137,8 +138,9 @@ impl Table {
         self.predictions.get(&way).copied().unwrap_or(way.is_likely())
     }
 
-    /// Returns how long a speculative `flock` on a new file is held if the guest does not ask for it. The
-    /// time is longer if the program locked the last such file that it created.
+    /// Returns how long to hold an `flock` that home took on a new file, expecting the guest to request it.
+    /// The time is longer if the program locked the last file that it created with the same access mode and
+    /// permissions.
     fn wait(&self, way: CreatePattern) -> Duration {
         match self.predictions.get(&way) {
             Some(true) => WAIT_KNOWN,
@@ -174,8 +176,8 @@ impl Table {
         }
     }
 
-    /// Removes and returns the expired speculative `flock` locks. Home took them on new files, but the
-    /// creating programs did not request them in time.
+    /// Removes and returns the expired speculative locks. Home locks a new file speculatively if the guest
+    /// that creates it is expected to call `flock`. The lock expires if that call does not come in time.
     fn overdue(&mut self, now: Instant) -> Vec<(PendingCreate, UnclaimedLock)> {
         let overdue = self
             .unused
@@ -195,8 +197,8 @@ impl Table {
 #[derive(Debug, Default)]
 pub struct EarlyLocks {
     table: Mutex<Table>,
-    /// Number of newly created files on which guests have made no request yet. It can be read without locking
-    /// the table.
+    /// Number of newly created files in `table` that no guest has used yet. The count is atomic so that it
+    /// can be read without taking the mutex.
     unused: AtomicUsize,
 }
 
@@ -254,10 +256,11 @@ impl EarlyLocks {
         }
     }
 
-    /// Claims or releases the exclusive `flock` that home may have taken speculatively on a new file.
+    /// Returns true if `request` asks for an exclusive `flock` that home already took speculatively when it
+    /// created the file.
     ///
-    /// The guest's first request on the open file decides. If `request` asks for that lock, this function
-    /// returns true. If `request` is not an `flock` (a write, for example), the lock is released.
+    /// Only the guest's first use of the open file can claim that lock. If the first use is not an `flock` (a
+    /// write, for example), this function releases the lock.
     pub fn grants(&self, shared: &Shared, request: &Request<'_>) -> bool {
         if self.unused.load(Ordering::Acquire) == 0 {
             return false;
@@ -307,8 +310,10 @@ fn watch(shared: &Shared) {
     }
 }
 
-/// Releases the expired speculative `flock` locks. Home took them on new files, but the creating guests did
-/// not request them in time. Returns true if no speculative lock remains.
+/// Releases the expired speculative locks, and returns true if no speculative lock remains.
+///
+/// Home locks a new file speculatively if the guest that creates it is expected to call `flock`. The lock
+/// expires if that call does not come in time.
 fn unlock_expired(shared: &Shared, now: Instant) -> bool {
     // Block request processing so that no lock request races with the release.
     let _reading = lock(&shared.files.reading);

@@ -14,8 +14,10 @@ use zerocopy::IntoBytes;
 
 use super::super::{INIT, Request, data_reply, lock};
 
-/// The lock offset that marks a FUSE `GETLK` request as a dummy. The sandbox's init tests for a lock at this
-/// offset just to show the FUSE server a descriptor's file handle. Each test adds its own ID to the offset.
+/// The base offset of the dummy lock tests that reveal a descriptor's FUSE file handle.
+///
+/// The sandbox's init tests for a lock on the descriptor, which makes the kernel send the handle to the FUSE
+/// server in a `GETLK` request. Each test adds its own ID to this offset.
 pub const PROBE_OFFSET: i64 = i64::MAX - (1 << 40);
 
 /// The FUSE handles of open files that may hold `flock` or open file description locks.
@@ -61,9 +63,8 @@ impl LockedFiles {
         self.probe_next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Answers a dummy FUSE `GETLK` from the sandbox's init, and saves the request's file handle. Init tests
-    /// for a lock on a descriptor just to reveal that handle to the FUSE server. Returns `None` for other
-    /// requests.
+    /// Answers a dummy FUSE `GETLK` request and saves its file handle. The sandbox's init process makes such
+    /// a request to reveal which handle belongs to a descriptor. Returns `None` for other requests.
     pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;

@@ -727,11 +727,11 @@ impl Home {
     }
 }
 
-/// Returns whether a thread that is closing a file will see the result. It will not if the close is implicit,
+/// Returns whether a thread that is closing a file will see the result. Returns false for an implicit close
 /// during exit or `execve`.
 ///
-/// An implicit close need not wait for home, even for ordering. A process's writes always reach home before
-/// any later message from that process or its parent.
+/// An implicit close need not wait for pending writes. Those writes always reach home before any later
+/// message from the process or its parent.
 fn sees_close_result(shared: &Shared, inner: u32) -> bool {
     let caller = shared.guests.find_inner(inner);
     caller.is_none_or(|(tid, _)| process::has_program(tid))

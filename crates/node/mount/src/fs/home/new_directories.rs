@@ -11,8 +11,9 @@ use super::pending::{PendingOpen, PendingRequest, replied};
 use crate::fs::{Request, data_reply, error_reply, header_of};
 use crate::session::Shared;
 
-/// Tries to answer a FUSE request in a new directory without waiting for home. Returns `None` if the node
-/// cannot predict the reply. A request that modifies files is still sent to home.
+/// Tries to answer a FUSE request without waiting for home. This applies within directories that guests have
+/// just created. Returns `None` if the node cannot predict the reply. A request that modifies files is still
+/// sent to home.
 pub(super) fn answer(
     shared: &Arc<Shared>,
     request: &mut Request<'_>,

@@ -35,8 +35,8 @@ pub enum PendingRequest {
         /// The request's opcode.
         opcode: Opcode,
     },
-    /// A FUSE `STATFS`. Home's reply includes the real file system type and mount flags. FUSE cannot pass
-    /// these on, so the tracer writes them into the guest's result.
+    /// A FUSE `STATFS` request. Home's reply includes the real file system type and mount flags. FUSE cannot
+    /// pass these on, so the node writes them directly into the guest's `statfs` buffer.
     FileSystem {
         /// The calling thread's ID in the sandbox's pid namespace.
         inner: u32,
@@ -73,8 +73,8 @@ pub enum PendingRequest {
         inner: u32,
         /// A signal has interrupted the waiting thread.
         interrupted: bool,
-        /// True if this lock request is an `flock` on a directory. The tracer rewrites that call into an
-        /// `ioctl`, so the kernel expects a FUSE ioctl reply.
+        /// True if this lock request is an `flock` on a directory. The node uses ptrace to rewrite that call
+        /// into an `ioctl`, so the kernel expects a FUSE ioctl reply.
         is_ioctl: bool,
     },
 }
@@ -137,8 +137,8 @@ fn is_mappable(flags: u32) -> bool {
     flags & libc::O_ACCMODE as u32 == libc::O_RDWR as u32
 }
 
-/// A function that wraps an encoded FUSE reply in a command for the tracer. The tracer then delivers the
-/// reply to the kernel.
+/// A function that wraps an encoded FUSE reply in a command for the thread that ptraces guests. That thread
+/// then delivers the reply to the kernel.
 type MakeOrder = Box<dyn FnOnce(Vec<u8>) -> TracerCommand>;
 
 /// Adjusts home's FUSE reply for the kernel, and updates the node's caches.

@@ -50,8 +50,8 @@ struct Retained {
     /// True once the node has begun copying this temporary file to home. Later writes must update the file
     /// both on the node and at home.
     ///
-    /// The mutex is held while the file's data is sent, so that older data never follows newer. The thread
-    /// that delivers home's replies does not take this mutex.
+    /// The mutex is held while the file's data is sent, so that older data never follows newer. This cannot
+    /// block home's replies, because the thread that delivers them never takes the mutex.
     is_mirrored: Mutex<bool>,
     /// The `FUSE_FORGET` count withheld from home for this temporary file. The inode ID must stay valid at
     /// home for as long as the node stores the file's data.
@@ -149,8 +149,10 @@ impl RetainedFiles {
         })
     }
 
-    /// Sends a FUSE request to home. A write to a temporary file that is stored on the node is applied there
-    /// first, and is normally sent without its data.
+    /// Sends a FUSE request to home.
+    ///
+    /// The node stores the contents of some temporary files itself. A write to such a file is first applied
+    /// on the node, and home normally receives the request without the data.
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
@@ -237,10 +239,10 @@ impl RetainedFiles {
         Some(())
     }
 
-    /// Applies the outcome of FUSE request `unique` to a temporary file stored on the node. Depending on
-    /// home's reply, the node's copy is created, resized or freed.
+    /// Handles home's reply to FUSE request `unique` for a temporary file whose data is stored on the node.
+    /// Creates, resizes or frees that storage as needed.
     ///
-    /// Returns true if afield issued the request itself. The reply must then not go to the kernel.
+    /// Returns true if afield issued the FUSE request itself. The reply must then not go to the kernel.
     pub fn replied(&self, shared: &Shared, unique: u64, error: i32, body: &[u8]) -> bool {
         let mut state = lock(&self.state);
         let Some(awaited) = state.awaited.remove(&unique) else {

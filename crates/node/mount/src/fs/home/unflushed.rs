@@ -50,8 +50,11 @@ impl Home {
         }
     }
 
-    /// Answers a known compiler's FUSE `OPEN` without contacting home. This requires a cached file handle
-    /// from an earlier open. The reply tells the kernel to send no `FLUSH` on close.
+    /// Answers a compiler's FUSE `OPEN` with a cached file handle, and tells the kernel to send no `FLUSH` on
+    /// close.
+    ///
+    /// Omitting `FLUSH` can delay the release of record locks, so this is done only for compilers known to be
+    /// unaffected.
     fn open_unflushed(&self, shared: &Shared, request: &Request<'_>) -> Option<Vec<u8>> {
         let RequestHeader {
             unique, node, pid, ..

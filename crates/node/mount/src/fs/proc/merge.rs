@@ -17,8 +17,8 @@ pub enum Merged {
     Io,
 }
 
-/// The fields of `stat` (numbered from 1) taken from the node: memory and CPU usage, signals, addresses and
-/// processors.
+/// The fields of a guest's `/proc/PID/stat` that come from the node's kernel, numbered from 1. They cover
+/// memory and CPU usage, signals, addresses and processors.
 const NODE_FIELDS: [std::ops::RangeInclusive<usize>; 4] = [9..=15, 20..=21, 23..=37, 39..=51];
 
 /// The fields of a guest's `/proc/PID/status` that come from the node's kernel rather than from home. Fields
@@ -104,11 +104,11 @@ fn limits(home: &str, node: &str) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// Chooses the process state to show in a guest's `/proc/PID` files.
+/// Chooses the process state to show in a guest's `/proc/PID` files. `home` is the deputy's state, and `node`
+/// is the guest's.
 ///
-/// If the deputy is stopped or dead, returns the deputy's state, `home`. Otherwise, returns `running` if the
-/// guest is stopped by the tracer or is reading its own file (`own`). In all other cases, returns the guest's
-/// state, `node`.
+/// Returns `home` if the deputy is stopped or dead. Otherwise returns `running` if the guest is stopped on
+/// the node or is reading its own file (`own`). In all other cases, returns `node`.
 fn state<'a>(home: &'a str, node: &'a str, own: bool, running: &'a str) -> &'a str {
     match (home.as_bytes().first(), node.as_bytes().first()) {
         (Some(b'T' | b't' | b'Z' | b'X'), _) => home,

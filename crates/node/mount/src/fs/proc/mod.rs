@@ -80,10 +80,10 @@ const NATIVE_LINKS: usize = 3;
 const SELF: u64 = PROC | 1 << 32;
 /// Inode ID of `/proc/thread-self`.
 const THREAD_SELF: u64 = PROC | 2 << 32;
-/// The number added to a [`NODE_ENTRIES`] index to encode it in an inode ID.
+/// The number of the first `/proc/PID` symlink in [`NODE_ENTRIES`]. The symlinks are numbered consecutively,
+/// and each one's number is part of its inode ID.
 ///
-/// The upper half of a `/proc` symlink's inode ID identifies the symlink's name. The values 1 and 2 are taken
-/// by `/proc/self` and `/proc/thread-self`.
+/// Numbers 1 and 2 are taken by `/proc/self` and `/proc/thread-self`.
 const FIRST_NAME: u64 = 3;
 
 /// Maximum number of bytes read from a deputy's `/proc/PID/stat`, `status`, `io` or `limits`. The node
@@ -282,9 +282,8 @@ impl Proc {
     /// Decides how to serve a FUSE read of a guest's `/proc/PID/stat`, `status`, `io` or `limits`. Returns
     /// `None` for other files.
     ///
-    /// The reader sees a mix of the deputy's fields and the guest's. `half` is the guest's file, from the
-    /// node's kernel. If the read cannot use cached text, `request` is rewritten to fetch the deputy's whole
-    /// file from home.
+    /// These files combine fields from home's kernel and the node's. `half` is the text from the node's
+    /// kernel. Unless the read can use cached text, `request` is rewritten to fetch the whole file from home.
     pub fn reads(&self, shared: &Shared, request: &mut Request<'_>, half: Option<String>) -> Option<Read> {
         let (pid, file) = match lock(&self.known).get(&request.header.node) {
             Some(&ProcInode::File(pid, file)) => (pid, file),
@@ -474,7 +473,7 @@ fn is_last(name: &str, tid: i32, path: u64) -> bool {
 /// Answers a FUSE lookup of the `/proc` entry `name` during an `open` with `O_NOFOLLOW`.
 ///
 /// afield implements the entry as a symlink, which such an `open` would not follow. If `name` is the last
-/// path component, the tracer therefore repeats the `open` without the flag.
+/// path component, afield therefore makes the guest repeat the `open` without the flag.
 fn open_unfollowed(shared: &Shared, reply: Vec<u8>, name: &'static str, (tid, path): (i32, u64)) {
     shared.with_memory(Box::new(move |shared| {
         if is_last(name, tid, path) {
@@ -524,9 +523,8 @@ fn look_up_unfollowed(
 
 /// Serves a FUSE `READLINK` on a `/proc` symlink that afield provides, such as `/proc/PID/exe`.
 ///
-/// The kernel sends this request both to follow a link and for `readlink`. In the first case, a link under
-/// `/proc/PID` points into the node's procfs. In the second, the guest gets the target that it would see
-/// without afield.
+/// A guest that calls `readlink` gets the target that it would see without afield. When the kernel follows a
+/// link under `/proc/PID` to resolve a path, it gets a target in the node's procfs instead.
 fn read_link(shared: &Arc<Shared>, unique: u64, node: u64, inner: u32) -> Result<Outcome, i32> {
     let (tid, own) = shared.guests.find_inner(inner).ok_or(libc::ENOENT)?;
     let hidden = format!("/{HIDDEN_DIRECTORY}/{}", super::handles::HIDDEN_PROC);

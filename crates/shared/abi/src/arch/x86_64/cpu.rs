@@ -1,8 +1,8 @@
 //! CPU features, and which differences between two CPUs a running process can survive.
 //!
-//! Libraries choose their code paths once, on the CPU where the program is executed. On another CPU most
-//! missing instructions raise `SIGILL`, from which afield recovers by moving the process again. This module
-//! identifies the exceptions.
+//! Libraries choose their code paths once, on the CPU where the program starts. On another CPU most missing
+//! instructions raise `SIGILL`, from which afield recovers by moving the process again. This module
+//! identifies the CPU differences that cannot be handled that way.
 
 use std::fmt;
 use std::ops::{BitAnd, BitOr, Sub};

@@ -42,7 +42,8 @@ pub fn local_cpu_model() -> &'static str {
 pub enum IllegalInstruction {
     /// The `SIGILL` would occur on any CPU: a process sent it, or the program executed a trap instruction.
     Intended,
-    /// The instruction has been emulated. The thread continues without the signal.
+    /// The instruction that raised `SIGILL` has been emulated. The thread continues without receiving the
+    /// signal.
     Emulated,
     /// This CPU does not support the instruction at this address, but another CPU may.
     Missing(u64),

@@ -8,9 +8,10 @@ use super::{RESTART, Registers};
 /// tracer dies during an injected system call.
 pub const RESCUE_BYTES: usize = 171;
 
-/// Offset of the injected code that makes one system call and then exits the thread. The tracer uses this
-/// code for temporary threads that it creates in the tracee. Such a thread has no program to return to, so it
-/// must exit if the tracer dies.
+/// Offset of the injected code that makes one system call and then exits the thread.
+///
+/// This code is for temporary threads that afield creates in a process with ptrace. Such a thread has no
+/// program to return to, so it must exit if afield dies.
 pub const TEMPORARY_THREAD_ENTRY: u64 = 0;
 
 const ENTRIES: [u8; 59] = [
@@ -45,9 +46,9 @@ pub fn rescue_entry(number: i64) -> u64 {
     }
 }
 
-/// Builds machine code that makes an injected system call safe against the tracer's death. If the tracer
-/// dies, the thread runs on past the `syscall` instruction. The code there restores `registers` and the
-/// signal mask `blocked`, which resumes the program.
+/// Builds the machine code through which afield injects system calls into a traced thread. If afield dies
+/// during such a call, the code restores `registers` and the signal mask `blocked`, so that the thread
+/// resumes its program.
 pub fn rescue_code(registers: &Registers, blocked: u64) -> Vec<u8> {
     // The kernel no longer knows about the interrupted call, so the code has to restart it.
     let resumed = match registers.system_call().map(|_| registers.result()) {

@@ -45,8 +45,8 @@ struct FoundFrame {
 pub(crate) struct SignalFrames(Vec<FoundFrame>);
 
 impl SignalFrames {
-    /// Searches a stopped thread's stack. If a handler runs on an alternate stack, also searches the stack
-    /// that it interrupted.
+    /// Finds the signal frames on a stopped thread's stack. If the thread is on its alternate signal stack,
+    /// also searches the stack of the interrupted code.
     pub(crate) fn find(tid: i32, thread: &Thread, mappings: &[Mapping]) -> Self {
         let mut frames = search(tid, thread.registers.rsp, mappings).unwrap_or_default();
         let (base, _, size) = thread.alternate_stack;
@@ -65,8 +65,8 @@ impl SignalFrames {
         self.0.iter().map(|found| found.frame.interrupted_at)
     }
 
-    /// Returns the innermost frame whose handler is evidently still running: entering that handler would
-    /// produce the thread's current signal mask.
+    /// Returns the innermost signal frame whose handler `thread` is still running. A handler counts as
+    /// running if entering it with the frame's saved signal mask would produce the thread's current mask.
     pub(crate) fn running(&self, thread: &Thread, handlers: &[Disposition]) -> Option<SignalFrame> {
         let is_running = |found: &&FoundFrame| {
             handlers.iter().any(|handler| {

@@ -34,7 +34,7 @@ fn limits_of(random: &mut Random) -> Limits {
     }
 }
 
-/// Returns an upper bound on the bytes that one end may buffer.
+/// Returns an upper bound on the bytes that one end of the simulated link may buffer.
 fn bytes_max(limits: &Limits, frame_max: usize) -> usize {
     // Each frame in the window has at least 48 bytes, and each fragment adds a record header.
     let kept = 2 * (limits.window_bytes + frame_max) + limits.unsent_bytes_max + (64 << 10);

@@ -68,7 +68,8 @@ struct Connection {
     partial_messages: [Vec<u8>; 2],
     /// The handshake deadline.
     give_up_at: u64,
-    /// The connection is from an intruder that does not know the secret.
+    /// Whether the connection comes from a simulated intruder, which tries to resume a session without
+    /// knowing the session's secret.
     is_intruder: bool,
 }
 
@@ -84,7 +85,8 @@ pub struct Faults {
     pub refuse: u64,
 }
 
-/// One simulated end: the state machine under test and its transport state.
+/// One end of a simulated link between home and a node. Holds the state machine under test and its connection
+/// state.
 pub struct End {
     pub core: Option<Core>,
     /// The index of the simulated connection that this end (home or the node) is using, if any.

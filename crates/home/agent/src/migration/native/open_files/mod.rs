@@ -1,8 +1,8 @@
-//! Classifies the descriptors of a native process that is about to move to a node.
+//! Classifies the descriptors of a process that is about to migrate from home to a node.
 //!
-//! Open files normally stay at home, with the deputy. Files tied to the process itself (epoll instances,
-//! signalfds, its own `/proc` files) and private pipes are recreated on the node. Any other type prevents the
-//! move.
+//! Most open files stay at home, with the deputy. The node recreates private pipes, epoll instances,
+//! signalfds and the process's own `/proc` files. Unsupported files, such as io_uring instances, prevent the
+//! migration.
 
 mod holders;
 

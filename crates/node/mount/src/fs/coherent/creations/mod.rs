@@ -61,9 +61,9 @@ pub(super) struct Creations {
 }
 
 impl Creations {
-    /// Discards the node's knowledge of any newly created files that `request` may change. Called when a FUSE
-    /// request is sent to home and its outcome is not known yet. `touched` lists the directory entries and
-    /// inodes that the request modifies.
+    /// Invalidates the cached state of any newly created files that a FUSE request may change. Called when
+    /// `request` is sent to home, before its outcome is known. `touched` lists the affected directory entries
+    /// and inodes.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
             self.tree = NewTree::default();
@@ -108,9 +108,9 @@ impl Creations {
         }
     }
 
-    /// Removes an inode from the table of newly created files. Called when home reports that another process
-    /// has changed the inode. The node can no longer predict replies about it, so later FUSE requests wait
-    /// for home.
+    /// Removes the inodes affected by `change` from the table of files and directories that guests have just
+    /// created. Another process has changed these inodes, so the node can no longer answer FUSE requests
+    /// about them without asking home.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         self.tree.changed(change);
     }
@@ -138,13 +138,13 @@ fn is_ordinary(name: &[u8]) -> bool {
 }
 
 impl State {
-    /// Resumes accepting prefetched FUSE replies about inode `node`, now that home has applied guests'
-    /// changes to it. Replies that home sent before then could be stale.
+    /// Resumes accepting prefetched FUSE replies about inode `node`. Call this once home has confirmed a
+    /// guest's change to the inode; earlier replies could be stale.
     ///
-    /// `changes` must be the logical send time of a request that home has answered. Does nothing if a guest
-    /// has modified the inode since that time.
+    /// `changes` is the value that the logical clock `self.changes` had when the confirmed request was sent.
+    /// Does nothing if a guest has modified the inode since then.
     ///
-    /// Do not call this if home's answer arrived during a cache invalidation, because stale prefetched
+    /// Do not call this if the confirmation arrived during a cache invalidation, because stale prefetched
     /// replies may still be queued.
     pub(super) fn resume_prefetch(&mut self, files: &Files, node: u64, changes: u64) {
         if self.is_fresh(node, changes) {
@@ -155,14 +155,13 @@ impl State {
         }
     }
 
-    /// Replaces predicted file attributes with the real ones in `all`. Called when home replies to a FUSE
-    /// request that the node answered with a prediction, to save a round trip.
+    /// Handles home's reply to a FUSE request that the node has already answered with predicted file
+    /// attributes. `all` holds the real attributes, which replace the predicted ones.
     ///
-    /// `passing` is true if an earlier cache invalidation is still in progress. The real attributes are then
-    /// not cached.
+    /// Set `passing` if a cache invalidation is in progress. The real attributes are then not cached.
     ///
-    /// If the request failed at home or had an unexpected result, home invalidates the node's cache
-    /// separately.
+    /// Failures and unexpected results need no handling here, because home sends cache invalidations for
+    /// them.
     pub(super) fn confirm_deferred(
         &mut self,
         files: &Files,

@@ -39,8 +39,8 @@ struct Creation<'a> {
     /// The file type and permissions, after applying the umask.
     mode: u32,
     size: u64,
-    /// The lowest `Deferrable` level at which a process may create this file without waiting for home. For
-    /// example, `mkdir` needs the level that the node gives to archive extractors.
+    /// The minimum permission that the node must have granted a guest for the guest to create this file
+    /// without waiting for home.
     needs: Deferrable,
 }
 

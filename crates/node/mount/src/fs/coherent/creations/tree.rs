@@ -10,8 +10,8 @@ use afield_link::invalidation::Change;
 /// Duration of a lease to create files in a directory without waiting for home. The lease is renewed whenever
 /// home reports ample free space there.
 const LEASE_DURATION: Duration = Duration::from_secs(2);
-/// How long the node's record of a newly created inode stays usable after the record's `lease_until` time.
-/// The node uses these records to answer FUSE requests without asking home.
+/// How long the node treats a file or directory that a guest created as new. For new inodes, the node can
+/// answer some FUSE requests without asking home. The period is counted from the inode's `lease_until` time.
 pub(super) const NEW_DURATION: Duration = Duration::from_secs(30);
 /// Maximum total number of inodes and names in the table of newly created files and directories. The table is
 /// cleared on overflow.
@@ -25,8 +25,8 @@ const NAMES_MAX: usize = 30_000;
 pub(super) struct NewInode {
     /// The inode ID of the directory in which the guest created this inode.
     pub(super) parent: u64,
-    /// The attributes that the node predicts for this new inode. FUSE replies must contain attributes, but
-    /// the kernel must not cache these.
+    /// The predicted attributes of this new inode. The node uses them to answer FUSE requests without waiting
+    /// for home. The kernel must not cache them.
     pub(super) attributes: Attributes,
     /// The time until which guests may create entries in this directory without waiting for home.
     pub(super) lease_until: Instant,
@@ -51,8 +51,8 @@ impl NewTree {
             .filter(|inode| now < inode.lease_until + NEW_DURATION)
     }
 
-    /// Returns the inode ID of the entry `name` in a newly created directory. The ID is known only for
-    /// entries created without waiting for home. Returns `None` for other entries, including removed ones.
+    /// Returns the inode ID of the entry `name` in a directory that a guest has recently created. Returns
+    /// `None` if the entry does not exist or the node has not recorded its ID.
     pub(super) fn child(&self, directory: u64, name: &[u8]) -> Option<u64> {
         *self.inodes.get(&directory)?.names.get(name)?
     }

@@ -56,13 +56,14 @@ pub(super) struct State {
     pub(super) held: bool,
     /// The cached poll events (`POLL*`) of the socket or pipe at home.
     pub(super) ready: u32,
-    /// True if asynchronous writes sent to home may not have reached the socket yet. The node must not write
-    /// to the socket directly until home reports that none is pending.
+    /// True if home may still be buffering guests' writes to this socket. Meanwhile, even a node that runs on
+    /// home's machine must not write to the socket directly, or data could be reordered.
     pub(super) written: bool,
-    /// Number of writes made synchronous since a write to this socket last bypassed home entirely.
+    /// Number of writes that were made to wait for home's reply, so that later writes could bypass home. A
+    /// write that bypasses home entirely resets the count.
     ///
-    /// A node on home's machine can bypass home by writing to a duplicate of the socket. Home must first have
-    /// processed all of the node's earlier messages, and the reply to a synchronous write confirms that.
+    /// A node on home's machine can write directly to a guest's socket, but only once home has processed all
+    /// of the node's earlier messages. Waiting for a reply ensures that.
     pub(super) sync_writes: u32,
     /// The total flow-control credit consumed by asynchronous writes to this socket, pipe or file. Credit is
     /// measured in bytes of buffer space at home. A write that would take the total above `limit` must wait
@@ -93,9 +94,8 @@ impl std::fmt::Debug for Parked {
 #[derive(Debug)]
 pub(super) struct DirectSocket {
     pub(super) connection: Arc<Connection>,
-    /// Number of bytes that home has reported as readable on this socket; `taken` counts those that guests
-    /// have read. Both counts restart when home sends the socket's full state instead of an incremental
-    /// update.
+    /// Number of bytes that home has reported as readable on this socket. Guests have already read `taken` of
+    /// these bytes. Both counts restart whenever home resends the socket's full state.
     pub(super) announced: u64,
     pub(super) taken: u64,
 }
