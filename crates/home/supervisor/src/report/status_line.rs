@@ -32,6 +32,10 @@ const RESTORE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Minimum terminal height, in rows, at which afield shows its status line.
 const ROWS_MIN: u16 = 5;
 
+/// The escape sequence that moves the cursor to the last row; terminals clamp the number. The exact number
+/// could hit the job's output if the window is being resized.
+const TO_LAST_ROW: &str = "\x1b[9999H";
+
 /// A handle to the helper process that draws a job's status line. Dropping the handle restores the terminal.
 #[derive(Debug)]
 pub struct StatusLine {
@@ -165,10 +169,7 @@ impl Row {
             text = text.rsplit_once(" | ").map_or("", |(fields, _)| fields);
         }
         if text != self.shown {
-            emit(&format!(
-                "\x1b7\x1b[{}H\x1b[0;7m{text}\x1b[m\x1b[K\x1b8",
-                self.full.ws_row
-            ));
+            emit(&format!("\x1b7{TO_LAST_ROW}\x1b[0;7m{text}\x1b[m\x1b[K\x1b8"));
             text.clone_into(&mut self.shown);
         }
     }
@@ -179,7 +180,7 @@ impl Drop for Row {
         if self.is_resized() {
             return emit("\x1b7\x1b[r\x1b8");
         }
-        emit(&format!("\x1b7\x1b[r\x1b[{}H\x1b[m\x1b[K\x1b8", self.full.ws_row));
+        emit(&format!("\x1b7\x1b[r{TO_LAST_ROW}\x1b[m\x1b[K\x1b8"));
         let _ = tcsetwinsize(stderr(), self.full);
     }
 }
