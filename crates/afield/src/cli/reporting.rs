@@ -1,4 +1,4 @@
-//! The options of `afield run` that select the reports about a spread job.
+//! The options that control the status line, summary and timeline of `afield run --spread`.
 
 use std::fs::File;
 use std::io;

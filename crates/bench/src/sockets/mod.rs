@@ -32,7 +32,7 @@ const REQUEST_BYTES: usize = 64;
 /// which tells the two apart by the first byte.
 const REQUEST: [u8; REQUEST_BYTES] = [1; REQUEST_BYTES];
 const END: [u8; REQUEST_BYTES] = [0; REQUEST_BYTES];
-/// Total bytes in a throughput benchmark, and the size of each read or write.
+/// Total bytes sent in a throughput benchmark.
 const STREAM_BYTES: u64 = 256 << 20;
 const BLOCK_BYTES: usize = 64 << 10;
 /// Timeout of every blocking operation in the socket benchmarks.

@@ -194,7 +194,7 @@ records! {
 
     /// Changes an inode's attributes.
     SetAttributesRequest, 88 {
-        /// Bits of [`set_flag`](super::set_flag).
+        /// The attributes to change, as bits of [`set_flag`](super::set_flag).
         valid: u32,
         /// Padding; zero.
         padding: u32,
