@@ -76,7 +76,8 @@ impl Arena {
         };
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
-        let base = std::env::temp_dir().join(format!("afield-e2e-{}-{number}", std::process::id()));
+        // The fixed width keeps one test's path from being a prefix of another's.
+        let base = std::env::temp_dir().join(format!("afield-e2e-{}-{number:04}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         let network = (mode.place == Place::Tcp).then(Network::new);
         let watch = Watch::new(base.to_str().expect("a temporary directory with a plain name"));
