@@ -66,6 +66,7 @@ impl StoppedProcess {
             }
         }
         if result.is_err() {
+            held.hide_stop();
             held.release();
         } else if injection == Injection::Recoverable && RescueArea::open(pid).is_err() {
             held.injection = Injection::Fast;
