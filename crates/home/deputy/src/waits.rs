@@ -5,7 +5,7 @@
 //! lets the child deputy exit.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use afield_abi::syscalls::nr;
@@ -126,19 +126,25 @@ impl Children {
         matches!(lock(&self.table).usages.get(&pid), Some(None))
     }
 
-    /// Stops tracking the reaped child `pid`. If the child was a deputy, returns its guest's resource usage,
-    /// waiting up to `USAGE_WAIT` for the node to report it.
+    /// Waits up to `USAGE_WAIT` for a node to report the resource usage of child `pid`.
+    ///
+    /// The main thread receives that report, so this goes through [`Worker::wait`], which lets it proceed.
+    fn await_usage(&self, worker: &mut Worker<'_>, pid: u32) {
+        let is_pending = |known: &mut ChildTable| matches!(known.usages.get(&pid), Some(None));
+        if self.is_usage_pending(pid) {
+            worker.wait(|_| {
+                drop(
+                    self.changed
+                        .wait_timeout_while(lock(&self.table), USAGE_WAIT, is_pending),
+                )
+            });
+        }
+    }
+
+    /// Stops tracking the reaped child `pid`. Returns its guest's resource usage, if a node has reported it.
     fn reap(&self, pid: u32) -> Option<Usage> {
         let mut known = lock(&self.table);
         known.signalled.remove(&pid);
-        if !known.usages.contains_key(&pid) {
-            return None;
-        }
-        let waiting = |known: &mut ChildTable| matches!(known.usages.get(&pid), Some(None));
-        let (mut known, _) = self
-            .changed
-            .wait_timeout_while(known, USAGE_WAIT, waiting)
-            .unwrap_or_else(PoisonError::into_inner);
         let usage = known.usages.remove(&pid).flatten()?;
         known.reaped.add(&usage);
         Some(usage)
@@ -262,8 +268,7 @@ impl Wait {
         }
     }
 
-    /// Replies to a guest's `wait4` or `waitid` that has reaped child `pid`. First waits for the node to
-    /// report that child's resource usage, which is part of the reply.
+    /// Replies to a guest's `wait4` or `waitid` that has reaped child `pid`.
     fn answer_end(&mut self, deputy: &Deputy, id: u64, (result, pid): (i64, u32)) {
         // The child has been reaped, so its pid may be reused.
         let usage = deputy.children.reap(pid);
@@ -316,8 +321,10 @@ impl Deputy {
                 // The main thread receives the usage report, so it must not block waiting for it.
                 let wait = Arc::new(Mutex::new(wait));
                 let own = Arc::clone(&wait);
-                let work =
-                    move |worker: &mut Worker<'_>| lock(&wait).answer_end(worker.deputy, id, (result, pid));
+                let work = move |worker: &mut Worker<'_>| {
+                    worker.deputy.children.await_usage(worker, pid);
+                    lock(&wait).answer_end(worker.deputy, id, (result, pid));
+                };
                 if self.submit(id, Box::new(work)).is_err() {
                     lock(&own).answer_end(self, id, (result, pid));
                 }
@@ -337,7 +344,10 @@ impl Deputy {
                 match wait.classify(deputy, result) {
                     WaitOutcome::Result(EINTR) if !worker.cancelled() => {}
                     WaitOutcome::Result(result) => break result,
-                    WaitOutcome::Ended(result, pid) => return wait.answer_end(deputy, id, (result, pid)),
+                    WaitOutcome::Ended(result, pid) => {
+                        deputy.children.await_usage(worker, pid);
+                        return wait.answer_end(deputy, id, (result, pid));
+                    }
                     WaitOutcome::Nothing => break 0,
                     WaitOutcome::Hidden => std::thread::yield_now(),
                 }
