@@ -165,7 +165,7 @@ fn session(mode: Mode) {
             &format!("echo round $(({round}+10))"),
             &format!("round {}", round + 10),
         );
-        pair.line("cat", "$ cat");
+        pair.line("echo reading $((1)); cat", "reading 1");
         pair.keys("some text\r");
         pair.until("some text\nsome text");
         pair.keys("\x1a");

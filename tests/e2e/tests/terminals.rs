@@ -58,7 +58,7 @@ fn bash_jobs(mode: Mode) {
     };
     pair.line("tty >/dev/null && echo on a $((40+2))", "on a 42\n$");
     // Stop a job, list it, resume it in the foreground and end it.
-    pair.line("cat", "$ cat");
+    pair.line("echo reading $((1)); cat", "reading 1");
     pair.keys("some text\r");
     pair.until("some text\nsome text");
     pair.keys("\x1a");
