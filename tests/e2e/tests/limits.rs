@@ -260,3 +260,16 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
     assert_eq!(output(&arena, script), "local\ndefault\n");
     arena.expect_clean();
 }
+
+/// In a new pid namespace, the inherited process group has the ID 0. Forwarding a signal must not change it.
+#[test]
+fn spreading_works_in_a_process_group_from_another_pid_namespace() {
+    let Some(mut arena) = arena(false) else { return };
+    let script = r#"cat > job <<'END'
+        trap 'cut -d" " -f5 /proc/$PPID/stat; exit 7' USR1
+        kill -USR1 $PPID; while :; do sleep 0.02; done
+END
+        unshare -pf --mount-proc sh -c 'afield run --spread --on home bash job; echo $?; afield agent stop --force >&2'"#;
+    assert_eq!(output(&arena, script), "0\n7\n");
+    arena.expect_clean();
+}

@@ -105,8 +105,8 @@ impl Deputy {
         let Some((saved, terminal)) = self.terminal.as_ref().zip(open_controlling()) else {
             return;
         };
-        let in_foreground =
-            rustix::termios::tcgetpgrp(&terminal).is_ok_and(|group| group == rustix::process::getpgrp());
+        let in_foreground = rustix::termios::tcgetpgrp(&terminal)
+            .is_ok_and(|group| Some(group) == afield_home_sys::process::group(0));
         if device_of(&terminal) != Some(saved.device) || !in_foreground {
             return;
         }

@@ -104,9 +104,7 @@ impl Signals {
         if signal == libc::SIGCHLD {
             return Some(Signal::Child);
         }
-        // The kernel holds a lock until a group signal has reached every member. This no-op call waits for
-        // that lock.
-        let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
+        process::await_group_signals();
         if self.witness_pending().unwrap_or(0) & signals::only(signal) == 0 {
             return Some(Signal::ForJob(signal));
         }

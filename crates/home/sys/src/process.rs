@@ -610,6 +610,26 @@ pub fn execute(program: &CStr, arguments: &[CString], environment: &[CString]) -
     last_errno()
 }
 
+/// Returns the process group of `pid`, or of the caller if `pid` is 0. Returns `None` if the process is gone or
+/// its group lies outside this pid namespace. The kernel then reports 0, which rustix does not expect.
+pub fn group(pid: u32) -> Option<rustix::process::Pid> {
+    // SAFETY: the call takes only an integer.
+    rustix::process::Pid::from_raw(unsafe { libc::getpgid(pid as i32) }.max(0))
+}
+
+/// Returns the session of `pid`, or of the caller if `pid` is 0. Returns `None` if the process is gone or its
+/// session lies outside this pid namespace.
+pub fn session(pid: u32) -> Option<rustix::process::Pid> {
+    // SAFETY: the call takes only an integer.
+    rustix::process::Pid::from_raw(unsafe { libc::getsid(pid as i32) }.max(0))
+}
+
+/// Waits until a signal that is being sent to a process group has reached all members.
+pub fn await_group_signals() {
+    // `setpgid` takes the kernel's task list lock, which the sender holds, and then fails for this group.
+    let _ = rustix::process::setpgid(None, rustix::process::Pid::from_raw(i32::MAX));
+}
+
 /// Starts a new session without a controlling terminal (`setsid`).
 pub fn new_session() {
     // SAFETY: the call takes no arguments.

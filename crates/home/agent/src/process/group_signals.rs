@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
+use afield_home_sys::process;
 use afield_home_sys::thread::lock;
-use rustix::process::Pid;
 
 use super::deputies::DeputyEntry;
 use crate::connect::reachability;
@@ -57,19 +57,14 @@ pub(crate) fn forward(
 }
 
 fn deputies_with_pending(session: &Session, deputy: &Arc<DeputyEntry>, signal: i32) -> Vec<Arc<DeputyEntry>> {
-    let Some(group) = group_of(deputy.pid) else {
+    let Some(group) = process::group(deputy.pid) else {
         return Vec::new();
     };
     let mut others = session.all_deputies();
     others.retain(|other| {
-        other.pid != deputy.pid && group_of(other.pid) == Some(group) && is_pending(other.pid, signal)
+        other.pid != deputy.pid && process::group(other.pid) == Some(group) && is_pending(other.pid, signal)
     });
     others
-}
-
-fn group_of(pid: u32) -> Option<Pid> {
-    let pid = Pid::from_raw(i32::try_from(pid).ok()?)?;
-    rustix::process::getpgid(Some(pid)).ok()
 }
 
 /// Returns whether `signal` is pending for process `pid`. Always `false` if the process is stopped or gone.
@@ -105,7 +100,7 @@ mod tests {
         child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
         let pid = child.id();
         let send = |signal| {
-            let pid = Pid::from_raw(pid as i32).unwrap();
+            let pid = rustix::process::Pid::from_raw(pid as i32).unwrap();
             rustix::process::kill_process(pid, signal).unwrap();
         };
         let pending = || (is_pending(pid, libc::SIGINT), is_pending(pid, libc::SIGQUIT));
@@ -116,9 +111,9 @@ mod tests {
         while pending().0 {}
         send(rustix::process::Signal::CONT);
         while !pending().0 {}
-        assert_eq!(group_of(pid), group_of(std::process::id()));
+        assert_eq!(process::group(pid), process::group(std::process::id()));
         drop(child.stdin.take());
         child.wait().unwrap();
-        assert_eq!((group_of(pid), pending()), (None, (false, false)));
+        assert_eq!((process::group(pid), pending()), (None, (false, false)));
     }
 }

@@ -19,7 +19,6 @@ use afield_proto::messages::ToDeputy;
 use afield_proto::trips::{Cause, Operation};
 use afield_streams::backlog::Disposition;
 use afield_streams::table::{Cancelled, Exit};
-use rustix::process::Pid;
 use tracing::debug;
 use zerocopy::FromBytes;
 
@@ -295,7 +294,7 @@ impl Session {
         if child.parent != Some(deputy.pid) || header.arguments[2].get() == 0 {
             return None;
         }
-        let session = |pid: u32| rustix::process::getsid(Pid::from_raw(pid as i32)).ok();
+        let session = afield_home_sys::process::session;
         Some(match () {
             () if group < 0 => libc::EINVAL,
             () if session(child.pid) != session(deputy.pid) => libc::EPERM,

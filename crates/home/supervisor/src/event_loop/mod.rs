@@ -651,7 +651,7 @@ impl Supervisor {
         process::stop(signal, false);
         // A `SIGCONT` sent only to the supervisor is meant for the job.
         let _ = process::kill(self.signals.witness(), libc::SIGCONT);
-        let _ = rustix::process::setpgid(None, Some(rustix::process::getpgrp()));
+        process::await_group_signals();
         if caller::is_stopped(child) {
             let _ = process::kill(child, libc::SIGCONT);
         }

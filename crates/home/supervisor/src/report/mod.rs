@@ -339,7 +339,8 @@ impl Reporter {
 
 /// Returns whether standard error is the controlling terminal, and another process group is in its foreground.
 fn is_in_background() -> bool {
-    rustix::termios::tcgetpgrp(io::stderr()).is_ok_and(|group| group != rustix::process::getpgrp())
+    rustix::termios::tcgetpgrp(io::stderr())
+        .is_ok_and(|group| Some(group) != afield_home_sys::process::group(0))
 }
 
 /// Returns the `waitpid` status of an exited process that is not the caller's child. `/proc` has it until the

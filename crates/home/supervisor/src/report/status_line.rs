@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 use afield_home_sys::process::{self, Forked};
 use rustix::net::SendFlags;
-use rustix::process::{Pid, WaitOptions, getpgrp, getsid, setpgid, waitpid};
+use rustix::process::{Pid, WaitOptions, setpgid, waitpid};
 use rustix::stdio::stderr;
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcgetpgrp, tcgetwinsize, tcsetwinsize};
 
@@ -50,7 +50,7 @@ impl StatusLine {
         let (socket, theirs) = UnixStream::pair()?;
         socket.set_read_timeout(Some(RESTORE_TIME_MAX))?;
         theirs.set_read_timeout(Some(CHECK_INTERVAL))?;
-        let job = getpgrp();
+        let job = process::group(0).ok_or(io::ErrorKind::Unsupported)?;
         match process::fork().map_err(io::Error::from_raw_os_error)? {
             Forked::Parent(helper) => Ok(Self { helper, socket }),
             Forked::Child => {
@@ -128,7 +128,7 @@ struct Row {
 
 impl Row {
     fn reserve() -> Option<Self> {
-        let name = format!("afield-status-{}", getsid(None).ok()?.as_raw_nonzero());
+        let name = format!("afield-status-{}", process::session(0)?.as_raw_nonzero());
         let claim = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name).ok()?).ok()?;
         let full = tcgetwinsize(stderr())
             .ok()
