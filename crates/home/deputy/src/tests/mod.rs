@@ -407,6 +407,11 @@ fn input(argument: u8, data: &[u8]) -> Buffer<'_> {
     }
 }
 
+/// Returns whether `/proc/PID/stat` shows this state letter.
+fn has_state(pid: u32, state: &str) -> bool {
+    afield_home_sys::proc::stat_field(pid, 3).as_deref() == Some(state)
+}
+
 /// Polls until `holds` returns true. Panics after 20 seconds.
 fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let start = std::time::Instant::now();

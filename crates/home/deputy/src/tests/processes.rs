@@ -161,6 +161,8 @@ fn children_reported_to_the_guest_are_reaped() {
             },
             None,
         );
+        // The parent would also kill a child that is merely slow to exit.
+        eventually("the child exits", || is_stopped || has_state(child.pid, "Z"));
         parent.send_message(&ToDeputy::Reap { pid: child.pid }, None);
         assert_eq!(
             parent.signal(),
@@ -253,10 +255,15 @@ fn job_end_reason_is_shown_after_guest_death() {
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         let mut deputy = FakeAgent::start_with(&[&writer], Some(1));
         drop(writer);
+        // The deputy waits only briefly for the reason, so queue both messages while it is stopped.
+        deputy.simple(nr::GETPPID, [0; 6]);
+        process::kill(deputy.pid, libc::SIGSTOP).unwrap();
+        eventually("the deputy stops", || has_state(deputy.pid, "T"));
         deputy.operate(HandleOp::Close, 1, (0, 0, 0), 0, &[]);
         if is_gone {
             deputy.send_message(&ToDeputy::SessionEnded("the node is gone".to_owned()), None);
         }
+        process::kill(deputy.pid, libc::SIGCONT).unwrap();
         // Standard error reaches end of file even if the guest keeps running.
         let mut message = String::new();
         std::fs::File::from(reader).read_to_string(&mut message).unwrap();

@@ -56,6 +56,8 @@ fn activated_spare_matches_a_fork() {
     // Only signals that arrive after `Begin` are forwarded.
     process::kill(child.pid, libc::SIGUSR1).unwrap();
     eventually("the signal is taken", || signal_is_taken(child.pid));
+    // The spare discards the signal only once it has found that `Begin` has not arrived yet.
+    eventually("the spare is idle again", || has_state(child.pid, "S"));
     child.send_message(&ToDeputy::Begin, None);
     process::kill(child.pid, libc::SIGUSR2).unwrap();
     parent.send_message(&ToDeputy::Activate { pid: child.pid }, None);
