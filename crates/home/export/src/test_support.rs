@@ -11,7 +11,8 @@ use std::{fs, io};
 
 static SPAWN_LOCK: Mutex<()> = Mutex::new(());
 
-fn spawn_lock() -> MutexGuard<'static, ()> {
+/// Keeps tests from spawning programs until the guard is dropped.
+pub fn spawn_lock() -> MutexGuard<'static, ()> {
     SPAWN_LOCK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -293,6 +293,8 @@ fn listed_entries_are_watched() {
 
 #[test]
 fn changes_invalidate_only_other_clients() {
+    // If another test's child closed the file last, that would count as an external write.
+    let _turn = test_support::spawn_lock();
     let (one, other) = pair();
     let [root, other_root] = [&one, &other].map(|client| client.lookup(ROOT_INODE, "inner").unwrap().node);
     let (entry, open) = one.create(root, "file", 0o644, 0).unwrap();

@@ -14,7 +14,7 @@ use afield_link::sys::{AREA_BYTES, Area};
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Client, coherence};
-use crate::files::Outcome;
+use crate::files::{Outcome, WriteTimer};
 use crate::test_support;
 
 const PLACE: usize = 3 << 16;
@@ -64,10 +64,14 @@ fn io_uses_shared_memory() {
     let mut bytes = vec![0; contents.len() - 100];
     rustix::io::pread(&memory, &mut bytes, 70_000).unwrap();
     assert_eq!(bytes, contents[100..]);
-    // Write-behind gets no reply.
+    // Write-behind gets no reply, unless it has to wait for the disk.
+    let timer = WriteTimer::now();
     let request = write(open.handle, 10, write_flag::BEHIND, 70_000);
     let (outcome, _, _) = client.change(Opcode::Write, entry.node, &[request.as_bytes()]);
-    assert!(matches!(outcome, Outcome::NoReply), "{outcome:?}");
+    assert!(
+        matches!(outcome, Outcome::NoReply) || timer.was_slow(),
+        "{outcome:?}"
+    );
     assert_eq!(std::fs::read(client.path("f")).unwrap()[..10], contents[100..110]);
     // Writeback of a mapped page does not extend the file.
     let request = write(open.handle, size + 4096, write_flag::CACHE, PLACE as u32);

@@ -17,8 +17,7 @@ use afield_link::streams::{
     DIRECT, EVENT, FULL_STATE, LOW_WATER_BYTES, MORE, StreamUpdate, UNKNOWN, WINDOW_BYTES, cost, decode,
 };
 use afield_link::wire::{HandleHeader, HandleOp};
-use rustix::event::Timespec;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use zerocopy::IntoBytes;
 
 use super::*;
@@ -336,7 +335,8 @@ fn lingering_connection_does_not_block_others() {
     streams.left(PID);
     assert!(start.elapsed() < time / 2);
     assert!(streams.is_empty());
-    drop(peer);
+    // Closing the peer is not enough: another test's child could hold both ends and linger in `execve`.
+    std::io::copy(&mut &peer, &mut std::io::sink()).unwrap();
 }
 
 #[test]
@@ -434,6 +434,7 @@ fn node_that_cannot_hold_a_connection_receives_data() {
     let (guest, mut peer) = pair();
     let (fd_channel, node) = FdChannel::pair().unwrap();
     drop(node);
+    await_hang_up(&fd_channel);
     let streams = Streams::new(Some(Arc::new(fd_channel))).unwrap();
     begin(&streams, &guest);
     peer.write_all(b"ab").unwrap();
@@ -499,7 +500,7 @@ fn deferred_updates_are_not_lost() {
     let count = 3 * LOW_WATER_BYTES;
     let writer = std::thread::spawn(move || peer.write_all(&vec![1; count]).map(|()| peer));
     let mut come = 0;
-    let mut turns = 0;
+    let start = std::time::Instant::now();
     while come < count {
         // In each round, only the second attempt finds the link free.
         assert_eq!(streams.send_updates(busy), Ok(true));
@@ -512,8 +513,7 @@ fn deferred_updates_are_not_lost() {
             let tells = streams.consume(HANDLE, news as u64);
             assert!(streams.is_unfinished() >= tells);
         }
-        turns += 1;
-        assert!(turns < 1_000_000, "{come}");
+        assert!(start.elapsed().as_secs() < 20, "{come}");
     }
     drop(writer.join().unwrap().unwrap());
 }
