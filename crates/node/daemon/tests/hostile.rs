@@ -220,7 +220,8 @@ fn damaged_file_replies() {
     let end = Instant::now() + Duration::from_secs(seconds.unwrap_or(2));
     let mut random = afield_fuzz::Random::new(3);
     let (mut sessions, mut damaged) = (0, 0);
-    while Instant::now() < end {
+    // On a busy machine, the first sessions may time out before any reply has been damaged.
+    while Instant::now() < end || (damaged == 0 && end.elapsed() < Duration::from_secs(20)) {
         let mut it = Attacked::new();
         it.reader.set_timeout(Some(Duration::from_millis(300))).unwrap();
         let node = it.node();

@@ -408,9 +408,10 @@ mod tests {
     fn unclaimed_lock_is_released() {
         let mut table = Table::default();
         let way = way(libc::O_RDWR, 0o600).unwrap();
+        let before = Instant::now();
         assert!(made(&mut table, 1, way));
+        assert!(table.overdue(before).is_empty());
         let now = Instant::now();
-        assert!(table.overdue(now).is_empty());
         let overdue = table.overdue(now + WAIT_GUESSED * 2);
         assert_eq!(overdue[0].1, UnclaimedLock { handle: 1, node: 101 });
         assert!(table.unused.is_empty() && !table.expects(way));
@@ -421,6 +422,6 @@ mod tests {
         table.used(2, Some(true));
         assert!(made(&mut table, 3, way));
         assert!(table.overdue(now + WAIT_GUESSED * 2).is_empty());
-        assert_eq!(table.overdue(now + WAIT_KNOWN * 2).len(), 1);
+        assert_eq!(table.overdue(Instant::now() + WAIT_KNOWN * 2).len(), 1);
     }
 }
