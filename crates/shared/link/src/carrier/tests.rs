@@ -25,6 +25,15 @@ struct RelayState {
     slow: AtomicBool,
     connections: AtomicUsize,
     passed_bytes: AtomicUsize,
+    /// If not zero, the test proxy pauses once `passed_bytes` has reached this value.
+    passed_bytes_max: AtomicUsize,
+}
+
+impl RelayState {
+    fn is_paused(&self) -> bool {
+        let max = self.passed_bytes_max.load(Ordering::SeqCst);
+        self.silent.load(Ordering::SeqCst) || (max != 0 && self.passed_bytes.load(Ordering::SeqCst) >= max)
+    }
 }
 
 impl Relay {
@@ -43,13 +52,15 @@ impl Relay {
                 }
                 shared.connections.fetch_add(1, Ordering::SeqCst);
                 let far = TcpStream::connect(target).unwrap();
+                // Lock first, so that `cut` cannot miss a connection that already carries data.
+                let mut sockets = shared.sockets.lock().unwrap();
                 for (from, to) in [(&near, &far), (&far, &near)] {
                     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let shared = Arc::clone(&shared);
                     std::thread::spawn(move || {
                         let mut buffer = vec![0; 30_000];
                         while let Ok(count @ 1..) = from.read(&mut buffer) {
-                            while shared.silent.load(Ordering::SeqCst) {
+                            while shared.is_paused() {
                                 std::thread::sleep(Duration::from_millis(1));
                             }
                             if shared.slow.load(Ordering::SeqCst) {
@@ -64,7 +75,7 @@ impl Relay {
                         let _ = from.shutdown(Shutdown::Both);
                     });
                 }
-                shared.sockets.lock().unwrap().extend([near, far]);
+                sockets.extend([near, far]);
             }
         });
         relay
@@ -84,6 +95,14 @@ fn quick(grace_ms: u64) -> Limits {
         silence_max: Duration::from_millis(400),
         grace: Duration::from_millis(grace_ms),
         ..Limits::default()
+    }
+}
+
+/// Returns limits under which a scheduling delay is not mistaken for a lost connection.
+fn patient(grace_ms: u64) -> Limits {
+    Limits {
+        silence_max: Duration::from_secs(20),
+        ..quick(grace_ms)
     }
 }
 
@@ -142,6 +161,10 @@ fn exchange(end: &Carrier, count: u64) {
 #[test]
 fn frames_arrive_once_and_in_order_though_connections_are_cut() {
     let (home, node, relay) = &pair(&quick(20_000));
+    // The transfer must not get far ahead of the thread that cuts it.
+    const LEAD_BYTES: usize = 1 << 20;
+    let passed_bytes_max = &relay.shared.passed_bytes_max;
+    passed_bytes_max.store(LEAD_BYTES, Ordering::SeqCst);
     std::thread::scope(|scope| {
         let (running, over) = mpsc::channel::<()>();
         scope.spawn(move || {
@@ -155,6 +178,7 @@ fn frames_arrive_once_and_in_order_though_connections_are_cut() {
                 }
                 relay.cut();
                 cut_at = passed() + 200_000;
+                passed_bytes_max.store(cut_at + LEAD_BYTES, Ordering::SeqCst);
                 turn += 1;
                 if turn % 20 == 0 {
                     relay.shared.silent.store(true, Ordering::SeqCst);
@@ -175,7 +199,7 @@ fn frames_arrive_once_and_in_order_though_connections_are_cut() {
 
 #[test]
 fn both_ends_close_when_the_grace_period_expires() {
-    let (home, node, relay) = pair(&quick(700));
+    let (home, node, relay) = pair(&patient(700));
     let (tell, receiver) = mpsc::channel();
     home.on_event(move |event| {
         let _ = tell.send(event);
@@ -234,7 +258,7 @@ fn a_half_open_connection_is_noticed_and_replaced() {
 
 #[test]
 fn an_orderly_end_comes_after_everything_that_was_sent() {
-    let (home, node, _relay) = pair(&quick(20_000));
+    let (home, node, _relay) = pair(&patient(20_000));
     let payload = vec![3; 100_000];
     for id in 0..10 {
         home.write_frame(Class::Data { stream: 1 }, Kind::FileReply, id, &[&payload])
