@@ -20,7 +20,7 @@ fn program_resumes_after_a_move() {
     let running = Running::start(&directory, &mut Command::new(program));
     running.await_line("ready");
     let moved = running.relocate(&directory);
-    assert_eq!(moved.finish(), PLAIN);
+    assert_eq!(moved.let_finish(), PLAIN);
 }
 
 const THREADS: &str = "ready
@@ -51,7 +51,8 @@ fn thread_state_is_preserved() {
 }
 
 const PYTHON: &str = "
-import hashlib, threading, time, json, re
+import hashlib, threading, time, json, re, signal
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
 results = {}
 def work(name):
     state = name.encode()
@@ -63,6 +64,7 @@ threads = [threading.Thread(target=work, args=(name,)) for name in 'abc']
 [thread.start() for thread in threads]
 time.sleep(0.3)
 [thread.join() for thread in threads]
+signal.sigwait([signal.SIGTERM])
 print(json.dumps(results, sort_keys=True), re.sub('a+', 'b', 'caat'), len(open(__file__).read()) if '__file__' in globals() else 0)
 ";
 
@@ -74,10 +76,10 @@ fn python_resumes_computing() {
         command.args(["-c", PYTHON]);
         command
     };
-    let natively = Running::start(&Directory::new("python-natively"), &mut python()).finish();
+    let natively = Running::start(&Directory::new("python-natively"), &mut python()).let_finish();
     let running = Running::start(&directory, &mut python());
     running.await_line("ready");
-    assert_eq!(running.relocate(&directory).finish(), natively);
+    assert_eq!(running.relocate(&directory).let_finish(), natively);
 }
 
 #[test]
@@ -143,5 +145,5 @@ fn a_kernel_of_another_build_has_other_code() {
     let moved = running
         .relocate_as(&directory, differ)
         .relocate_as(&directory, differ);
-    assert_eq!(moved.finish(), PLAIN);
+    assert_eq!(moved.let_finish(), PLAIN);
 }

@@ -67,6 +67,12 @@ int main(int count, char **arguments) {
     sigaddset(&set, SIGUSR2);
     sigprocmask(SIG_BLOCK, &set, 0);
     raise(SIGUSR2);
+    // The timer must not interrupt the sleep, however late that begins or resumes.
+    sigset_t later;
+    sigemptyset(&later);
+    sigaddset(&later, SIGRTMIN);
+    sigaddset(&later, SIGTERM);
+    sigprocmask(SIG_BLOCK, &later, 0);
     timer_t timer;
     struct sigevent event = {.sigev_notify = SIGEV_SIGNAL, .sigev_signo = SIGRTMIN, .sigev_value.sival_int = 7};
     timer_create(CLOCK_MONOTONIC, &event, &timer);
@@ -82,7 +88,13 @@ int main(int count, char **arguments) {
     clock_gettime(CLOCK_MONOTONIC, &now);
     double took = now.tv_sec - begun.tv_sec + (now.tv_nsec - begun.tv_nsec) / 1e9;
     printf("slept %d %s\n", slept, took < 1.5 ? "too short" : "well");
-    while (!ticks) pause();
+    // The test sends SIGTERM after the last move.
+    sigdelset(&later, SIGRTMIN);
+    sigwait(&later, &(int){0});
+    sigset_t mask;
+    sigprocmask(SIG_BLOCK, 0, &mask);
+    sigdelset(&mask, SIGRTMIN);
+    while (!ticks) sigsuspend(&mask);
 
     uint64_t again = 0;
     for (size_t i = 0; i < bytes / 8; i++) again += memory[i];

@@ -1,6 +1,7 @@
 // Threads that compute, block and sleep. Each checks that its own state survives a move.
 #define _GNU_SOURCE
 #include <errno.h>
+#include <glob.h>
 #include <poll.h>
 #include <pthread.h>
 #include <signal.h>
@@ -67,6 +68,20 @@ static void *wait_for_signal(void *argument) {
     return signal == SIGUSR2 && info.si_value.sival_int == 5 ? "right" : strerror(errno);
 }
 
+static int count_sleeping_threads(void) {
+    glob_t found;
+    if (glob("/proc/self/task/*/stat", 0, 0, &found)) abort();
+    int count = 0;
+    for (size_t i = 0; i < found.gl_pathc; i++) {
+        FILE *file = fopen(found.gl_pathv[i], "r");
+        char state;
+        count += fscanf(file, "%*d %*s %c", &state) == 1 && state == 'S';
+        fclose(file);
+    }
+    globfree(&found);
+    return count;
+}
+
 int main(void) {
     setvbuf(stdout, 0, _IOLBF, 0);
     sigset_t set;
@@ -86,7 +101,9 @@ int main(void) {
     enum { COUNT = sizeof all / sizeof *all };
     pthread_t threads[COUNT];
     for (int i = 0; i < COUNT; i++) pthread_create(threads + i, 0, all[i].run, 0);
-    usleep(200000);
+    // All threads but the computing one block.
+    do usleep(200000);
+    while (count_sleeping_threads() < COUNT - 1);
     printf("ready\n");
     void *result;
     pthread_join(threads[2], &result);

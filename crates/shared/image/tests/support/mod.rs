@@ -3,7 +3,6 @@
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -122,6 +121,13 @@ impl Running {
         output
     }
 
+    /// Like [`finish`](Self::finish), for a program that waits for `SIGTERM` so that it outlasts its moves.
+    pub fn let_finish(self) -> String {
+        self.await_line("ready");
+        self.signal("-TERM");
+        self.finish()
+    }
+
     /// Sends a signal to the program. `name` is a `kill` option such as `-USR1`.
     pub fn signal(&self, name: &str) {
         let status = Command::new("kill").args([name, &self.pid.to_string()]).status();
@@ -190,8 +196,11 @@ impl Running {
     fn enter_sandbox(directory: &Directory, image: &Image, output: PathBuf) -> (Self, Skeleton) {
         let program = directory.0.join("skeleton");
         if !program.exists() {
-            fs::write(&program, SKELETON).unwrap();
-            fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+            // Execute a copy. Another test's child may inherit the writable descriptor, causing `ETXTBSY`.
+            let source = program.with_extension("source");
+            fs::write(&source, SKELETON).unwrap();
+            let copied = Command::new("install").arg(&source).arg(&program).status();
+            assert!(copied.unwrap().success());
         }
         let inner = image.threads[0].id;
         let (redirections, files) = open_files(image);
