@@ -144,6 +144,9 @@ input()
 # ncurses leaves canonical mode before it installs its handler.
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
 curses.wrapper(show)
+while os.get_terminal_size().lines != 23:
+    time.sleep(0.05)
+print('last row reserved')
 time.sleep(1000)
 END"#,
     );
@@ -152,6 +155,8 @@ END"#,
     terminal.keys("\r");
     until(&terminal, |screen| screen.trim() == "row 24");
     terminal.keys("q");
+    // ncurses restores the saved screen, including the old status line, before it restores canonical mode.
+    terminal.until("last row reserved");
     terminal.until(STATUS);
     terminal.keys("\x1a");
     terminal.until("Stopped");
@@ -220,7 +225,7 @@ fn the_timeline_has_lanes_programs_moves_and_waits() {
         r#"cp /bin/sh worker
         AFIELD_GO=worker afield run --spread --queue --timeline trace bash -ec '
             sent worker ./worker -c "/bin/echo \"\\\\\"; exit 3"
-            sleep 1000 & await logged "place +$! "
+            sleep 1000 & await logged "place +$! "; await grep -qx sleep /proc/$!/comm
             afield move $! node; afield move $! home; kill $!; wait' >&2
         cat trace"#,
     );
