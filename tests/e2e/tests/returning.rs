@@ -22,12 +22,12 @@ const BOUND: Duration = Duration::from_secs(120);
 const ANCESTORS_TRACE: (&str, &str) = ("AFIELD_PTRACE_SCOPE", "1");
 
 /// Runs a configure script, then a child that computes until the file `enough` exists, and exits with status
-/// 7.
+/// 7. An empty file counts too: `awk` may open it before it is written, and does not read again after EOF.
 const SCRIPT: &str = r#"
 echo "$PPID" > parent
 trap 'echo told' USR1
 sh ../configure.sh | tee said; echo "status $?"
-awk 'BEGIN { while ((getline line < "enough") <= 0) for (i = 0; i < 3000000; i++) sum += i; print "computed" }' | cat
+awk 'BEGIN { while ((getline line < "enough") < 0) for (i = 0; i < 3000000; i++) sum += i; print "computed" }' | cat
 kill -USR1 $$
 read line; echo "read $line"
 exit 7
@@ -224,7 +224,7 @@ fn again(mode: Mode) {
     // In an existing directory, each creation waits for home.
     arena.prepare("mkdir native/in far/in");
     let script = r#"tar -xf ../in.tar; ls in | wc -l
-awk 'BEGIN { while ((getline line < "../enough") <= 0) for (i = 0; i < 3000000; i++) sum += i; print "computed" }'
+awk 'BEGIN { while ((getline line < "../enough") < 0) for (i = 0; i < 3000000; i++) sum += i; print "computed" }'
 read line; echo "read $line"; exit 7"#;
     let job = |mut words: Vec<std::ffi::OsString>, folder: &str| {
         let script = format!("cd $FOLDER\n{script}");
