@@ -120,13 +120,15 @@ def others():
     while goes_on(): assert subprocess.run('echo a | cat', shell=True, capture_output=True).stdout == b'a\n'
 thread = threading.Thread(target=others); thread.start()
 a, b = socket.socketpair(); poller = select.epoll(); poller.register(b, select.EPOLLIN)
+open('begun', 'w').close()
 while goes_on():
     a.send(b'x'); assert poller.poll(); b.recv(1)
 thread.join(); print('done')";
 
 #[test]
 fn polling() {
-    let script = "$AF python3 polling.py & p=$!; wander; wait $p; echo $?";
+    let script =
+        "$AF python3 polling.py & p=$!; until [ -e begun ]; do sleep 0.02; done; wander; wait $p; echo $?";
     moved("polling", "python3", script, &[("polling.py", POLLING)], (8, 300));
 }
 
@@ -135,6 +137,7 @@ const PASSING: &str = r"
 import socket, tempfile
 wrong = []
 listener = socket.socket(socket.AF_UNIX); listener.bind('name'); listener.listen()
+open('begun', 'w').close()
 while goes_on():
     a = socket.socket(socket.AF_UNIX); a.connect('name'); b = listener.accept()[0]; made = []
     def send():
@@ -152,7 +155,8 @@ os.unlink('name'); print('wrong:', wrong)";
 
 #[test]
 fn passing() {
-    let script = "$AF python3 passing.py & p=$!; wander; wait $p; echo $?";
+    let script =
+        "$AF python3 passing.py & p=$!; until [ -e begun ]; do sleep 0.02; done; wander; wait $p; echo $?";
     moved("passing", "python3", script, &[("passing.py", PASSING)], (8, 300));
 }
 

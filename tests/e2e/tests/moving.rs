@@ -69,19 +69,21 @@ far_cases! {
 
 const COUNT_MOVED: &str = r#"if [ "$AF" = "$far" ]; then echo 3; else "${AF%% run*}" move $p $far --tree 2>&1 | grep -c '^moved [0-9]* from home'; fi"#;
 
-const BUSY: &str = r#"echo begun; while [ ! -e enough ]; do x=$(echo word | cat); [ "$x" = word ] || echo "$x"; ls > list; done; rm list; echo ended"#;
+const BUSY: &str = r#": > list; echo begun; while [ ! -e enough ]; do x=$(echo word | cat); [ "$x" = word ] || echo "$x"; ls > list; done; rm list; echo ended"#;
 
 const PIPELINE: &str = "exec 3>&1 > log; echo begun; python3 count.py | python3 check.py; echo $?";
 
 const COUNT: &str = r"
 import os, time
-print('begun', file=os.fdopen(3, 'w'), flush=True)
 i = 0
 while not i or not os.path.exists('enough'): print(i, flush=True); i += 1; time.sleep(0.002)";
 
+/// The last stage of the pipeline. It prints `begun` after its first input, when both stages are running.
 const CHECK: &str = r"
-import sys
-numbers = [int(line) for line in sys.stdin]
+import os, sys
+numbers = [int(sys.stdin.readline())]
+print('begun', file=os.fdopen(3, 'w'), flush=True)
+numbers += [int(line) for line in sys.stdin]
 print(numbers == list(range(len(numbers))))";
 
 const COMPUTING: &str = r"
