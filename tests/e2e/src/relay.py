@@ -14,7 +14,7 @@ SOUND = 8192
 BEGUN = 256 << 10
 
 
-async def pump(reader, writer, gate, damage, begun):
+async def pump(reader, writer, gate, damage, greeted, begun):
     """Passes bytes on while the gate is open, and does what it finds in `damage` to some of them."""
     passed = 0
     try:
@@ -23,6 +23,8 @@ async def pump(reader, writer, gate, damage, begun):
             if damage and passed > SOUND:
                 data = damage.pop()(data)
             passed += len(data)
+            if passed > SOUND:
+                greeted.set()
             if passed > BEGUN:
                 begun.set()
             writer.write(data)
@@ -53,8 +55,8 @@ async def serve(reader, writer):
     for gate in gates:
         gate.set()
     damages = [[], []]
-    begun = asyncio.Event()
-    ways = zip((reader, there[0]), (there[1], writer), gates, damages, [begun] * 2)
+    greeted, begun = asyncio.Event(), asyncio.Event()
+    ways = zip((reader, there[0]), (there[1], writer), gates, damages, [greeted] * 2, [begun] * 2)
     pumps = [asyncio.create_task(pump(*way)) for way in ways]
 
     async def fail():
@@ -62,6 +64,7 @@ async def serve(reader, writer):
         # session, before it finishes its work.
         if number == 1:
             await asyncio.wait([asyncio.create_task(begun.wait())], timeout=1.0)
+            await greeted.wait()
         else:
             await asyncio.sleep(0.1 + chance.random() * 0.4)
         if "hole" in faults and number == 3:

@@ -56,7 +56,10 @@ fn with_tools(test: &str, user: bool, run: fn(Mode)) {
 
 fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {
     move |arena| {
+        // The node reads its reconnection timeout at startup, and a link uses the shorter of the two sides'.
+        assert_eq!(arena.stop_node(), [""; 0]);
         arena.set_grace("60");
+        arena.start_node();
         arena.start_relay(faults);
     }
 }
