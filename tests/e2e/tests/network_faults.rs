@@ -79,8 +79,9 @@ import threading
 for _ in range(500): c.send(b"x"); c.recv(1)
 ALL = int(os.environ["SCALE"]) * 20 << 20; data = bytes(1 << 20); sent = got = 0
 def write():
-    while got < ALL:
+    while True:
         with open("note", "w") as f: f.write("how much has come")
+        if got >= ALL: return
 writer = threading.Thread(target=write); writer.start()
 c.setblocking(False); poll = select.epoll(); poll.register(c, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
 while got < ALL:
@@ -104,8 +105,9 @@ user_cases! {
 }
 
 cases! {
-    reset_while_reading: against_peer(&format!("c.sendall(b\"x\" * 10000); time.sleep(0.05); {RESET}"), "p = select.poll(); p.register(c, select.POLLRDHUP)\nprint([e for _, e in p.poll(10000)]); n = 0\ntry:\n    while b := c.recv(3000): n += len(b)\nexcept OSError as error: print(n, error)\nprint(c.recv(10))\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
-    reset_while_waiting: against_peer(&format!("time.sleep(0.2); {RESET}"), "try: print(c.recv(10))\nexcept OSError as error: print(error)\nprint(c.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))");
+    /// The peer waits for a byte from the guest, because an earlier reset could make `connect` fail.
+    reset_while_reading: against_peer(&format!("c.recv(1); c.sendall(b\"x\" * 10000); time.sleep(0.05); {RESET}"), "c.send(b\"!\"); p = select.poll(); p.register(c, select.POLLRDHUP)\nprint([e for _, e in p.poll(10000)]); n = 0\ntry:\n    while b := c.recv(3000): n += len(b)\nexcept OSError as error: print(n, error)\nprint(c.recv(10))\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
+    reset_while_waiting: against_peer(&format!("c.recv(1); time.sleep(0.2); {RESET}"), "c.send(b\"!\")\ntry: print(c.recv(10))\nexcept OSError as error: print(error)\nprint(c.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR))");
     reset_while_writing: against_peer(&format!("n = 0\nwhile n < 1000000: n += len(c.recv(65536))\n{RESET}"), "try:\n    while True: c.sendall(b\"x\" * 50000)\nexcept OSError as error: print(error)\ntry: c.sendall(b\"x\")\nexcept OSError as error: print(error)\nprint(c.recv(10))");
     /// The peer resets the connection during a long `write`. The kernel splits the write into several FUSE
     /// requests, so the error may occur between two of them.
@@ -129,7 +131,7 @@ cases! {
     /// A guest opens and closes more connections than its descriptor limit, which would fail if descriptors
     /// leaked.
     connections_in_turn: python("import os, resource, socket, threading\nN = 110 * int(os.environ[\"SCALE\"]); resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))\nl = socket.create_server((\"127.0.0.1\", 0), backlog=100)\ndef serve():\n    for _ in range(N):\n        c, _ = l.accept(); c.sendall(c.recv(10)); c.close()\nt = threading.Thread(target=serve); t.start(); good = 0\nfor i in range(N):\n    with socket.create_connection(l.getsockname()) as c: c.send(b\"%d\" % i); good += c.recv(10) == b\"%d\" % i\nt.join(); print(good)");
-    peer_killed: against_peer("os.kill(os.getpid(), 9)", "print(c.recv(10)); c.send(b\"x\"); time.sleep(0.05)\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
+    peer_killed: against_peer("os.kill(os.getpid(), 9)", "print(c.recv(10)); c.send(b\"x\"); p = select.poll(); p.register(c, select.POLLHUP); p.poll()\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
     guest_killed: against_peer("print(c.recv(100), c.recv(100)); s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)", "c.send(b\"last words\"); time.sleep(0.1); os.kill(os.getpid(), signal.SIGKILL)");
 }
 
