@@ -83,9 +83,10 @@ fn programs_on_one_node_exchange_messages_without_home() {
     let count = ("COUNT", "80");
     let at_home = prints(&arena, &[count, ("ON1", ""), ("ON2", "")], EXCHANGES);
     assert_eq!(at_home, "last: b''\nserver: 137\nall 40\nall 80\nlast\n");
-    let afield = prints(&arena, &[count, ("ON1", "$NODE1"), ("ON2", "$NODE1")], EXCHANGES);
-    assert_eq!(afield, at_home);
-    assert_ne!(prints(&arena, &[], &format!("{COUNT_DIRECT}; true")), "0\n");
+    let places = [count, ("ON1", "$NODE1"), ("ON2", "$NODE1")];
+    assert_eq!(prints(&arena, &places, EXCHANGES), at_home);
+    // On a busy machine, the exchanges above may finish before delivery becomes direct.
+    assert_eq!(prints(&arena, &places, UNTIL_DIRECT), "answered end\n");
     arena.expect_clean();
 }
 
@@ -114,7 +115,8 @@ fn programs_on_two_nodes_exchange_messages_without_home() {
     let expected = "last: b''\nserver: 137\nall 40\nall 80\nlast\nseen 80\n";
     assert_eq!(printed, expected);
     assert_eq!(prints(&arena, &[], ORDER), "80\n");
-    assert_ne!(prints(&arena, &[], &format!("{COUNT_DIRECT}; true")), "0\n");
+    // On a busy machine, the exchanges above may finish before delivery becomes direct.
+    assert_eq!(prints(&arena, &places, UNTIL_DIRECT), "answered end\n");
     arena.expect_clean();
 }
 
