@@ -2,12 +2,14 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddrV4, TcpListener};
 use std::os::fd::OwnedFd;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
+
+use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, sockopt};
 
 use crate::process::Backoff;
 use crate::sys::{ChildSetup, prepare};
@@ -181,6 +183,17 @@ pub fn free_address() -> String {
         low,
         1 + COUNT.fetch_add(1, Ordering::Relaxed) % 250,
     );
-    let free = TcpListener::bind((address, 0)).expect("all of 127.0.0.0/8 is this machine");
+    // Another thread's child may hold the socket until it calls `execve`. With `SO_REUSEADDR` and without
+    // `listen`, that does not prevent a node from binding the port.
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    );
+    let socket = socket.expect("a descriptor is available");
+    sockopt::set_socket_reuseaddr(&socket, true).expect("it is a socket");
+    bind(&socket, &SocketAddrV4::new(address, 0)).expect("all of 127.0.0.0/8 is this machine");
+    let free = TcpListener::from(socket);
     free.local_addr().expect("it is bound").to_string()
 }
