@@ -145,8 +145,12 @@ static void map_all(const char *name) {
     }
     if (sigsetjmp(fault, 1))
         answer("fault");
-    else
-        show(at, length);
+    else {
+        // `show` reads byte by byte, so a concurrent write could tear a value in the mapping.
+        if (length)
+            memcpy(data, at, length);
+        show(data, length);
+    }
     if (length)
         munmap(at, length);
 }
