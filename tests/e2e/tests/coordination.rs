@@ -34,6 +34,7 @@ const SHARED: &str = r#"
     echo > go; wait $holder; echo "holder: $?"
     $(as b) $AFIELD lock --at n3,n2,n1 x -- sh -c '[ $AFIELD_LOCK_TOKEN -gt $(cat token) ] && echo later'
     $(as a) $AFIELD mail --at n2 send box hello; $(as b) $AFIELD mail --at n2 receive box; echo
+    wait $node1
     $(as a) $AFIELD lock --at n1 x -- true 2> /dev/null; echo "gone: $?"
     for node in 2 3; do $(as $node) $AFIELD agent stop --runtime-dir $PWD/$node/shared; done
     $(as 1) $AFIELD agent stop --force --runtime-dir $PWD/1/shared
@@ -341,7 +342,8 @@ fn services(mode: Mode) {
         for i in 1 2 3 4; do $AFIELD name find db; done | sort
         $AFIELD name find --version 2.2 db
         $AFIELD name find --version 3 db 2>&1; echo $?
-        exec 3> end; echo >&3; echo >&3; wait
+        # Also open for reading: one service may exit before the other has opened the FIFO.
+        exec 3<> end; echo >&3; echo >&3; wait
         $AFIELD name find db 2>&1; echo $?"#,
     );
     assert_eq!(
