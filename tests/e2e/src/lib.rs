@@ -222,3 +222,24 @@ macro_rules! far_modes {
         }
     )* };
 }
+
+/// Generates two tests from each function in `runner: function function …`, for a node reached over TCP.
+///
+/// Each test calls `runner(name, is_unprivileged, function)`. The unprivileged `function::tcp_user` runs by
+/// default, and `function::tcp` needs `--include-ignored`.
+#[macro_export]
+macro_rules! tcp_tests {
+    ($runner:ident: $($name:ident)*) => { $(
+        mod $name {
+            #[test]
+            #[ignore = "long run"]
+            fn tcp() {
+                super::$runner(stringify!($name), false, super::$name);
+            }
+            #[test]
+            fn tcp_user() {
+                super::$runner(stringify!($name), true, super::$name);
+            }
+        }
+    )* };
+}

@@ -6,28 +6,11 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use afield_e2e::{Arena, Job, Mode, Place, need, skip};
+use afield_e2e::{Arena, Job, Mode, Place, need, skip, tcp_tests};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-/// Generates tests on a TCP node, as root and as an unprivileged user.
-macro_rules! over_the_cable {
-    ($($name:ident)*) => { $(
-        mod $name {
-            #[test]
-            #[ignore = "long run"]
-            fn tcp() {
-                super::with_file(stringify!($name), false, super::$name);
-            }
-            #[test]
-            fn tcp_user() {
-                super::with_file(stringify!($name), true, super::$name);
-            }
-        }
-    )* };
-}
-
-over_the_cable! { ahead warm system tampered other_home bounded none full changed }
+tcp_tests! { with_file: ahead warm system tampered other_home bounded none full changed }
 
 /// Size of the test file.
 const FILE_BYTES: u64 = 3_000_000;
@@ -224,7 +207,8 @@ fn other_home(arena: &mut Arena, sum: &str) {
         .push(("XDG_CONFIG_HOME".into(), config.clone().into()));
     let keys = [arena.fingerprint(arena.afield(&[])), arena.fingerprint(key)];
     assert_ne!(keys[0], keys[1]);
-    arena.admit(&format!("{}\n{}\n", keys[0], keys[1]));
+    // At the default priority, concurrent tests could starve the guests.
+    arena.admit(&keys.map(|key| format!("priority=normal {key}\n")).concat());
     read(arena, sum);
     settled(arena);
     let first = read_as(arena, sum, &other);

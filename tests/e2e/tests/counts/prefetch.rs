@@ -5,27 +5,10 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need};
+use afield_e2e::{Arena, Job, Mode, Place, need, tcp_tests};
 use serde_json::Value;
 
-/// Generates tests on a TCP node, as root and as an unprivileged user.
-macro_rules! over_the_cable {
-    ($($name:ident)*) => { $(
-        mod $name {
-            #[test]
-            #[ignore = "long run"]
-            fn tcp() {
-                super::run(stringify!($name), false, super::$name);
-            }
-            #[test]
-            fn tcp_user() {
-                super::run(stringify!($name), true, super::$name);
-            }
-        }
-    )* };
-}
-
-over_the_cable! { cold changed filled huge small_writes }
+tcp_tests! { run: cold changed filled huge small_writes }
 
 fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
     let mode = Mode {
