@@ -503,8 +503,10 @@ impl Pair {
         let deadline = Instant::now() + BOUND;
         let mut pace = Backoff::new();
         loop {
+            // Test the condition first. Snapshots from before the awaited output would be trivially equal.
+            let is_reached = holds(&self.native) && holds(&self.afield);
             let [native, afield] = self.snapshots();
-            if native == afield && holds(&self.native) && holds(&self.afield) {
+            if is_reached && native == afield {
                 return;
             }
             if Instant::now() > deadline {

@@ -7,6 +7,7 @@ use afield_e2e::{
     Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, far_modes, modes, need, sessions,
     user_cases,
 };
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
 user_cases! {
     each_call: Case::program("terminals");
@@ -91,7 +92,10 @@ fn bash_jobs(mode: Mode) {
         "ended 4\n",
     );
     pair.until("Killed                  ( echo in $((3)); exec cat )\n$");
-    pair.line("echo $(stty -a | tr -d '\\n' | cksum)", "\n$");
+    pair.line(
+        "echo $(stty -a | tr -d '\\n' | cksum) summed $((1))",
+        "summed 1\n$",
+    );
     pair.line("clear; echo cleared $((2))", "cleared 2\n$");
     // A program that handles `SIGINT` itself.
     let program = "trap \"echo got int; exit 4\" INT; echo up $((4)); while :; do sleep 0.05; done";
@@ -357,15 +361,22 @@ fn top(mode: Mode) {
     let Some(pair) = open(mode, "top", session, &["top"]) else {
         return;
     };
-    // Restrict `top` to pid 1, so that its layout and colours are stable.
+    // Restrict `top` to a stopped process. Any other could be runnable in only one of the two samples.
+    let mut job = Job::new(Duration::from_secs(60));
+    job.arguments = ["sh", "-c", "kill -STOP $$"].map(Into::into).into();
+    let stopped = pair.arena.start(&job);
+    let pid = stopped.pid();
+    waitid(WaitId::Pid(Pid::from_raw(pid).unwrap()), WaitIdOptions::STOPPED).unwrap();
     pair.line(
-        "top -b -n 1 -w 80 -p 1 | sed -n 7p; echo listed $((1))",
+        &format!("top -b -n 1 -w 80 -p {pid} | sed -n 7p; echo listed $((1))"),
         "COMMAND\nlisted 1\n$",
     );
-    pair.line("top -p 1 -d 100", "Tasks:");
+    pair.line(&format!("top -p {pid} -d 100"), "Tasks:");
     pair.until("COMMAND");
     pair.keys("q");
     pair.until_row("$");
+    Process::read(pid).expect("it is stopped").kill();
+    stopped.reap();
     pair.keys("exit\r");
     assert_eq!(pair.end(), Ended::Exit(0));
 }
@@ -415,7 +426,7 @@ fn stty(mode: Mode) {
         "stty -a < /dev/null; stty -F /dev/tty size; echo status $?",
         "status 0\n$",
     );
-    pair.line("reset -Q; tput cols; tput lines; echo status $?", "status 0\n$");
+    pair.line("reset -Q; tput cols; tput lines; echo reset $?", "reset 0\n$");
     pair.keys("exit\r");
     assert_eq!(pair.end(), Ended::Exit(0));
 }
@@ -497,9 +508,9 @@ set timeout 20
 spawn bash --norc --noprofile
 expect "$ "
 send "echo up \$((1)); cat\r"
-expect "up 1"
+expect "up 1\r\n"
 send "hello\r"
-expect "hello\r\nhello"
+expect "hello\r\nhello\r\n"
 send "\003"
 expect -ex "^C"
 expect "$ "
