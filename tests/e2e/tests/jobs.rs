@@ -34,13 +34,16 @@ fn listed(mode: Mode) {
     let mut arena = Arena::new(mode);
     let job = start(&mut arena, "sleep 1001 & echo ready; exec sleep 1000");
     let pid = job.pid().to_string();
-    // The `exec` may still be in progress.
+    // Either `exec` may still be in progress.
     let sleeps = |process: &Process| process.session == job.pid() && process.command_line == "sleep 1000";
     assert!(
         arena.watch().until_some(BOUND, sleeps).is_some(),
         "{}",
         arena.watch().describe()
     );
+    let child = arena.watch().until_some(BOUND, |process| {
+        process.session == job.pid() && process.command_line == "sleep 1001" && !process.is_guest()
+    });
     let table = arena.run(&arena.afield(&["ps"]));
     table.expect_exit(0);
     let table = table.output();
@@ -63,12 +66,11 @@ fn listed(mode: Mode) {
         json.contains(&format!("\"pid\":{pid}")) && json.contains("\"state\":\"running\""),
         "{json}"
     );
-    let child = arena.watch().until_some(BOUND, |process| {
-        process.session == job.pid() && process.command_line == "sleep 1001" && !process.is_guest()
-    });
     kill(child.expect("a background job").pid, "TERM", &arena);
     kill(job.pid(), "TERM", &arena);
     job.wait().expect_signal(15);
+    // The agent notices a deputy's exit asynchronously.
+    arena.wait_for_orphans();
     let table = arena.run(&arena.afield(&["ps"]));
     table.expect_exit(0);
     assert_eq!(table.output().lines().count(), 1, "{}", table.output());

@@ -164,28 +164,25 @@ fn queued_job_starts_when_capacity_is_free() {
         .concat();
         let mut job = arena.afield(&words);
         job.timeout = Duration::from_secs(60);
-        arena.start(&job)
+        job
     };
     afield_e2e_setup(&arena);
-    let mut first = queue(&[], "echo first; read line < go; exit 3");
+    let mut first = arena.start(&queue(&[], "echo first; read line < go; exit 3"));
     first.until_output("first\n");
-    let second = queue(&[], "exit 4");
-    let began = Instant::now();
-    while json(&arena, &["queue", "--json"]).as_array().unwrap().is_empty() {
-        assert!(began.elapsed() < Duration::from_secs(40), "it does not wait");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    // A job is listed at once, but learns its position only if it still waits after a scheduling pass.
+    let mut second = Job::new(Duration::from_secs(60));
+    second.arguments = ["sh", "-c", "exec \"$@\" 2>&1 > /dev/null", "sh"]
+        .map(Into::into)
+        .into();
+    second.arguments.extend(queue(&[], "exit 4").arguments);
+    let mut second = arena.start(&second);
+    second.until_output("queued (position 1 of 1)");
+    assert_eq!(json(&arena, &["queue", "--json"]).as_array().unwrap().len(), 1);
     std::fs::write(arena.work().join("go"), "\n").unwrap();
     first.wait().expect_exit(3);
-    let second = second.wait();
-    second.expect_exit(4);
-    assert!(
-        second.message().contains("queued (position 1 of 1)"),
-        "{}",
-        second.message()
-    );
+    second.wait().expect_exit(4);
     // With `--spread`, the top-level command runs at home.
-    let spread = queue(&["--spread", "--verbose"], "exit 5").wait();
+    let spread = arena.run(&queue(&["--spread", "--verbose"], "exit 5"));
     spread.expect_exit(5);
     assert!(
         spread.message().contains("1 programs, of these 0 on node"),
@@ -222,6 +219,8 @@ fn guests_of_the_only_node_come_home_when_it_is_drained() {
     arena
         .run(&arena.afield_at_node(&["node", "drain"]))
         .expect_exit(0);
+    // The node may exit before the agent has finished the move.
+    arena.wait_for_orphans();
     assert_eq!(json(&arena, &["ps", "--json"]).as_array().unwrap().len(), 0);
     go.write_all(b"\n").unwrap();
     job.wait().expect_exit(7);

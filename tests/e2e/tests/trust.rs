@@ -1,13 +1,13 @@
 //! Trust and admission: keys, refusal of unknown homes, and resource limits.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Place, Random, free_address, need};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Outcome, Place, Random, free_address, need};
 use afield_link::carrier::{Carrier, Dial, RedialError};
 use afield_link::frame::Kind;
 use afield_link::preamble::{self, SessionId};
@@ -207,9 +207,9 @@ fn mistaken(arena: &mut Arena) {
 
 fn counted(arena: &mut Arena) {
     let key = home_key(arena);
-    arena.admit(&format!("guests=3 {key} the home\n"));
-    // The shell is the first guest.
-    let script = "sleep 1000 & sleep 1000 & echo two; (true) || echo refused; kill %1; wait %1; (true) && echo one more; kill %2";
+    arena.admit(&format!("guests=3,priority=normal {key} the home\n"));
+    // The shell is the first guest. It exits if a fork fails, and must free the quota of its children first.
+    let script = "sleep 1000 & first=$!; sleep 1000 & trap 'kill $first $!; wait' EXIT; echo two; (true) || echo refused";
     let outcome = run(arena, script);
     let message = outcome.message();
     assert!(message.contains("at most 3 guests from this home"), "{message}");
@@ -289,13 +289,22 @@ fn memory(arena: &mut Arena) {
         return;
     }
     let key = home_key(arena);
-    arena.admit(&format!("memory=80M {key}\n"));
+    arena.admit(&format!("memory=80M,priority=normal {key}\n"));
     run(arena, "exec perl -e '$x = \"x\" x 20_000_000; sleep 1; exit 9'").expect_exit(9);
     // Each process alone is within the limit; together they exceed it, and the larger moves home.
-    let script = "mkfifo go; perl -e '$x = \"x\" x 30_000_000; <STDIN>' < go & perl -e '$x = \"x\" x 20_000_000; sleep 5' > go; wait $!";
-    run(arena, script).expect_exit(0);
-    let log = arena.run(&arena.afield(&["log"])).output();
-    assert!(log.contains("is short of memory"), "{log}");
+    let script = "mkfifo go; perl -e '$x = \"x\" x 30_000_000; <STDIN>' < go & perl -e '$x = \"x\" x 20_000_000; select undef, undef, undef, 0.05 until -e \"end\"' > go; wait $!";
+    let job = arena.start(&arena.afield_script(script));
+    let (deadline, mut pace) = (Instant::now() + Duration::from_secs(60), Backoff::new());
+    loop {
+        let log = arena.run(&arena.afield(&["log"])).output();
+        if log.contains("is short of memory") {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{log}");
+        pace.pause();
+    }
+    fs::write(arena.work().join("end"), "").unwrap();
+    job.wait().expect_exit(0);
 }
 
 fn asked(arena: &mut Arena) {
@@ -481,7 +490,10 @@ fn strangers_are_bounded() {
     }
     assert!((1..=16).contains(&open), "{open}");
     assert!(sessions() <= 16);
-    drop(strangers);
+    for stranger in strangers {
+        // Closing is not enough while a process forked by another test holds a copy of the descriptor.
+        let _ = stranger.shutdown(Shutdown::Both);
+    }
     arena
         .watch()
         .until_none(Duration::from_secs(10), |process| process.parent == node);
