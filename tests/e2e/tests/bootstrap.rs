@@ -1,10 +1,10 @@
 //! Bootstrapping nodes through a real ssh server on which afield is not installed.
 
 use std::fs;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Mode, Outcome, Running, need, rounds};
+use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, need, rounds};
 
 /// A test fixture with an OpenSSH server.
 struct Site {
@@ -45,9 +45,9 @@ by_ssh! {
 
 /// Script that configures an sshd for key logins by its own user, and a matching `ssh` wrapper.
 const SERVER: &str = "ssh-keygen -q -t ed25519 -N '' -f host; ssh-keygen -q -t ed25519 -N '' -f key; mkdir cache tools
-printf \"Port $PORT\\nListenAddress 127.0.0.1\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile none\\nSetEnv PATH=$PWD/tools:/usr/bin:/bin XDG_CACHE_HOME=$PWD/cache AFIELD_E2E=$AFIELD_E2E\\n\" > sshd_config
+printf \"Port $PORT\\nListenAddress $HOST\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile none\\nSetEnv PATH=$PWD/tools:/usr/bin:/bin XDG_CACHE_HOME=$PWD/cache AFIELD_E2E=$AFIELD_E2E\\n\" > sshd_config
 printf \"IdentityFile $PWD/key\\nIdentitiesOnly yes\\nUserKnownHostsFile $PWD/known\\nGlobalKnownHostsFile none\\nLogLevel ERROR\\nKexAlgorithms curve25519-sha256\\n\" > config
-printf \"[127.0.0.1]:$PORT $(cut -d ' ' -f 1-2 host.pub)\\n\" > known
+printf \"[$HOST]:$PORT $(cut -d ' ' -f 1-2 host.pub)\\n\" > known
 printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s/config \"$@\"\\n' $PWD > ssh; chmod 755 ssh";
 
 impl Site {
@@ -74,18 +74,15 @@ impl Site {
         let mut arena = Arena::new(mode);
         // Logging in again is slow.
         arena.set_grace("30");
-        let port = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap()
-            .port();
+        let address = free_address();
+        let (host, port) = address.split_once(':').unwrap();
         let named = match mode.user {
             true => {
                 "printf \"afield:x:$(id -u):$(id -g)::$PWD:/bin/sh\\n\" > passwd; printf \"afield:x:$(id -g):\\n\" > group; export LD_PRELOAD=/usr/lib/x86_64-linux-gnu/libnss_wrapper.so NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group\n"
             }
             false => "",
         };
-        arena.prepare(&format!("PORT={port}\n{named}{SERVER}"));
+        arena.prepare(&format!("HOST={host} PORT={port}\n{named}{SERVER}"));
         let mut job = arena.afield(&[]);
         job.arguments = match setup {
             None => [server, "-D", "-e", "-f", "sshd_config"].map(Into::into).to_vec(),
@@ -109,13 +106,13 @@ impl Site {
         job.environment = nss_wrapper_environment(&arena, mode.user);
         let server = arena.start(&job);
         let until = Instant::now() + Duration::from_secs(20);
-        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+        while TcpStream::connect(&address).is_err() {
             assert!(Instant::now() < until, "the server does not listen");
             std::thread::sleep(Duration::from_millis(5));
         }
         let user = if mode.user { "afield@" } else { "" };
         Some(Self {
-            url: format!("ssh://{user}127.0.0.1:{port}"),
+            url: format!("ssh://{user}{address}"),
             arena,
             server,
         })
@@ -332,10 +329,11 @@ fn bootstrap_errors(site: &Site) {
     // The remote machine has another architecture.
     let uname = site.arena.work().join("tools/uname");
     site.write(
-        "tools/uname",
+        "uname.sh",
         "#!/bin/sh\n[ $1 = -m ] && echo riscv64 || echo Linux\n",
     );
-    fs::set_permissions(&uname, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+    // Executing the original would fail with `ETXTBSY` if another test's fork inherited its descriptor.
+    site.arena.prepare("install uname.sh tools/uname");
     refused(&["its machine is Linux riscv64", "build afield there"]);
     fs::remove_file(&uname).unwrap();
     // A file is in place of the daemon's directory.

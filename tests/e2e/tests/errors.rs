@@ -77,12 +77,7 @@ fn unknown_node() {
 #[test]
 fn unreachable_node() {
     let mut arena = Arena::new(EMBEDDED);
-    // A port that was free a moment ago.
-    let address = TcpListener::bind("127.0.0.1:0")
-        .unwrap()
-        .local_addr()
-        .unwrap()
-        .to_string();
+    let address = free_address();
     arena.trust(&address, KEY);
     refused(&arena, &["run", "--on", &address, "true"], &[&address]);
     arena.trust("no-such-host.invalid:7070", KEY);
