@@ -75,6 +75,9 @@ static void ends(void) {
         int status = 0;
         while (waitpid(pid, &status, WUNTRACED) == -1 && errno == EINTR) {
         }
+        // The kernel makes a stop waitable before it sends SIGCHLD.
+        while (!flags && !count)
+            usleep(1000);
         print_status("child", status);
         printf("count %d\n", (int)count);
         kill(pid, SIGCONT);

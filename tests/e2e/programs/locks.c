@@ -193,7 +193,7 @@ static void open_gate(int number) {
 }
 
 // A signal interrupts a blocking `flock` unless `SA_RESTART` is set. The holder releases the lock only after
-// the handler has run.
+// the handler has run or, without `SA_RESTART`, after the call has returned.
 static void whole_interrupted(const char *path, int flags) {
     for (int restarts = 0; restarts < 2; restarts++) {
         printf("%s interrupted, restarts %d\n", path, restarts);
@@ -207,11 +207,15 @@ static void whole_interrupted(const char *path, int flags) {
         });
         gate_wait(&held);
         int fd = MUST(open(path, flags));
-        struct sigaction action = {.sa_handler = open_gate, .sa_flags = restarts ? SA_RESTART : 0};
+        struct sigaction action = {.sa_handler = restarts ? open_gate : on_alarm, .sa_flags = restarts ? SA_RESTART : 0};
         sigaction(SIGALRM, &action, NULL);
-        struct itimerval timer = {{0, 0}, {0, 300000}};
+        // The signal that must interrupt the call repeats, since the first one may arrive before the call.
+        struct itimerval timer = {{0, restarts ? 0 : 300000}, {0, 300000}};
         setitimer(ITIMER_REAL, &timer, NULL);
-        CALL(flock(fd, LOCK_EX));
+        int error = flock(fd, LOCK_EX) ? errno : 0;
+        setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL);
+        printf("flock: %s\n", error ? error_name(error) : "works");
+        gate_open(&on_signal);
         wait_for("child", pid);
         CALL(flock(fd, LOCK_EX | LOCK_NB));
         close(fd);

@@ -14,8 +14,11 @@ static void hear(union sigval what) {
 
 int main(void) {
     struct mq_attr attributes = {.mq_maxmsg = 4, .mq_msgsize = 8};
-    mq_unlink("/afield-queues");
-    mqd_t queue = mq_open("/afield-queues", O_RDWR | O_CREAT, 0600, &attributes);
+    // Queue names are shared by all tests on the machine.
+    char name[64];
+    snprintf(name, sizeof name, "/afield-queues-%d", getpid());
+    mq_unlink(name);
+    mqd_t queue = mq_open(name, O_RDWR | O_CREAT, 0600, &attributes);
     char message[8];
     sem_init(&heard, 0, 0);
     for (int round = 1; round <= 3; round++) {
@@ -27,4 +30,5 @@ int main(void) {
         printf("heard %d\n", value);
         CALL(mq_receive(queue, message, sizeof message, 0));
     }
+    mq_unlink(name);
 }

@@ -133,13 +133,18 @@ static void timers(void) {
     CALL(timer_delete(id));
     set(SIGALRM, plain, 0);
     struct timespec rest, sleep = {50, 0};
-    timer = (struct itimerval){{0, 0}, {0, 300000}};
+    // The timer repeats, since its first signal may arrive before the call.
+    timer = (struct itimerval){{0, 300000}, {0, 300000}};
     setitimer(ITIMER_REAL, &timer, NULL);
-    CALL(nanosleep(&sleep, &rest));
+    int error = nanosleep(&sleep, &rest) ? errno : 0;
+    setitimer(ITIMER_REAL, &off, NULL);
+    printf("nanosleep: %s\n", error_name(error));
     HOLDS(rest.tv_sec >= 40);
     set(SIGALRM, plain, SA_RESTART);
     setitimer(ITIMER_REAL, &timer, NULL);
-    CALL(clock_nanosleep(CLOCK_MONOTONIC, 0, &sleep, &rest) == EINTR ? 0 : -1);
+    error = clock_nanosleep(CLOCK_MONOTONIC, 0, &sleep, &rest);
+    setitimer(ITIMER_REAL, &off, NULL);
+    printf("clock_nanosleep: %s\n", error_name(error));
 }
 
 static struct gate handled;

@@ -114,7 +114,7 @@ static void *fault(void *unused) {
     return NULL;
 }
 static void *last_to_leave(void *main_thread) {
-    pthread_join(*(pthread_t *)main_thread, NULL);
+    pthread_join((pthread_t)main_thread, NULL);
     printf("the main thread is gone\n");
     exit(23);
 }
@@ -147,8 +147,8 @@ static void endings(void) {
     wait_for("exec in a thread", CHILD(start(execute); pause()));
     wait_for("main returns", CHILD(start(wait_in_read); exit(27)));
     wait_for("main leaves first", CHILD({
-        pthread_t own = pthread_self(), thread;
-        pthread_create(&thread, NULL, last_to_leave, &own);
+        pthread_t thread;
+        pthread_create(&thread, NULL, last_to_leave, (void *)pthread_self());
         pthread_exit(NULL);
     }));
     wait_for("all leave", CHILD({
@@ -261,7 +261,9 @@ static void deserted(void *(*of)(void *)) {
     ready = gate_new();
     told = gate_new();
     begun = gate_new();
-    struct gate go = gate_new();
+    // Static, because another thread may read it after this one has exited.
+    static struct gate go;
+    go = gate_new();
     fflush(stdout);
     pid_t middle = CHILD({
         pthread_t thread;

@@ -203,9 +203,12 @@ int main(void) {
     handle(SIGALRM, 0);
     struct gate never = gate_new();
     pid_t pid = CHILD(gate_wait(&never));
-    value.it_value = (struct timeval){0, 300000};
+    // The timer repeats, since its first signal may arrive before the call.
+    value.it_value = value.it_interval = (struct timeval){0, 300000};
     setitimer(ITIMER_REAL, &value, NULL);
-    CALL(waitpid(pid, NULL, 0));
+    int error = waitpid(pid, NULL, 0) == -1 ? errno : 0;
+    setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL);
+    printf("waitpid: %s\n", error_name(error));
     kill(pid, SIGKILL);
     waitpid(pid, NULL, 0);
     return 0;
