@@ -80,7 +80,8 @@ ulimit -n 200; (ulimit -n; sh -c 'ulimit -n'); ulimit -S -u 4000; (ulimit -u); (
 sh -c '(until [ -e go ]; do sleep 0.01; done; echo alive > alive) & (:); (:); kill -9 $$'; echo $?; : > go
 until [ -s alive ]; do sleep 0.01; done; cat alive
 set -m; sleep 60 & kill -STOP %1; until grep -q '^State:.T' /proc/$!/status; do :; done; kill -CONT %1; kill %1; wait %1; echo $?
-(sleep 60 & (sleep 60; :) & : > begun; wait) & until [ -e begun ]; do sleep 0.01; done; kill -TERM -- -$!; wait $!; echo $?
+# bash blocks SIGTERM around fork, so a child that does not exist yet could miss the signal.
+(sleep 60 & ( (: > begun; exec sleep 60); :) & wait) & until [ -e begun ]; do sleep 0.01; done; kill -TERM -- -$!; wait $!; echo $?
 trap 'echo bye' EXIT; (trap 'echo inner' EXIT; (:); exit 3); echo $?
 "#;
 

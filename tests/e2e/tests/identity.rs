@@ -47,9 +47,9 @@ fn held(script: &str) -> Case {
         .mask(mask::numbers)
 }
 
-/// Shell prelude that starts a sleeping child with pid `$S`.
-const CHILD: &str =
-    "sleep 100 & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ";
+/// Shell prelude that starts a sleeping child with pid `$S`. It checks `wchan`, because a guest is also in
+/// state `S` while it waits for its libraries and locale files.
+const CHILD: &str = "sleep 100 & S=$!; until grep -qs nanosleep /proc/$S/wchan; do sleep 0.01; done; ";
 
 /// Script that races a read of a child's `/proc/PID/stat` with the child's `execve`. The child holds a
 /// close-on-exec descriptor inherited from home, so the new program cannot start until the close has reached
@@ -195,15 +195,17 @@ user_cases! {
     priorities: Case::guest("nice; nice -n 5 nice; nice -n 5 sh -c 'nice; nice -n 3 cut -d\" \" -f18,19 /proc/self/stat; renice -n 9 $$ > /dev/null; nice; cut -d\" \" -f18,19 /proc/self/stat'; (sleep 100 & renice -n 4 $! > /dev/null; cut -d' ' -f18,19 /proc/$!/stat; kill $!); renice -n -5 $$ > /dev/null 2>&1; echo $?; nice; ionice; ionice -c 3 ionice; chrt -b 0 chrt -p 0 | cut -d\"'\" -f2").tools(&["renice", "ionice", "chrt"]);
     changed_by_guests: Case::guest(&format!("cat > show.py <<'END'\n{CHANGED_BY_GUESTS}END\npython3 show.py; rm show.py")).tools(&["python3"]);
     changed_by_home: held(CHANGED_BY_HOME).tools(&["prlimit"]);
-    tools: Case::guest(&format!("{CHILD} ps -o comm,args,nice,stat,tty,user -p $S; ps -o comm,args -p $$; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pgrep -P $$ -x sleep | wc -l; ps -o ppid= -p $S | grep -c $$; kill $S; wait")).tools(&["ps", "pgrep", "pidof"]);
+    /// Each of the six tools reads `/proc` for every process on the machine, which is slow under load.
+    tools: Case::guest(&format!("{CHILD} ps -o comm,args,nice,stat,tty,user -p $S; ps -o comm,args -p $$; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pgrep -P $$ -x sleep | wc -l; ps -o ppid= -p $S | grep -c $$; kill $S; wait")).tools(&["ps", "pgrep", "pidof"]).seconds(180);
 }
 
 cases! {
     links_to_descriptors: Case::home_bash(LINKS_TO_DESCRIPTORS).tools(&["python3"]);
     closed_by_executing: Case::home(CLOSED_BY_EXECUTING).tools(&["python3"]);
     processors: Case::guest("nproc; getconf _NPROCESSORS_ONLN; grep -c ^processor /proc/cpuinfo; taskset -c 0 nproc; taskset -p $$ | cut -d: -f2; ls -d /sys/devices/system/cpu/cpu[0-9]*");
-    /// `ps`, `pgrep` and `pidof` at home show a guest as its program.
-    seen_from_home: Case::home_bash("$AF sleep 100 < /dev/null & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; ps -o comm,args,stat,nice -p $S; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pkill -x -P $$ sleep; wait; echo $?").tools(&["ps", "pgrep", "pidof"]);
+    /// `ps`, `pgrep` and `pidof` at home show a guest as its program. The deputy wakes up for the calls that
+    /// the program makes as it starts, so the test waits until `ps` finds it asleep.
+    seen_from_home: Case::home_bash("$AF sleep 100 < /dev/null & S=$!; until [ \"$(cut -d' ' -f2,3 /proc/$S/stat)\" = '(sleep) S' ]; do sleep 0.01; done; while shown=$(ps -o comm,args,stat,nice -p $S); [[ $shown = *' '[RD]* ]]; do sleep 0.01; done; echo \"$shown\"; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pkill -x -P $$ sleep; wait; echo $?").tools(&["ps", "pgrep", "pidof"]);
     /// A name written to `/proc/PID/comm` becomes visible at home.
     named: Case::home_bash("mkfifo p; $AF bash -c 'echo another > /proc/$$/comm; cat /proc/$$/comm; echo ready; exec 3<>p; read <&3' > out & S=$!; until grep -qs ready out; do sleep 0.01; done; for i in $(seq 100); do grep -qx another /proc/$S/comm && echo renamed && break; sleep 0.1; done; echo > p; wait $S; echo $?; cat out; rm p");
     /// When a guest overwrites its `argv`, `/proc/PID/cmdline` at home shows the change within a second or

@@ -84,8 +84,8 @@ cases! {
     /// Home's kernel dumps the guest's core, and a debugger finds the same state in it as natively.
     core_in_debugger: Case::home_bash("ulimit -c unlimited; $AF $BIN/crash; echo $?; gdb -q -nx -batch -ex bt -ex 'p (int)depth' $BIN/crash core* 2> /dev/null | grep -oE '^#.|in .*|^[$].*'; rm -f core*").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
     /// `strace -f` works when started as a guest: it migrates home together with the processes that it
-    /// traces.
-    tracer: Case::guest("strace -f -o out -e trace=write,exit_group sh -c 'echo one; sh -c \"echo two; exit 3\"'; echo $?; sed -E 's/ +/ /' out; rm out").tools(&["strace"]).mask(mask::numbers);
+    /// traces. The CPU times in `SIGCHLD` vary between runs, so they are removed.
+    tracer: Case::guest("strace -f -o out -e trace=write,exit_group sh -c 'echo one; sh -c \"echo two; exit 3\"'; echo $?; sed -E 's/ +/ /; s/, si_utime=[^}]*//' out; rm out").tools(&["strace"]).mask(mask::numbers);
     debugger_that_attaches: Case::guest("$BIN/deep & p=$!; until [ -s out ]; do sleep 0.01; done; gdb -q -nx -batch -ex 'p (int)depth' -ex 'set var *(int *)&depth = 0' -p $p 2> /dev/null | grep '^[$]'; wait $p; echo $?").with_program("deep").tools(&["gdb"]).mask(mask::numbers);
     debugger: Case::guest("gdb -q -nx -batch -ex 'break sink' -ex run -ex bt -ex 'p (int)depth' -ex delete -ex continue -ex bt $BIN/crash 2> /dev/null | grep -oE '^#.|in .*|^[$].*|^Program.*|^Breakpoint.*'").with_program("crash").tools(&["gdb"]).mask(mask::numbers);
     debugging_after_fork: Case::program("debugging").arguments(&["fork"]);

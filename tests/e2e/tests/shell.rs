@@ -37,7 +37,7 @@ cases! {
     trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never");
     /// A trapped signal interrupts the shell's `wait`. The test sends the signal only once `sh` is in
     /// `sigsuspend`, because an earlier signal would not interrupt the `wait`.
-    trap_in_wait: Case::guest("trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; exec sleep 1) & wait $!; echo $?; wait; echo done");
+    trap_in_wait: Case::guest("mkfifo go; trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; read x < go) & wait $!; echo $?; echo > go; wait; echo done");
     trap_of_child: Case::guest_bash("exec 2> /dev/null; set -m; trap 'echo child' CHLD; true & wait; trap - CHLD; echo end");
     background_and_wait: Case::guest("(exit 3) & a=$!; (exit 4) & b=$!; wait $b; echo $?; wait $a; echo $?; wait; echo $?");
     many_background: Case::guest("for i in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17 18 19 20; do (echo $i > f$i) & done; wait; cat f* | sort -n | tr '\n' ' '");
@@ -55,7 +55,9 @@ cases! {
     /// it between `fork` and `exec`. A child of perl misses a signal that arrives while perl has signals
     /// blocked for `fork`.
     kill_groups: Case::guest("python3 groups.py | uniq -c").setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n")).tools(&["python3"]);
-    stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
+    /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
+    /// the deputy's threads have.
+    stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
     /// `/dev/stdin` and `/dev/stdout` reopen a regular file with an independent offset.
     standard_streams_by_name: Case::home_bash("seq 3 > in; (read x; $AF cat /dev/stdin; cat) < in; (echo aaaaaa; $AF sh -c 'echo t > /dev/stdout') > out; cat out");
     /// A guest shell consumes only its own lines from a pipe that it shares with home's shell and with its

@@ -77,7 +77,9 @@ cases! {
     pid_is_the_jobs: Case::home("$AF sh -c 'echo $$ > pid' & p=$!; wait $p; [ $(cat pid) = $p ] && echo same; rm pid");
     parent_is_the_shell: Case::home("$AF sh -c 'echo $PPID > ppid'; [ $(cat ppid) = $$ ] && echo same; rm ppid");
     kill_from_home: Case::home("mkfifo p; $AF sh -c 'trap \"echo got it; exit 3\" TERM; echo ready > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?; $AF sh -c 'echo ready > p; exec sleep 60' & read x < p; kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?");
-    stop_from_home: Case::home_bash("set -m; $AF sh -c 'echo $$ > ready; while :; do :; done' & p=$!; until [ -s ready ]; do :; done; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; jobs -s | grep -c Stopped; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill -TERM $p; wait $p; echo $?; rm ready");
+    /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
+    /// the deputy's threads have.
+    stop_from_home: Case::home_bash("set -m; $AF sh -c 'echo $$ > ready; while :; do :; done' & p=$!; until [ -s ready ]; do :; done; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs -s | grep -c Stopped; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill -TERM $p; wait $p; echo $?; rm ready");
     exec_into_afield: Case::home("exec $AF sh -c 'echo $1; exit 9' x y");
     afield_in_subshells: Case::home("x=$($AF echo one; $AF echo two); echo $x; ( $AF false ) || echo failed; $AF true && echo worked");
     many_at_once: Case::home("for i in $(seq 1 16); do $AF sh -c \"echo $i > f$i; exit $i\" & done; wait; cat f* | sort -n | tr '\\n' ' '");
