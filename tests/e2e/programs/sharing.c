@@ -201,9 +201,38 @@ static void note_handled(int signal) {
 // Set once the main thread has started the signalling thread and is about to make its call.
 static volatile int has_started;
 
+// For a call that must transfer data before the signal: a socket whose receive queue the call empties, or one
+// whose receive queue it fills.
+static int emptied_socket = -1, filled_socket = -1;
+
+static int unread_bytes(int fd) {
+    int count;
+    MUST(ioctl(fd, FIONREAD, &count));
+    return count;
+}
+
+// Waits until a thread of this process sleeps or has exited.
+static void until_asleep(pid_t thread) {
+    char path[64], line[256], state = 0;
+    snprintf(path, sizeof path, "/proc/self/task/%d/stat", thread);
+    while (state != 'S') {
+        usleep(1000);
+        FILE *file = fopen(path, "r");
+        if (!file)
+            return;
+        if (fgets(line, sizeof line, file) && strrchr(line, ')'))
+            state = strrchr(line, ')')[2];
+        fclose(file);
+    }
+}
+
 static void *signal_later(void *number) {
     while (!has_started)
         usleep(1000);
+    while ((emptied_socket >= 0 && unread_bytes(emptied_socket) > 0) || (filled_socket >= 0 && unread_bytes(filled_socket) == 0))
+        usleep(1000);
+    until_asleep(getpid());
+    // Allow time for a forwarded call to reach home.
     usleep(300000);
     pthread_kill(main_thread, (int)(long)number);
     // Wait until the handler has run.
@@ -237,6 +266,21 @@ static void killed(void) {
     printf("%d\n", wrong);
 }
 
+// Raises SIGALRM repeatedly, because the first signal may precede the call that it is meant to interrupt.
+static void start_alarms(void) {
+    handle(SIGALRM, 0);
+    MUST(setitimer(ITIMER_REAL, &(struct itimerval){{0, 300000}, {0, 300000}}, NULL));
+}
+
+// Stops SIGALRM, so that it cannot interrupt output. Returns `result` and preserves errno.
+static long stop_alarms(long result) {
+    int error = errno;
+    signal(SIGALRM, SIG_IGN);
+    MUST(setitimer(ITIMER_REAL, &(struct itimerval){0}, NULL));
+    errno = error;
+    return result;
+}
+
 // Checks whether each blocking call is interrupted or restarted by a signal.
 static void signals(void) {
     title("signals");
@@ -255,7 +299,7 @@ static void signals(void) {
         MUST(sigaction(SIGUSR1, &action, NULL));
         for (int kind = 0; kind < 8; kind++) {
             answer_listener = restarts && kind == 4 ? listener : -1;
-            answer_socket = restarts && kind != 4 ? ends[1] : -1;
+            answer_socket = restarts && kind != 4 && kind != 7 ? ends[1] : -1;
             pthread_t thread;
             signal_soon(&thread);
             struct pollfd polled = {ends[0], POLLIN, 0};
@@ -288,16 +332,20 @@ static void signals(void) {
     MUST(sigaction(SIGUSR1, &action, NULL));
     write(ends[1], "ab", 2);
     pthread_t thread;
+    emptied_socket = ends[0];
     signal_soon(&thread);
     CALL(recv(ends[0], buffer, 5, MSG_WAITALL));
     pthread_join(thread, NULL);
+    emptied_socket = -1;
     // A blocked `send`.
     int small = 5000;
     setsockopt(ends[0], SOL_SOCKET, SO_SNDBUF, &small, sizeof small);
     static char large[8000000];
+    filled_socket = ends[1];
     signal_soon(&thread);
     ssize_t sent = send(ends[0], large, sizeof large, 0);
     pthread_join(thread, NULL);
+    filled_socket = -1;
     HOLDS(sent > 0 && sent < (ssize_t)sizeof large);
     signal_soon(&thread);
     sent = send(ends[0], large, sizeof large, 0);
@@ -341,12 +389,10 @@ static void signals(void) {
     write(ends[0], "cde", 3);
     wait_for("receiver", pid);
     // SIGALRM interrupts a blocking call.
-    handle(SIGALRM, 0);
-    struct itimerval soon = {{0, 0}, {0, 300000}};
-    setitimer(ITIMER_REAL, &soon, NULL);
-    CALL(recv(ends[0], buffer, 1, 0));
-    setitimer(ITIMER_REAL, &soon, NULL);
-    CALL(accept(listener, NULL, NULL));
+    start_alarms();
+    CALL(stop_alarms(recv(ends[0], buffer, 1, 0)));
+    start_alarms();
+    CALL(stop_alarms(accept(listener, NULL, NULL)));
     closefrom(3);
 }
 
@@ -359,19 +405,9 @@ struct work {
 
 /* Waits until a thread is blocked in its call, then allows time for a forwarded call to reach home. */
 static void wait_asleep(struct work *work) {
-    char path[64], line[256], state = 0;
-    while (state != 'S') {
+    while (work->thread == 0)
         usleep(1000);
-        if (work->thread == 0)
-            continue;
-        snprintf(path, sizeof path, "/proc/self/task/%d/stat", work->thread);
-        FILE *file = fopen(path, "r");
-        if (!file)
-            return;
-        if (fgets(line, sizeof line, file) && strrchr(line, ')'))
-            state = strrchr(line, ')')[2];
-        fclose(file);
-    }
+    until_asleep(work->thread);
     usleep(200000);
 }
 
