@@ -1,5 +1,5 @@
 // One side of a client-server exchange: `meeting serve KIND PATH` or `meeting call KIND PATH`. Each side may
-// run anywhere.
+// run anywhere. A server of kind `sink` only prints what one TCP client sends.
 #include "sockets.h"
 
 static bool is_server;
@@ -198,13 +198,23 @@ static void take_rounds(int fd) {
     }
 }
 
+// Prints all data up to EOF. Sends nothing, because a write would race with the client's close.
+static void print_until_eof(int fd) {
+    char buffer[100];
+    ssize_t count;
+    while ((count = read(fd, buffer, sizeof buffer)) > 0)
+        fwrite(buffer, 1, count, stdout);
+    say("last read", count);
+}
+
 int main(int count, char **arguments) {
     if (count != 4)
         return 2;
     is_server = !strcmp(arguments[1], "serve");
     who = is_server ? "server" : "caller";
     const char *kind = arguments[2], *path = arguments[3];
-    bool is_local = strcmp(kind, "tcp") != 0;
+    bool is_sink = !strcmp(kind, "sink");
+    bool is_local = !is_sink && strcmp(kind, "tcp") != 0;
     int fd;
     union address address;
     signal(SIGPIPE, SIG_IGN);
@@ -245,6 +255,10 @@ int main(int count, char **arguments) {
                 MUST(connect(fd, &address.any, loopback(&address, AF_INET, atoi(text))));
             }
         }
+    }
+    if (is_sink) {
+        print_until_eof(fd);
+        return 0;
     }
     if (is_local) {
         in_turn(fd, give_credentials, take_credentials);
