@@ -5,6 +5,8 @@
      trap    does the same with ud2
      child   does "fault" in a forked child
      maps    counts its executable mappings
+     jit     maps memory that is writable and executable
+     deny    calls PR_SET_MDWE
 
    Meanwhile a second thread reads the clock, and is often interrupted by a signal inside the vDSO. */
 #define _GNU_SOURCE
@@ -15,10 +17,14 @@
 #include <stdio.h>
 #include <string.h>
 #include <sys/auxv.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/time.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
+
+enum { SET_MDWE = 65 };
 
 static volatile int faults;
 
@@ -78,6 +84,8 @@ int main(void) {
         int result = 0;
         if (!strcmp(word, "vdso")) scan_mappings(1);
         if (!strcmp(word, "maps")) result = scan_mappings(0);
+        if (!strcmp(word, "jit")) mmap(NULL, 4096, PROT_READ | PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+        if (!strcmp(word, "deny")) result = prctl(SET_MDWE, 1, 0, 0, 0);
         if (!strcmp(word, "fault")) __asm__ volatile(".byte 0x06, 0x90");
         if (!strcmp(word, "trap")) __asm__ volatile("ud2");
         if (!strcmp(word, "child")) {

@@ -445,6 +445,7 @@ PROBE(CPU_CLOCKS__busy) {
 }
 
 static greg_t vdso_entry;
+static int vdso_steps = 1;
 static void (*while_interrupted)(void);
 
 // Requests a move. Returns when it has happened, or when afield has stopped the process more often than one move
@@ -462,15 +463,15 @@ static void await_attempt(void) {
     }
 }
 
-// Single-steps the thread until it is one instruction into a vDSO function.
+// Single-steps the thread until it is `vdso_steps` instructions into a vDSO function.
 static void step_into_vdso(int signal, siginfo_t *info, void *context) {
     static bool has_entered;
     greg_t *registers = ((ucontext_t *)context)->uc_mcontext.gregs;
-    if (has_entered) {
+    if (has_entered && --vdso_steps == 0) {
         registers[REG_EFL] &= ~0x100;
         while_interrupted();
     }
-    has_entered = registers[REG_RIP] == vdso_entry;
+    has_entered |= registers[REG_RIP] == vdso_entry;
 }
 
 static void interrupt_vdso(const char *function, int flags, void (*action)(void)) {
@@ -483,7 +484,7 @@ static void interrupt_vdso(const char *function, int flags, void (*action)(void)
     if (is_time)
         ((time_t(*)(time_t *))vdso_entry)(&now.tv_sec);
     else
-        CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME, &now));
+        CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME_COARSE, &now));
     HOLDS(now.tv_sec > 0);
     while (sigwaitinfo(&request_done, NULL) == -1) {
     }
@@ -502,6 +503,11 @@ static void nest_on_alternate_stack(void) {
 PROBE(CLOCKS__interrupted) { interrupt_vdso("__vdso_clock_gettime", 0, await_attempt); }
 PROBE(CLOCKS__interrupted_without_mask) { interrupt_vdso("__vdso_time", SA_NODEFER, await_attempt); }
 PROBE(CLOCKS__interrupted_twice) { interrupt_vdso("__vdso_clock_gettime", 0, nest_on_alternate_stack); }
+
+PROBE(CLOCKS__interrupted_later) {
+    vdso_steps = 8;
+    interrupt_vdso("__vdso_clock_gettime", 0, await_attempt);
+}
 
 static long statistic(const char *path, const char *key) {
     char text[8192] = "";

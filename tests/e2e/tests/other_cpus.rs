@@ -60,6 +60,19 @@ fn moves_between_kernel_builds_can_be_repeated() {
 }
 
 #[test]
+fn a_process_that_may_not_create_code_returns_home() {
+    // The first moves add code to the process. Before Linux 6.3, `deny` fails and nothing is refused.
+    let script = "start; move node; move home; denied=$(ask deny); move node; ask vdso; move home; where; stop
+        start; ask jit; ask deny > /dev/null; move node
+        echo $denied $(move home 2>&1 | grep -c 'PR_SET_MDWE.*writable code') | grep -cx -e 'deny 0 1' -e 'deny -1 0'; stop";
+    check(
+        ("", ""),
+        script,
+        &["vdso 0", "at home", "status 0", "jit 0", "1", "status 0"],
+    );
+}
+
+#[test]
 fn a_process_returns_from_a_richer_node() {
     let script = "start; move node; where; move home; where; grep TracerPid /proc/$p/status; stop";
     check(

@@ -314,7 +314,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
                 let frames = arch::SignalFrames::find(leader.tid, thread, &image.mappings);
                 image
                     .signal_frames
-                    .extend(frames.running(thread, &image.dispositions));
+                    .extend(frames.cpu_specific(thread, image.keys > 1));
                 return_addresses.extend(frames.return_addresses());
             }
             if image.breaks_vdso_return(vdso_start, &return_addresses) {

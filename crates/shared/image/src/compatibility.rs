@@ -41,12 +41,7 @@ impl Image {
         {
             return Err(CpuMismatch::Registers(registers));
         }
-        if !force
-            && self
-                .signal_frames
-                .iter()
-                .any(|frame| frame.state_bytes != target.signal_state_bytes)
-        {
+        if !force && !self.signal_frames.iter().all(|frame| frame.suits(target)) {
             return Err(CpuMismatch::SignalFrame);
         }
         Ok(())

@@ -19,7 +19,7 @@ use crate::sys::memory::Span;
 use crate::sys::ptrace::SIGNAL_INFO_BYTES;
 
 /// Image format version. Must change whenever the encoding does.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 
 /// Page size in bytes.
 pub const PAGE_BYTES: u64 = 4096;
@@ -54,7 +54,7 @@ pub struct ThreadId {
 pub struct Image {
     /// Information about the machine on which the process last called `execve`, such as its CPU.
     pub origin: Origin,
-    /// The frames of the signal handlers that are running.
+    /// The frames of the signal handlers that may be running.
     pub signal_frames: Vec<SignalFrame>,
     /// Memory mappings in ascending address order.
     pub mappings: Vec<Mapping>,

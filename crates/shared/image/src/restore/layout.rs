@@ -2,11 +2,10 @@
 
 use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};
-use crate::image::{ADDRESS_END, Image, PAGE_BYTES, Thread};
+use crate::image::{ADDRESS_END, Image, PAGE_BYTES};
 use crate::injector::{Caller, Injector, STUB_PAGE_BYTES};
 use crate::maps::{self, Content, Mapping};
 use crate::restore::SCRATCH_BYTES;
-use crate::settings::Setting;
 use crate::sys::memory::{self, Span};
 
 /// Maximum number of injected calls per batch.
@@ -70,11 +69,10 @@ fn find_free_range(length: u64, spaces: [&[Mapping]; 2]) -> Span {
 /// description or its clocks. The page records which CPU the program started on. It also holds offsets that
 /// keep the CPU-time clocks from restarting at zero.
 fn needs_origin_page(image: &Image, may_add_code: bool) -> bool {
-    let denies_new_code = |thread: &Thread| thread.settings.get(&Setting::DenyWriteExecute) > Some(&0);
     // The clocks alone are no reason to fail a move.
     let continues_clocks = image.cpu_time_ns > 0
         && may_add_code
-        && !image.threads.iter().any(denies_new_code)
+        && !image.denies_new_code()
         && crate::origin::vdso_entry(&mut image.memory.auxiliary.clone()).is_some();
     image.origin.page.is_none() && (continues_clocks || image.origin.cpu != crate::arch::local_cpu())
 }

@@ -1,6 +1,7 @@
 //! Restores mappings and their attributes.
 
 use afield_abi::state::memory as rows;
+use afield_abi::state::process::DENY_WRITE_EXECUTE;
 
 use crate::arch::Call;
 use crate::error::{Error, Refusal, Step};
@@ -8,6 +9,7 @@ use crate::image::Image;
 use crate::injector::succeeded;
 use crate::maps::{Content, Mapping, flags};
 use crate::restore::Restore;
+use crate::settings::Setting;
 use crate::sys::memory::Span;
 
 /// `MAP_DROPPABLE`, since Linux 6.11.
@@ -33,8 +35,21 @@ const ADVICE: [(u32, i32); 8] = [
     (flags::RANDOM, libc::MADV_RANDOM),
 ];
 
+impl Image {
+    /// Returns whether `PR_SET_MDWE` forbids the process to make memory executable. At home, the setting may
+    /// already be in force during the restore.
+    pub(super) fn denies_new_code(&self) -> bool {
+        self.threads
+            .first()
+            .is_some_and(|leader| leader.settings.get(&Setting::DenyWriteExecute) > Some(&0))
+    }
+}
+
 /// Returns whether a non-writable mapping is temporarily made writable while its pages are filled.
 fn is_temporarily_writable(image: &Image, mapping: &Mapping) -> bool {
+    if mapping.protection & libc::PROT_EXEC as u32 != 0 && image.denies_new_code() {
+        return false;
+    }
     let opens_without_pages = match mapping.content {
         Content::File { file, .. } => image.files.get(file as usize).is_some_and(|file| file.memory),
         // `mprotect` split this mapping from writable memory. If its neighbours were filled as separate
@@ -128,6 +143,16 @@ impl Restore {
                 // Older kernels lack `MAP_DROPPABLE`; private memory is a valid substitute.
                 call.arguments[3] = call.arguments[3] & !(MAP_DROPPABLE as u64) | libc::MAP_PRIVATE as u64;
                 made = succeeded(self.injector.call(&self.caller, call)?);
+            }
+            let writable_code = (libc::PROT_WRITE | libc::PROT_EXEC) as u32;
+            if made.is_err()
+                && mapping.protection & writable_code == writable_code
+                && self.image.denies_new_code()
+            {
+                return Err(Refusal::state(
+                    DENY_WRITE_EXECUTE,
+                    "it forbids recreating the process's writable code",
+                ));
             }
             let what = match &mapping.content {
                 Content::File { file, .. } => {

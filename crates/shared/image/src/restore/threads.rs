@@ -51,6 +51,9 @@ impl Restore {
         self.restore_clocks()?;
         self.finalize_mappings()?;
         self.connect_vdso()?;
+        for frame in &self.image.signal_frames {
+            frame.adapt(self.leader.outer).step("adapting a signal frame")?;
+        }
         self.describe_memory()?;
         self.close_files()?;
         self.set_properties()?;

@@ -8,7 +8,8 @@
 //!
 //! A signal handler or system call may still return into the vDSO of the machine that the process has just
 //! left. Each migration therefore copies that vDSO's code too. Its data pages are left zeroed, which makes
-//! the code fall back to system calls.
+//! the code fall back to system calls. Coarse clocks have no such fallback, so a migration waits for a handler
+//! that may have interrupted reading one.
 
 use std::ops::Range;
 
@@ -75,25 +76,24 @@ impl Image {
     /// Returns whether migrating now would break a vDSO call that a signal handler has interrupted.
     /// `return_addresses` are the addresses at which the process's handlers may return.
     pub(crate) fn breaks_vdso_return(&self, vdso_start: u64, return_addresses: &[u64]) -> bool {
-        VDSO_CALLS.iter().any(|&(name, _)| {
-            let Some(code) = function(&self.vdso, name) else {
-                return false;
-            };
-            let end = match name {
-                // It has no fallback to a system call, and would return 0 from the copy's empty data pages.
-                "time" => code.end,
-                // The first move overwrites these bytes.
-                _ if self.origin.page.is_none() => code.start.saturating_add(arch::jump(0, 0).len() as u64),
-                _ => return false,
-            };
-            let mut offsets = return_addresses
-                .iter()
-                .map(|address| address.wrapping_sub(vdso_start));
-            // At the entry itself, the first move's jump is intact.
-            offsets.any(|offset| {
-                (code.start..end).contains(&offset) && (offset != code.start || self.origin.page.is_some())
-            })
-        })
+        let breaks = |offset: u64| {
+            let called = VDSO_CALLS.iter().find_map(|&(name, _)| {
+                let code = function(&self.vdso, name).filter(|code| code.contains(&offset))?;
+                Some((name, (offset - code.start) as usize))
+            });
+            match called {
+                // The first move overwrites these bytes with a jump.
+                Some((_, at)) if self.origin.page.is_none() && at < arch::jump(0, 0).len() => at != 0,
+                Some(("gettimeofday" | "getcpu" | "getrandom", _)) => false,
+                _ => !arch::is_at_precise_clock(&self.vdso, offset as usize),
+            }
+        };
+        let offsets = return_addresses
+            .iter()
+            .map(|address| address.wrapping_sub(vdso_start));
+        offsets
+            .filter(|&offset| offset < self.vdso.len() as u64)
+            .any(breaks)
     }
 }
 
@@ -104,7 +104,10 @@ impl Restore {
         let Some((area, _)) = self.layout.foreign else {
             return Ok(());
         };
-        let access = (libc::PROT_READ | libc::PROT_WRITE) as u64;
+        let access = match self.image.denies_new_code() {
+            true => libc::PROT_READ | libc::PROT_EXEC,
+            false => libc::PROT_READ | libc::PROT_WRITE,
+        } as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
         let call = Call::new(
             libc::SYS_mmap,
@@ -134,9 +137,7 @@ impl Restore {
                     address.to_ne_bytes();
                 origin.page = Some(address - PAGE_BYTES);
             }
-            self.protect(area, libc::PROT_WRITE)?;
-            self.write(address, &code, STEP)?;
-            self.protect(area, libc::PROT_EXEC)?;
+            self.write_code(area, &[(address, &code)])?;
         }
         self.image.origin = origin;
         Ok(())
@@ -170,13 +171,29 @@ impl Restore {
         let process_ns = self.read_clock(&leader, libc::CLOCK_PROCESS_CPUTIME_ID)?;
         let leader_ns = self.read_clock(&leader, libc::CLOCK_THREAD_CPUTIME_ID)?;
         let offsets = ClockOffsets::new(&self.image, process_ns, leader_ns);
-        self.protect(page, libc::PROT_WRITE)?;
-        self.write(start + cpu_clocks::TABLE, offsets.as_bytes(), STEP)?;
-        self.write(start + cpu_clocks::CODE, &arch::CPU_CLOCK_CODE, STEP)?;
-        self.write(start + origin::RECORD, &origin.encode(), STEP)?;
-        self.write(start + origin::SPIN, &arch::jump(0, 0), STEP)?;
-        self.write(start + origin::TRAMPOLINES, &trampolines, STEP)?;
-        self.protect(page, libc::PROT_EXEC)
+        self.write_code(
+            page,
+            &[
+                (start + cpu_clocks::TABLE, offsets.as_bytes()),
+                (start + cpu_clocks::CODE, &arch::CPU_CLOCK_CODE),
+                (start + origin::RECORD, &origin.encode()),
+                (start + origin::SPIN, &arch::jump(0, 0)),
+                (start + origin::TRAMPOLINES, &trampolines),
+            ],
+        )
+    }
+
+    /// Writes each of `parts` at its address in `area`, and leaves `area` executable.
+    fn write_code(&mut self, area: Span, parts: &[(u64, &[u8])]) -> Result<(), Error> {
+        // Writing to protected pages is the last resort, because hardened kernels forbid it.
+        if !self.image.denies_new_code() {
+            self.protect(area, libc::PROT_WRITE)?;
+        }
+        for &(start, bytes) in parts {
+            let end = start.saturating_add(bytes.len() as u64);
+            self.filler().write(&[Span { start, end }], bytes).step(STEP)?;
+        }
+        self.protect(area, libc::PROT_EXEC)
     }
 
     fn protect(&mut self, span: Span, access: i32) -> Result<(), Error> {

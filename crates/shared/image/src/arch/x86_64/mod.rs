@@ -203,6 +203,18 @@ pub const VDSO_CALLS: [(&str, i64); 6] = [
     ("getrandom", libc::SYS_getrandom),
 ];
 
+/// Returns whether the vDSO instruction just before or at `offset` makes a system call or reads the time
+/// stamp counter. The code that reads coarse clocks does neither.
+pub fn is_at_precise_clock(vdso: &[u8], offset: usize) -> bool {
+    // syscall, rdtsc and rdtscp
+    const INSTRUCTIONS: [&[u8]; 3] = [&[0x0f, 0x05], &[0x0f, 0x31], &[0x0f, 0x01, 0xf9]];
+    vdso.split_at_checked(offset).is_some_and(|(before, after)| {
+        INSTRUCTIONS
+            .iter()
+            .any(|code| before.ends_with(code) || after.starts_with(code))
+    })
+}
+
 /// Encodes a jump between two addresses that are less than 2 GiB apart.
 pub fn jump(from: u64, to: u64) -> [u8; 5] {
     let [a, b, c, d] = (to.wrapping_sub(from).wrapping_sub(5) as u32).to_le_bytes();

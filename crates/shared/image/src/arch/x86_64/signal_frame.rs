@@ -2,8 +2,15 @@
 //!
 //! The signal frame on such a thread's stack holds the interrupted registers in a CPU-specific layout. A
 //! machine with another layout would restore them incompletely when the handler returns.
+//!
+//! Linux does not record which handlers are running, and a finished handler's frame may survive in an
+//! uninitialized buffer. Every frame is therefore treated in a way that is correct in both cases.
 
-use crate::image::{Disposition, Thread};
+use std::io;
+
+use afield_abi::arch::native::cpu::Cpu;
+
+use crate::image::Thread;
 use crate::maps::Mapping;
 use crate::sys::memory::{self, Span};
 
@@ -13,6 +20,8 @@ const SEARCH_BYTES: u64 = 256 << 10;
 /// address.
 const INSTRUCTION_POINTER: usize = 176;
 const STACK_POINTER: usize = 168;
+/// Offset of the saved `rcx`, in which `syscall` leaves the address of the next instruction.
+const SYSCALL_RETURN: usize = 160;
 const STATE_POINTER: usize = 232;
 const SIGNAL_MASK: usize = 304;
 /// Bytes from the start of a signal frame to its FPU state: the size of `struct rt_sigframe`, plus alignment.
@@ -24,19 +33,44 @@ const STATE_BYTES: usize = 480;
 /// frames on a stack.
 const MAGIC_VALUE: u32 = 0x4650_5853;
 
-/// The frame of a signal handler that is running.
+/// `FP_XSTATE_MAGIC2`, which follows the FPU state. Without it, the kernel restores only the x87 and SSE
+/// registers, whose layout is the same on all CPUs.
+const END_MARKER: u32 = 0x4650_5845;
+
+/// A signal frame that holds registers in a CPU-specific layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SignalFrame {
     /// Size in bytes of the XSAVE area in the signal frame.
-    pub(crate) state_bytes: u32,
-    /// Address at which the thread resumes after the handler.
-    pub(crate) interrupted_at: u64,
+    state_bytes: u32,
+    /// Address of the frame's [`END_MARKER`], if the interrupted code needs only x87 and SSE registers.
+    #[serde(default)]
+    optional_marker: Option<u64>,
+}
+
+impl SignalFrame {
+    /// Returns whether the handler can return on `target`, after [`SignalFrame::adapt`].
+    pub(crate) fn suits(&self, target: &Cpu) -> bool {
+        self.state_bytes == target.signal_state_bytes || self.optional_marker.is_some()
+    }
+
+    /// Keeps this machine's kernel from misreading the frame in the restored process `tid`.
+    pub(crate) fn adapt(&self, tid: i32) -> io::Result<()> {
+        match self.optional_marker {
+            Some(address) if self.state_bytes != super::local_cpu().signal_state_bytes => {
+                memory::write(tid, address, &[0; 4])
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// A signal frame found on a stack. Its handler may have returned long ago.
 struct FoundFrame {
-    frame: SignalFrame,
-    restorer: u64,
+    state_bytes: u32,
+    /// Address of the [`END_MARKER`], unless it has been overwritten.
+    marker: Option<u64>,
+    interrupted_at: u64,
+    interrupted_syscall: bool,
     saved_mask: u64,
     saved_stack_pointer: u64,
 }
@@ -62,22 +96,22 @@ impl SignalFrames {
 
     /// Returns every address at which the thread may resume when a signal handler returns.
     pub(crate) fn return_addresses(&self) -> impl Iterator<Item = u64> {
-        self.0.iter().map(|found| found.frame.interrupted_at)
+        self.0.iter().map(|found| found.interrupted_at)
     }
 
-    /// Returns the innermost signal frame whose handler `thread` is still running. A handler counts as
-    /// running if entering it with the frame's saved signal mask would produce the thread's current mask.
-    pub(crate) fn running(&self, thread: &Thread, handlers: &[Disposition]) -> Option<SignalFrame> {
-        let is_running = |found: &&FoundFrame| {
-            handlers.iter().any(|handler| {
-                let signal = 1 << (handler.signal - 1);
-                let unblockable = 1 << (libc::SIGKILL - 1) | 1 << (libc::SIGSTOP - 1);
-                handler.restorer == found.restorer
-                    && found.saved_mask & signal == 0
-                    && (found.saved_mask | handler.mask | signal) & !unblockable == thread.blocked
+    /// Returns the frames that hold registers in a CPU-specific layout. `has_keys` says whether the process
+    /// uses protection keys, whose access rights are among those registers.
+    pub(crate) fn cpu_specific(&self, thread: &Thread, has_keys: bool) -> impl Iterator<Item = SignalFrame> {
+        self.0.iter().filter_map(move |found| {
+            // Code that calls a system call wrapper cannot keep data in vector registers. Inline system
+            // calls could, so wait anyway if a newly blocked signal shows that the handler is running.
+            let is_optional =
+                found.interrupted_syscall && !has_keys && thread.blocked & !found.saved_mask == 0;
+            Some(SignalFrame {
+                state_bytes: found.state_bytes,
+                optional_marker: is_optional.then_some(found.marker?),
             })
-        };
-        self.0.iter().find(is_running).map(|found| found.frame)
+        })
     }
 }
 
@@ -104,12 +138,16 @@ fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<Foun
         // The kernel puts the FPU state directly above the frame.
         let distance = word(frame + STATE_POINTER)?.checked_sub(start + frame as u64)?;
         let state = frame + STATE_DISTANCE.contains(&distance).then_some(distance as usize)?;
+        let state_bytes = word(state + STATE_BYTES)? as u32;
+        let end = state + state_bytes as usize;
+        let has_marker = stack.get(end..end + 4) == Some(&END_MARKER.to_le_bytes());
+        let interrupted_at = word(frame + INSTRUCTION_POINTER)?;
         (word(state + MAGIC)? as u32 == MAGIC_VALUE).then_some(FoundFrame {
-            frame: SignalFrame {
-                state_bytes: word(state + STATE_BYTES)? as u32,
-                interrupted_at: word(frame + INSTRUCTION_POINTER)?,
-            },
-            restorer: word(frame)?,
+            state_bytes,
+            marker: has_marker.then(|| start + end as u64),
+            interrupted_at,
+            // A call that will be restarted resumes at the `syscall` instruction itself.
+            interrupted_syscall: matches!(word(frame + SYSCALL_RETURN)?.wrapping_sub(interrupted_at), 0 | 2),
             saved_mask: word(frame + SIGNAL_MASK)?,
             saved_stack_pointer: word(frame + STACK_POINTER)?,
         })
