@@ -137,8 +137,11 @@ impl Mirror {
             return;
         };
         let own = object.file.as_raw_fd() as u32;
-        // Closing a descriptor of a regular file would release its record locks.
-        let stays = object.kind == FileKind::Regular || deputy.signals.is_async_fd(object.file.as_fd());
+        // Closing a descriptor of a regular file would release its record locks. Registering a new descriptor
+        // with epoll would repeat the last edge.
+        let stays = object.kind == FileKind::Regular
+            || deputy.signals.is_async_fd(object.file.as_fd())
+            || deputy.readiness.is_edge_triggered(handle);
         if stays || wanted.contains(&own) {
             return;
         }

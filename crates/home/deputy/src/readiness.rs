@@ -234,6 +234,14 @@ impl Readiness {
         }
     }
 
+    /// Returns whether the open file `handle` is watched in edge-triggered mode.
+    pub fn is_edge_triggered(&self, handle: u64) -> bool {
+        lock(&self.watched)
+            .objects
+            .get(&handle)
+            .is_some_and(|watch| watch.edge)
+    }
+
     /// Updates the deputy's epoll set after its open file `handle` has moved from descriptor `from` to `to`,
     /// since epoll entries are keyed by descriptor number.
     pub fn moved(&self, handle: u64, from: BorrowedFd<'_>, to: BorrowedFd<'_>) {
