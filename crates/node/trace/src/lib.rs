@@ -712,6 +712,8 @@ impl Tracer {
                 self.session.forget(pid);
             }
             Some(process) if process.executed => {
+                // Home may start another guest as soon as it learns of the exit.
+                drop(process.seat);
                 self.flush_closes();
                 self.session.ended(pid, status, usage_of(&usage));
             }
