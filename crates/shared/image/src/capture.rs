@@ -140,6 +140,8 @@ fn freeze(
     let vdso = maps::vdso_of(leader).step("the vDSO's address")?;
     for &ThreadId { outer: tid, inner } in threads {
         let registers = ptrace::registers(tid).step("registers")?;
+        // `restart_syscall` would fail with `EINTR` in a restored process, so treat it as a timed wait.
+        let registers = registers.entering_restart().unwrap_or(registers);
         check_position(&registers, vdso)?;
         let interrupted = has_handler_waiting(tid, status)?;
         let blocked = ptrace::blocked(tid).step("blocked signals")?;

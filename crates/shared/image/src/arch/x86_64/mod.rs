@@ -98,6 +98,19 @@ impl Registers {
         self.system_call() == Some(RESTART)
     }
 
+    /// If the thread is about to call `restart_syscall`, returns the registers that it
+    /// would have if that call had been interrupted.
+    pub fn entering_restart(&self) -> Option<Self> {
+        let rip = self.rip.wrapping_add(CALL_BYTES);
+        // `rcx` still holds the return address of the interrupted call.
+        (self.result() == RESTART && self.rcx == rip).then_some(Self {
+            rip,
+            rax: crate::waits::RESTART_BLOCK as u64,
+            orig_rax: RESTART as u64,
+            ..*self
+        })
+    }
+
     /// The system call's return value. -512 to -516 are the kernel's restart codes.
     pub fn result(&self) -> i64 {
         self.rax as i64
