@@ -25,13 +25,15 @@ fn compares(name: &str, options: &[&str]) {
     if !mode.is_wanted(name) || !tools.iter().all(|tool| need(name, tool)) {
         return;
     }
-    if !Path::new("/dev/fuse").exists() {
-        return skip(name, "needs /dev/fuse");
+    if !Path::new("/dev/fuse").exists() || !rustix::process::getuid().is_root() {
+        return skip(name, "needs root and /dev/fuse");
     }
     let mut arena = Arena::new(mode);
     let mut job = arena.afield(&["bench", "--json", "--runs", "1"]);
     job.arguments
         .extend(options.iter().chain(&["status"]).map(Into::into));
+    // Other tests compare mount tables and rely on caches, both of which the sshfs mount would change.
+    job.arguments.splice(..0, ["unshare", "--mount"].map(Into::into));
     job.timeout = Duration::from_secs(120);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);

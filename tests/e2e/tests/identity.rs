@@ -195,8 +195,7 @@ user_cases! {
     priorities: Case::guest("nice; nice -n 5 nice; nice -n 5 sh -c 'nice; nice -n 3 cut -d\" \" -f18,19 /proc/self/stat; renice -n 9 $$ > /dev/null; nice; cut -d\" \" -f18,19 /proc/self/stat'; (sleep 100 & renice -n 4 $! > /dev/null; cut -d' ' -f18,19 /proc/$!/stat; kill $!); renice -n -5 $$ > /dev/null 2>&1; echo $?; nice; ionice; ionice -c 3 ionice; chrt -b 0 chrt -p 0 | cut -d\"'\" -f2").tools(&["renice", "ionice", "chrt"]);
     changed_by_guests: Case::guest(&format!("cat > show.py <<'END'\n{CHANGED_BY_GUESTS}END\npython3 show.py; rm show.py")).tools(&["python3"]);
     changed_by_home: held(CHANGED_BY_HOME).tools(&["prlimit"]);
-    /// Each of the six tools reads `/proc` for every process on the machine, which is slow under load.
-    tools: Case::guest(&format!("{CHILD} ps -o comm,args,nice,stat,tty,user -p $S; ps -o comm,args -p $$; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pgrep -P $$ -x sleep | wc -l; ps -o ppid= -p $S | grep -c $$; kill $S; wait")).tools(&["ps", "pgrep", "pidof"]).seconds(180);
+    tools: Case::guest(&format!("{CHILD} ps -o comm,args,nice,stat,tty,user -p $S; ps -o comm,args -p $$; pgrep -x sleep | grep -cx $S; pidof sleep | tr ' ' '\\n' | grep -cx $S; pgrep -P $$ -x sleep | wc -l; ps -o ppid= -p $S | grep -c $$; kill $S; wait")).tools(&["ps", "pgrep", "pidof"]);
 }
 
 cases! {

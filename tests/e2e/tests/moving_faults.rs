@@ -80,7 +80,7 @@ fn move_with(mode: Mode, fault: Fault, moment: Duration, what: &str) {
     arena.start_more_nodes(1);
     if fault == Fault::MemoryRefused {
         let home = arena.fingerprint(arena.afield(&[]));
-        arena.admit(&format!("memory=20M {home}\n"));
+        arena.admit(&format!("memory=20M,priority=normal {home}\n"));
     }
     let mut job = arena.start(&arena.afield(&["run", "--on", "node2", "--", "python3", "-c", PROGRAM]));
     job.until_output("9\n");

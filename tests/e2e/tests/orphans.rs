@@ -67,7 +67,7 @@ impl<'a> Neighbour<'a> {
         if arena.node_pid().is_some() {
             let homes = [arena.afield(&[]), neighbour.own(arena.afield(&[]))];
             let [first, second] = homes.map(|key| arena.fingerprint(key));
-            arena.admit(&format!("{first}\n{second}\n"));
+            arena.admit(&format!("priority=normal {first}\npriority=normal {second}\n"));
             let node = arena.fingerprint(arena.afield_at_node(&[]));
             let address = arena.node_address();
             let trust = arena.afield(&["trust", "add", "there", &address, &node]);

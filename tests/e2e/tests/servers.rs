@@ -61,12 +61,12 @@ $AF nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhos
 nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); $AF curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; $AF curl -s --http1.1 --cacert ca.pem $S/small $S/small; $AF curl -s $S/small; echo $?; echo Q | $AF openssl s_client -tls1_2 -connect 127.0.0.1:$((PORT + 1)) -CAfile ca.pem -verify_return_error 2>&1 | grep -E 'Verif(y|ication)'; kill $!; wait $!; echo $?"));
 }
 
-const REDIS: &str = "redis_up() { $1 redis-server --bind 127.0.0.1 --port $PORT --unixsocket $PWD/socket --dir $PWD --save '' --appendonly yes --appendfsync always --loglevel warning > log 2>&1 & until_served; }; redis() { redis-cli -p $PORT \"$@\"; }; ";
+const REDIS: &str = "redis_up() { $1 redis-server --bind 127.0.0.1 --port $PORT --unixsocket $PWD/socket --dir $PWD --save '' --appendonly yes --appendfsync always --enable-debug-command local --loglevel warning > log 2>&1 & until_served; until redis ping | grep -q PONG; do sleep 0.05; done; }; redis() { redis-cli -p $PORT \"$@\"; }; ";
 
 user_cases! {
     redis: at_home(&format!("{REDIS}redis_up \"$AF\"; redis set key value; redis get key; redis -s $PWD/socket incr n; for i in $(seq $((50 * SCALE))); do echo \"set k$i $i$i$i\"; done | redis | sort | uniq -c; head -c 3000000 /dev/zero | tr '\\0' x | redis -x set large; redis strlen large
 redis bgsave; while redis info persistence | grep -q bgsave_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgsave_status; redis bgrewriteaof; while redis info persistence | grep -q rewrite_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgrewrite_status
-redis debug digest > before; redis dbsize; redis info server | grep -c process_id:$!; redis multi; redis eval 'return redis.call(\"get\", KEYS[1])' 1 key; redis shutdown; wait $!; echo $?
+redis debug digest | tee before; redis dbsize; redis info server | grep -c process_id:$!; redis multi; redis eval 'return redis.call(\"get\", KEYS[1])' 1 key; redis shutdown; wait $!; echo $?
 redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest | cmp - before && echo intact; redis shutdown; wait $!; echo $?; rm -rf log before dump.rdb appendonlydir")).tools(&["redis-server", "redis-cli"]).seconds(120);
 }
 
@@ -80,11 +80,11 @@ fn postgres() -> Case {
 $([ $SCALE = 1 ] || echo $AF) initdb --no-sync -D data -A trust -U me > log 2>&1; echo initdb $?; echo \"unix_socket_directories='$PWD'
 listen_addresses='127.0.0.1'
 port=$PORT\" >> data/postgresql.conf; export PGHOST=127.0.0.1 PGPORT=$PORT PGUSER=me PGDATABASE=postgres
-$AF postgres -D data >> log 2>&1 & until pg_isready -q; do kill -0 $! || break; sleep 0.1; done
+$AF postgres -D data >> log 2>&1 & server=$!; until pg_isready -q; do kill -0 $! || break; sleep 0.1; done
 psql -Atc 'select 1 + 1'; psql -h $PWD -Atc \"select count(*) > 50 from pg_catalog.pg_class\"; $AF psql -Atc 'create table t as select i, md5(i::text) from generate_series(1, '$((2000 * SCALE))') i; create index on t(md5); select count(*), sum(i) from t; analyze t'
 psql -Atc \"copy t to stdout\" | md5sum; pgbench -q -i -I dtGp -s 1 > /dev/null 2>&1; echo $?; pgbench -c 4 -j 2 -t $((10 * SCALE)) 2>&1 | grep -E 'actually processed|failed transactions'; psql -Atc 'select count(*), sum(delta) = (select sum(abalance) from pgbench_accounts) from pgbench_history'
 until [ $(psql -Atc \"select count(*) from pg_stat_activity where backend_type = 'client backend'\") = 1 ]; do sleep 0.1; done; (psql -Atc 'select pg_sleep(30)' 2>&1 | head -n 1) & W=$!; until psql -Atc \"select pg_cancel_backend(pid) from pg_stat_activity where query like 'select pg_sleep%' and state = 'active'\" | grep -q t; do sleep 0.1; done; wait $W
-psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0; set min_parallel_table_scan_size = 0; select count(*) from t where md5 like $$%7%$$'; pg_dump -t t | grep -v restrict | md5sum; $AF pg_ctl -D data stop -m fast -s; wait $!; echo postgres $?; pg_controldata data | grep 'cluster state'; pg_checksums -D data > /dev/null 2>&1; rm -rf data log passwd group"))
+psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0; set min_parallel_table_scan_size = 0; select count(*) from t where md5 like $$%7%$$'; pg_dump -t t | grep -v restrict | md5sum; $AF pg_ctl -D data stop -m fast -s; wait $server; echo postgres $?; pg_controldata data | grep 'cluster state'; pg_checksums -D data > /dev/null 2>&1; rm -rf data log passwd group"))
     .tools(&["bash"]).needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").needs("/usr/lib/postgresql").seconds(300)
 }
 

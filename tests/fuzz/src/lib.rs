@@ -107,6 +107,9 @@ pub fn mutate(random: &mut Random, bytes: &mut Vec<u8>, others: &[Vec<u8>]) {
     }
 }
 
+/// Minimum number of inputs per run, so that a busy machine does not reduce the coverage to nothing.
+const INPUTS_MIN: u64 = 2048;
+
 fn setting(name: &str, usual: u64) -> u64 {
     std::env::var(name)
         .ok()
@@ -126,7 +129,7 @@ pub fn run(good: &[Vec<u8>], mut target: impl FnMut(&mut Random, &[u8])) -> u64 
     for message in good {
         target(&mut random, message);
     }
-    while Instant::now() < end {
+    while count < INPUTS_MIN || Instant::now() < end {
         for _ in 0..256 {
             let mut bytes = random.pick(good).clone();
             mutate(&mut random, &mut bytes, good);

@@ -76,7 +76,9 @@ fn come_for_a_session() {
         identity.fingerprint().to_string(),
         thief.fingerprint().to_string(),
     ];
-    scene.arena.admit(&(keys.join("\n") + "\n"));
+    scene
+        .arena
+        .admit(&format!("priority=normal {}\n", keys.join("\npriority=normal ")));
     let limits = Limits::default;
     let raw = Raw::dial(&scene.address, SessionId::default(), &identity).unwrap();
     let outcome = raw.greet(Handshake::home_new(limits())).unwrap();

@@ -72,7 +72,10 @@ impl Scene {
     fn admitted(&self) -> Identity {
         let identity = Identity::ephemeral().unwrap();
         let home = self.arena.fingerprint(self.arena.afield(&[]));
-        self.arena.admit(&format!("{home}\n{}\n", identity.fingerprint()));
+        self.arena.admit(&format!(
+            "priority=normal {home}\npriority=normal {}\n",
+            identity.fingerprint()
+        ));
         identity
     }
 
