@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Outcome, far_modes, need};
+use afield_e2e::{Arena, Case, Job, Mode, Outcome, Place, check_with, far_modes, need};
 use serde_json::Value;
 
 far_modes! {
@@ -227,4 +227,19 @@ fn counts(mode: Mode) {
     let forks = operations["fork"]["trips"].as_u64().expect("a count");
     assert!(forks <= 40, "{forks} forks have been waited for");
     arena.expect_clean();
+}
+
+/// Children stay in a process group that has no ID in the job's pid namespace.
+#[test]
+fn group_outside_the_pid_namespace() {
+    let script = r#"[ $(id -u) = 0 ] || r=-r; unshare $r -pf --mount-proc sh -c '$AF python3 -c "import os
+for _ in range(20): print(os.wait()[1]) if os.fork() else os._exit(os.getpgrp() != 0)"
+[ -z "$AF" ] || ${AF%% *} agent stop > /dev/null 2>&1'"#;
+    check_with(
+        "group_outside_the_pid_namespace",
+        &Case::home(script).tools(&["unshare", "python3"]),
+        Mode::of_case(Place::Tcp, false),
+        |arena| arena.start_delay(Duration::from_millis(3)),
+        |_| Vec::new(),
+    );
 }

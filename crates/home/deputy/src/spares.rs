@@ -103,6 +103,8 @@ struct IdleSpare {
 /// Forks a deputy for a future child of the guest. The new deputy closes all descriptors except three:
 /// `/proc`, a socket to home's daemon, and a socket to the parent deputy.
 fn fork_spare() -> Result<SpareFork, i32> {
+    // A process group outside this pid namespace has no ID here, so the new deputy could not rejoin it.
+    process::group(0).ok_or(libc::EPERM)?;
     let failed = |error: std::io::Error| error.raw_os_error().unwrap_or(libc::EAGAIN);
     let pair = || UnixStream::pair().map_err(failed);
     let ((agents, channel), (socket, parent)) = (pair()?, pair()?);
