@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use afield_link::wire;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::process::PidfdFlags;
+use rustix::process::{Pid, PidfdFlags};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -211,8 +211,8 @@ pub fn await_turn(
             Answer::Turn(QueueStatus::Waits(position)) => waits(&position),
             Answer::Turn(turn @ QueueStatus::Begin(None)) => {
                 // The agent preempts a job at home with ptrace, which Yama may restrict.
-                if let Ok(agent) = rustix::net::sockopt::socket_peercred(&conversation.socket) {
-                    afield_home_sys::signals::allow_tracer(agent.pid.as_raw_nonzero().get() as u32);
+                if let Ok((agent @ 1.., _)) = afield_home_sys::process::peer_of(conversation.socket.as_fd()) {
+                    afield_home_sys::signals::allow_tracer(agent);
                 }
                 return Ok(turn);
             }
@@ -483,8 +483,8 @@ impl AgentConnection {
 
     /// Returns a pidfd for home's afield daemon, if the daemon is visible in this pid namespace.
     fn process(&self) -> Option<OwnedFd> {
-        let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
-        rustix::process::pidfd_open(peer.pid, PidfdFlags::empty()).ok()
+        let (pid, _) = afield_home_sys::process::peer_of(self.socket.as_fd()).ok()?;
+        rustix::process::pidfd_open(Pid::from_raw(pid as i32)?, PidfdFlags::empty()).ok()
     }
 
     fn io(&self, source: io::Error) -> ClientError {

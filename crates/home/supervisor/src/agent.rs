@@ -106,8 +106,8 @@ impl Connection {
 
     /// Returns the pid of home's afield daemon.
     pub fn agent(&self) -> Option<u32> {
-        let peer = rustix::net::sockopt::socket_peercred(&self.socket).ok()?;
-        Some(peer.pid.as_raw_nonzero().get() as u32)
+        let (pid, _) = process::peer_of(self.socket.as_fd()).ok()?;
+        (pid != 0).then_some(pid)
     }
 
     /// Returns the socket to poll for messages from home's afield daemon.

@@ -41,7 +41,8 @@ fn socket() -> io::Result<OwnedFd> {
 }
 
 fn is_same_user(connection: &OwnedFd) -> bool {
-    rustix::net::sockopt::socket_peercred(connection).is_ok_and(|peer| peer.uid == rustix::process::geteuid())
+    afield_home_sys::process::peer_of(connection.as_fd())
+        .is_ok_and(|(_, uid)| uid == rustix::process::geteuid().as_raw())
 }
 
 /// Creates the socket through which later jobs can borrow this job's seccomp listener. A build server may
