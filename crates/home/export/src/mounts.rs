@@ -8,6 +8,7 @@ use std::io::{Read, Seek};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use afield_abi::mountinfo::unescape;
 use afield_link::wire::{FILE_SYSTEMS_MAX, MOUNT_POINTS_MAX, MountPoint};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -96,30 +97,6 @@ impl<'a> Mount<'a> {
 /// Parses the contents of `mountinfo`.
 pub fn parse(list: &[u8]) -> impl Iterator<Item = Mount<'_>> {
     list.split(|byte| *byte == b'\n').filter_map(Mount::parse)
-}
-
-/// Decodes the octal escapes in a `mountinfo` field.
-fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(field.len());
-    let mut rest = field;
-    while let Some((&byte, after)) = rest.split_first() {
-        let escape = after
-            .get(..3)
-            .filter(|digits| byte == b'\\' && digits.iter().all(|digit| (b'0'..=b'7').contains(digit)));
-        match escape {
-            Some(digits) => {
-                plain.push(digits.iter().fold(0u8, |value, digit| {
-                    value.wrapping_mul(8).wrapping_add(digit - b'0')
-                }));
-                rest = &after[3..];
-            }
-            None => {
-                plain.push(byte);
-                rest = after;
-            }
-        }
-    }
-    plain
 }
 
 /// Home's file systems, as last announced to a node.

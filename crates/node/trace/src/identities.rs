@@ -7,6 +7,10 @@
 //!
 //! Mount IDs from `statx` are translated for all guests, because guests see home's `mountinfo`.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+
+use afield_abi::mountinfo;
 use afield_guests::descriptors::HIDDEN_DIRECTORY;
 use afield_link::wire::DeviceNumbers;
 
@@ -27,18 +31,17 @@ impl Tracer {
     /// path, using the `mountinfo` of thread `tid`.
     pub(super) fn home_mount(&self, tid: i32, id: u64) -> Option<u32> {
         let list = std::fs::read(format!("/proc/{tid}/mountinfo")).ok()?;
-        let (list, id) = (String::from_utf8_lossy(&list), format!("{id} "));
-        let point = list
-            .lines()
-            .find(|line| line.starts_with(&id))?
-            .split(' ')
-            .nth(4)?;
+        let id = format!("{id} ");
+        let line = list
+            .split(|&byte| byte == b'\n')
+            .find(|line| line.starts_with(id.as_bytes()))?;
+        let point = mountinfo::unescape(line.split(|&byte| byte == b' ').nth(4)?);
         let point = point
-            .strip_prefix(&format!("/{HIDDEN_DIRECTORY}"))
-            .unwrap_or(point);
+            .strip_prefix(format!("/{HIDDEN_DIRECTORY}").as_bytes())
+            .unwrap_or(&point);
         self.mount
             .files
             .mount_points
-            .mount_at(point.replace("\\040", " ").as_ref())
+            .mount_at(OsStr::from_bytes(point).as_ref())
     }
 }

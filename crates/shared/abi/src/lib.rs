@@ -4,6 +4,7 @@ pub mod arch;
 pub mod errno;
 pub mod filter;
 pub mod fuse;
+pub mod mountinfo;
 pub mod native_flags;
 pub mod siginfo;
 pub mod sockets;

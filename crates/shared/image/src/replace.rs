@@ -38,7 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(100);
 /// if they were close-on-exec. The process is left stopped at its exec event; detaching lets it run.
 ///
 /// # Errors
-/// On failure the process is unchanged.
+/// A failure up to and including `execve` leaves the process unchanged. After a later one, it is unusable.
 pub fn replace(
     threads: &[ThreadId],
     image: &Image,

@@ -51,10 +51,9 @@ impl Groups {
     fn parse(groups: &str, mounts: &str) -> Self {
         let mut directories = Vec::new();
         for (mount, file_system) in mounts.lines().filter_map(|line| line.split_once(" - cgroup")) {
-            let mut paths = mount
-                .split(' ')
-                .skip(3)
-                .map(|path| path.replace("\\040", " ").replace("\\134", "\\"));
+            let mut paths = mount.split(' ').skip(3).map(|path| {
+                String::from_utf8_lossy(&afield_abi::mountinfo::unescape(path.as_bytes())).into_owned()
+            });
             let (Some(root), Some(point)) = (paths.next(), paths.next()) else {
                 continue;
             };
