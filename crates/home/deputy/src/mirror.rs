@@ -138,10 +138,10 @@ impl Mirror {
         };
         let own = object.file.as_raw_fd() as u32;
         // Closing a descriptor of a regular file would release its record locks. Registering a new descriptor
-        // with epoll would repeat the last edge.
+        // with epoll would report unread input as a new edge.
         let stays = object.kind == FileKind::Regular
             || deputy.signals.is_async_fd(object.file.as_fd())
-            || deputy.readiness.is_edge_triggered(handle);
+            || deputy.readiness.has_input_edge(handle, object.file.as_fd());
         if stays || wanted.contains(&own) {
             return;
         }

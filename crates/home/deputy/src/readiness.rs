@@ -234,12 +234,13 @@ impl Readiness {
         }
     }
 
-    /// Returns whether the open file `handle` is watched in edge-triggered mode.
-    pub fn is_edge_triggered(&self, handle: u64) -> bool {
-        lock(&self.watched)
+    /// Returns whether the open file `handle` is watched in edge-triggered mode and has unread input.
+    pub fn has_input_edge(&self, handle: u64, file: BorrowedFd<'_>) -> bool {
+        let is_edge = lock(&self.watched)
             .objects
             .get(&handle)
-            .is_some_and(|watch| watch.edge)
+            .is_some_and(|watch| watch.edge);
+        is_edge && !ready_for(file, PollFlags::IN).is_empty()
     }
 
     /// Updates the deputy's epoll set after its open file `handle` has moved from descriptor `from` to `to`,
