@@ -474,7 +474,7 @@ static void step_into_vdso(int signal, siginfo_t *info, void *context) {
     has_entered |= registers[REG_RIP] == vdso_entry;
 }
 
-static void interrupt_vdso(const char *function, int flags, void (*action)(void)) {
+static __attribute__((noinline)) time_t call_interrupted(const char *function, int flags, void (*action)(void)) {
     struct timespec now = {0};
     bool is_time = !strcmp(function, "__vdso_time");
     while_interrupted = action;
@@ -484,8 +484,12 @@ static void interrupt_vdso(const char *function, int flags, void (*action)(void)
     if (is_time)
         ((time_t(*)(time_t *))vdso_entry)(&now.tv_sec);
     else
-        CALL(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME_COARSE, &now));
-    HOLDS(now.tv_sec > 0);
+        MUST(((int (*)(clockid_t, struct timespec *))vdso_entry)(CLOCK_REALTIME_COARSE, &now));
+    return now.tv_sec;
+}
+
+static void interrupt_vdso(const char *function, int flags, void (*action)(void)) {
+    HOLDS(call_interrupted(function, flags, action) > 0);
     while (sigwaitinfo(&request_done, NULL) == -1) {
     }
 }
@@ -503,6 +507,17 @@ static void nest_on_alternate_stack(void) {
 PROBE(CLOCKS__interrupted) { interrupt_vdso("__vdso_clock_gettime", 0, await_attempt); }
 PROBE(CLOCKS__interrupted_without_mask) { interrupt_vdso("__vdso_time", SA_NODEFER, await_attempt); }
 PROBE(CLOCKS__interrupted_twice) { interrupt_vdso("__vdso_clock_gettime", 0, nest_on_alternate_stack); }
+
+static void return_at_once(void) {}
+
+// A finished handler's frame survives in an uninitialized buffer, and must not hold up the move.
+PROBE(CLOCKS__interrupted_earlier) {
+    vdso_steps = 8;
+    time_t seconds = call_interrupted("__vdso_clock_gettime", 0, return_at_once);
+    void *volatile buffer = alloca(64 << 10);
+    move_here();
+    HOLDS(seconds > 0);
+}
 
 PROBE(CLOCKS__interrupted_later) {
     vdso_steps = 8;
@@ -772,6 +787,18 @@ PROBE(DENY_WRITE_EXECUTE) {
     OPTIONAL(prctl(SET_MDWE, 1, 0, 0, 0));
     move_here();
     WORKS(mmap(NULL, 4096, PROT_WRITE | PROT_EXEC, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0));
+}
+
+// A JIT compiler that may not create code maps one memfd twice instead.
+PROBE(DENY_WRITE_EXECUTE__mapped_twice) {
+    OPTIONAL(prctl(SET_MDWE, 1, 0, 0, 0));
+    int file = MUST(memfd_create("code", 0));
+    MUST(ftruncate(file, 4096));
+    char *code = mmap(NULL, 4096, PROT_READ | PROT_EXEC, MAP_SHARED, file, 0);
+    strcpy(mmap(NULL, 4096, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0), "compiled");
+    close(file);
+    move_here();
+    puts(code);
 }
 
 PROBE(EXITED_DIRECTORY) {

@@ -311,15 +311,15 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.executable = executable;
             image.vdso = vdso;
             capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
-            let mut return_addresses = Vec::new();
+            let (mut return_addresses, mut likely) = (Vec::new(), Vec::new());
             for thread in &image.threads {
-                let frames = arch::SignalFrames::find(leader.tid, thread, &image.mappings);
-                image
-                    .signal_frames
-                    .extend(frames.cpu_specific(thread, image.keys > 1));
+                let frames =
+                    arch::SignalFrames::find(leader.tid, thread, &image.mappings, &image.dispositions);
+                image.signal_frames.extend(frames.cpu_specific(image.keys > 1));
                 return_addresses.extend(frames.return_addresses());
+                likely.extend(frames.likely_return_addresses());
             }
-            if image.breaks_vdso_return(vdso_start, &return_addresses) {
+            if image.breaks_vdso_return(vdso_start, &return_addresses, &likely) {
                 return Err(Refusal::InVdso.into());
             }
             cpu_clocks::add_earlier_time(leader.tid, &mut image);

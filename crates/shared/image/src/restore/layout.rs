@@ -24,6 +24,9 @@ pub(super) struct Layout {
     /// Where to place a copy of the source machine's vDSO, if one is needed. The `Span` covers the code and
     /// data pages, and the `u64` is the address of the code.
     pub(super) foreign: Option<(Span, u64)>,
+    /// Whether the process can make existing memory executable. At home, `PR_SET_MDWE` may already forbid
+    /// this during the restore.
+    pub(super) may_add_code: bool,
 }
 
 impl Layout {
@@ -151,6 +154,7 @@ pub(super) fn clear(injector: &mut Injector, caller: &Caller, image: &Image) -> 
     let start = place + (vdso.start - from.start);
     Ok(Layout {
         scratch,
+        may_add_code: injector.has_stub(),
         vdso: Span {
             start,
             end: start + vdso.length(),

@@ -9,6 +9,7 @@ use crate::image::Image;
 use crate::injector::succeeded;
 use crate::maps::{Content, Mapping, flags};
 use crate::restore::Restore;
+use crate::restore::layout::Layout;
 use crate::settings::Setting;
 use crate::sys::memory::Span;
 
@@ -36,8 +37,7 @@ const ADVICE: [(u32, i32); 8] = [
 ];
 
 impl Image {
-    /// Returns whether `PR_SET_MDWE` forbids the process to make memory executable. At home, the setting may
-    /// already be in force during the restore.
+    /// Returns whether `PR_SET_MDWE` forbids the process to make memory executable.
     pub(super) fn denies_new_code(&self) -> bool {
         self.threads
             .first()
@@ -46,8 +46,8 @@ impl Image {
 }
 
 /// Returns whether a non-writable mapping is temporarily made writable while its pages are filled.
-fn is_temporarily_writable(image: &Image, mapping: &Mapping) -> bool {
-    if mapping.protection & libc::PROT_EXEC as u32 != 0 && image.denies_new_code() {
+fn is_temporarily_writable(layout: &Layout, image: &Image, mapping: &Mapping) -> bool {
+    if mapping.protection & libc::PROT_EXEC as u32 != 0 && !layout.may_add_code {
         return false;
     }
     let opens_without_pages = match mapping.content {
@@ -62,8 +62,8 @@ fn is_temporarily_writable(image: &Image, mapping: &Mapping) -> bool {
 }
 
 /// Returns the `PROT_*` bits that a mapping has while its contents are being restored.
-pub(super) fn first_protection(image: &Image, mapping: &Mapping) -> u32 {
-    match is_temporarily_writable(image, mapping) {
+pub(super) fn first_protection(layout: &Layout, image: &Image, mapping: &Mapping) -> u32 {
+    match is_temporarily_writable(layout, image, mapping) {
         true => (libc::PROT_READ | libc::PROT_WRITE) as u32,
         false => mapping.protection,
     }
@@ -73,8 +73,10 @@ impl Restore {
     /// Builds the `mmap` call that creates `part` of a mapping.
     pub(super) fn mapping_call(&self, mapping: &Mapping, part: Span) -> Call {
         let mut kind = libc::MAP_FIXED_NOREPLACE;
-        let protection = first_protection(&self.image, mapping);
-        if is_temporarily_writable(&self.image, mapping) && mapping.flags & flags::ACCOUNTED == 0 {
+        let protection = first_protection(&self.layout, &self.image, mapping);
+        if is_temporarily_writable(&self.layout, &self.image, mapping)
+            && mapping.flags & flags::ACCOUNTED == 0
+        {
             // The range may be a mostly unused reservation. The kernel merges only mappings that agree in
             // this flag, and `mremap` needs them merged.
             kind |= libc::MAP_NORESERVE;
@@ -121,6 +123,19 @@ impl Restore {
         )
     }
 
+    /// Returns whether `PR_SET_MDWE` prevents creating or filling an executable mapping.
+    fn is_forbidden_code(&self, mapping: &Mapping) -> bool {
+        let allows = |access: i32| mapping.protection & access as u32 != 0;
+        let is_shared_memory = match mapping.content {
+            Content::File { file, shared, .. } => shared && self.image.files[file as usize].memory,
+            _ => false,
+        };
+        !self.layout.may_add_code
+            && self.image.denies_new_code()
+            && allows(libc::PROT_EXEC)
+            && (allows(libc::PROT_WRITE) || is_shared_memory)
+    }
+
     /// Creates the image's mappings.
     pub(super) fn map(&mut self) -> Result<(), Error> {
         let mappings = self.image.mappings.iter().enumerate();
@@ -138,22 +153,19 @@ impl Restore {
         let results = self.injector.run(&self.caller, &calls)?;
         for ((&(index, part), mut call), result) in parts.iter().zip(calls).zip(results) {
             let mapping = &self.image.mappings[index];
+            if self.is_forbidden_code(mapping) {
+                return Err(Refusal::state(
+                    DENY_WRITE_EXECUTE,
+                    "it forbids recreating the process's shared or writable code",
+                ));
+            }
             let mut made = succeeded(result);
             if made.is_err() && mapping.flags & flags::DROPPABLE != 0 {
                 // Older kernels lack `MAP_DROPPABLE`; private memory is a valid substitute.
                 call.arguments[3] = call.arguments[3] & !(MAP_DROPPABLE as u64) | libc::MAP_PRIVATE as u64;
                 made = succeeded(self.injector.call(&self.caller, call)?);
             }
-            let writable_code = (libc::PROT_WRITE | libc::PROT_EXEC) as u32;
-            if made.is_err()
-                && mapping.protection & writable_code == writable_code
-                && self.image.denies_new_code()
-            {
-                return Err(Refusal::state(
-                    DENY_WRITE_EXECUTE,
-                    "it forbids recreating the process's writable code",
-                ));
-            }
+
             let what = match &mapping.content {
                 Content::File { file, .. } => {
                     String::from_utf8_lossy(&self.image.files[*file as usize].path).into_owned()
@@ -283,7 +295,7 @@ impl Restore {
             .image
             .mappings
             .iter()
-            .filter(|mapping| is_temporarily_writable(&self.image, mapping))
+            .filter(|mapping| is_temporarily_writable(&self.layout, &self.image, mapping))
             .map(|mapping| {
                 let (span, protection) = (mapping.span, mapping.protection.into());
                 Call::new(libc::SYS_mprotect, [span.start, span.length(), protection])

@@ -130,13 +130,13 @@ impl Restore {
                 },
                 (Some(old), Some(mapping)) => {
                     let (old, new) = (&former.mappings[old], &self.image.mappings[mapping]);
-                    let protection = first_protection(&self.image, new);
+                    let protection = first_protection(&self.layout, &self.image, new);
                     if !is_same((former, old), (&self.image, new)) || !stays(new, span) {
                         Change::Map {
                             mapping,
                             replaces: true,
                         }
-                    } else if first_protection(former, old) != protection {
+                    } else if first_protection(&self.layout, former, old) != protection {
                         Change::Protect { protection }
                     } else {
                         continue;

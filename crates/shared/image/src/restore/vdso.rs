@@ -74,8 +74,14 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
 
 impl Image {
     /// Returns whether migrating now would break a vDSO call that a signal handler has interrupted.
-    /// `return_addresses` are the addresses at which the process's handlers may return.
-    pub(crate) fn breaks_vdso_return(&self, vdso_start: u64, return_addresses: &[u64]) -> bool {
+    /// `return_addresses` are the addresses at which the process's handlers may return. `likely` omits those
+    /// of handlers that appear to have returned already.
+    pub(crate) fn breaks_vdso_return(
+        &self,
+        vdso_start: u64,
+        return_addresses: &[u64],
+        likely: &[u64],
+    ) -> bool {
         let breaks = |offset: u64| {
             let called = VDSO_CALLS.iter().find_map(|&(name, _)| {
                 let code = function(&self.vdso, name).filter(|code| code.contains(&offset))?;
@@ -85,7 +91,11 @@ impl Image {
                 // The first move overwrites these bytes with a jump.
                 Some((_, at)) if self.origin.page.is_none() && at < arch::jump(0, 0).len() => at != 0,
                 Some(("gettimeofday" | "getcpu" | "getrandom", _)) => false,
-                _ => !arch::is_at_precise_clock(&self.vdso, offset as usize),
+                Some(("time", _)) => true,
+                _ => {
+                    likely.contains(&(vdso_start + offset))
+                        && !arch::is_at_precise_clock(&self.vdso, offset as usize)
+                }
             }
         };
         let offsets = return_addresses
@@ -104,9 +114,9 @@ impl Restore {
         let Some((area, _)) = self.layout.foreign else {
             return Ok(());
         };
-        let access = match self.image.denies_new_code() {
-            true => libc::PROT_READ | libc::PROT_EXEC,
-            false => libc::PROT_READ | libc::PROT_WRITE,
+        let access = match self.layout.may_add_code {
+            true => libc::PROT_READ | libc::PROT_WRITE,
+            false => libc::PROT_READ | libc::PROT_EXEC,
         } as u64;
         let kind = (libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_FIXED_NOREPLACE) as u64;
         let call = Call::new(
@@ -186,7 +196,7 @@ impl Restore {
     /// Writes each of `parts` at its address in `area`, and leaves `area` executable.
     fn write_code(&mut self, area: Span, parts: &[(u64, &[u8])]) -> Result<(), Error> {
         // Writing to protected pages is the last resort, because hardened kernels forbid it.
-        if !self.image.denies_new_code() {
+        if self.layout.may_add_code {
             self.protect(area, libc::PROT_WRITE)?;
         }
         for &(start, bytes) in parts {

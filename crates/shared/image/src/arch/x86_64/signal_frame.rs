@@ -4,13 +4,14 @@
 //! machine with another layout would restore them incompletely when the handler returns.
 //!
 //! Linux does not record which handlers are running, and a finished handler's frame may survive in an
-//! uninitialized buffer. Every frame is therefore treated in a way that is correct in both cases.
+//! uninitialized buffer. Waiting for such a frame could take forever, so a frame that appears finished or
+//! holds no AVX data is made portable instead.
 
 use std::io;
 
 use afield_abi::arch::native::cpu::Cpu;
 
-use crate::image::Thread;
+use crate::image::{Disposition, Thread};
 use crate::maps::Mapping;
 use crate::sys::memory::{self, Span};
 
@@ -23,6 +24,8 @@ const STACK_POINTER: usize = 168;
 /// Offset of the saved `rcx`, in which `syscall` leaves the address of the next instruction.
 const SYSCALL_RETURN: usize = 160;
 const STATE_POINTER: usize = 232;
+/// Offsets of the base and size of the alternate signal stack at the time of the signal.
+const ALTERNATE_STACK: (usize, usize) = (24, 40);
 const SIGNAL_MASK: usize = 304;
 /// Bytes from the start of a signal frame to its FPU state: the size of `struct rt_sigframe`, plus alignment.
 const STATE_DISTANCE: std::ops::Range<u64> = 440..512;
@@ -33,8 +36,12 @@ const STATE_BYTES: usize = 480;
 /// frames on a stack.
 const MAGIC_VALUE: u32 = 0x4650_5853;
 
-/// `FP_XSTATE_MAGIC2`, which follows the FPU state. Without it, the kernel restores only the x87 and SSE
-/// registers, whose layout is the same on all CPUs.
+/// Replacement for [`MAGIC_VALUE`]. It makes the kernel restore only the x87 and SSE registers, whose layout
+/// is the same on all CPUs.
+const PORTABLE_MAGIC: u32 = 0x4600_5853;
+/// The bit of the AVX registers in `XSTATE_BV`, and their place in the FPU state.
+const AVX: (u64, std::ops::Range<usize>) = (4, 576..832);
+/// `FP_XSTATE_MAGIC2`, which follows the FPU state.
 const END_MARKER: u32 = 0x4650_5845;
 
 /// A signal frame that holds registers in a CPU-specific layout.
@@ -42,7 +49,7 @@ const END_MARKER: u32 = 0x4650_5845;
 pub struct SignalFrame {
     /// Size in bytes of the XSAVE area in the signal frame.
     state_bytes: u32,
-    /// Address of the frame's [`END_MARKER`], if the interrupted code needs only x87 and SSE registers.
+    /// Address of the frame's [`MAGIC_VALUE`], if the interrupted code needs only x87 and SSE registers.
     #[serde(default)]
     optional_marker: Option<u64>,
 }
@@ -57,7 +64,7 @@ impl SignalFrame {
     pub(crate) fn adapt(&self, tid: i32) -> io::Result<()> {
         match self.optional_marker {
             Some(address) if self.state_bytes != super::local_cpu().signal_state_bytes => {
-                memory::write(tid, address, &[0; 4])
+                memory::write(tid, address, &PORTABLE_MAGIC.to_le_bytes())
             }
             _ => Ok(()),
         }
@@ -67,8 +74,10 @@ impl SignalFrame {
 /// A signal frame found on a stack. Its handler may have returned long ago.
 struct FoundFrame {
     state_bytes: u32,
-    /// Address of the [`END_MARKER`], unless it has been overwritten.
+    /// Address of the [`MAGIC_VALUE`]; `None` if the frame is already portable or partly overwritten.
     marker: Option<u64>,
+    has_avx_data: bool,
+    is_on_alternate_stack: bool,
     interrupted_at: u64,
     interrupted_syscall: bool,
     saved_mask: u64,
@@ -76,12 +85,18 @@ struct FoundFrame {
 }
 
 /// The signal frames above a thread's stack pointer, innermost first.
-pub(crate) struct SignalFrames(Vec<FoundFrame>);
+pub(crate) struct SignalFrames {
+    frames: Vec<FoundFrame>,
+    /// The thread's current signal mask.
+    blocked: u64,
+    /// Whether an `SA_NODEFER` handler, which need not change the mask, can run on the thread's normal stack.
+    has_unmasked_handler: bool,
+}
 
 impl SignalFrames {
     /// Finds the signal frames on a stopped thread's stack. If the thread is on its alternate signal stack,
     /// also searches the stack of the interrupted code.
-    pub(crate) fn find(tid: i32, thread: &Thread, mappings: &[Mapping]) -> Self {
+    pub(crate) fn find(tid: i32, thread: &Thread, mappings: &[Mapping], handlers: &[Disposition]) -> Self {
         let mut frames = search(tid, thread.registers.rsp, mappings).unwrap_or_default();
         let (base, _, size) = thread.alternate_stack;
         let is_alternate = |address: u64| address.wrapping_sub(base) < size;
@@ -91,22 +106,47 @@ impl SignalFrames {
         {
             frames.extend(search(tid, address, mappings).unwrap_or_default());
         }
-        Self(frames)
+        let has_unmasked_handler = handlers.iter().any(|handler| {
+            handler.flags & libc::SA_NODEFER as u64 != 0
+                && (size == 0 || handler.flags & libc::SA_ONSTACK as u64 == 0)
+        });
+        Self {
+            frames,
+            blocked: thread.blocked,
+            has_unmasked_handler,
+        }
+    }
+
+    /// Returns whether the thread blocks a signal that a return from the frame's handler would unblock.
+    fn blocks_more_than(&self, found: &FoundFrame) -> bool {
+        self.blocked & !found.saved_mask != 0
+    }
+
+    fn appears_finished(&self, found: &FoundFrame) -> bool {
+        !(self.blocks_more_than(found) || found.is_on_alternate_stack || self.has_unmasked_handler)
     }
 
     /// Returns every address at which the thread may resume when a signal handler returns.
     pub(crate) fn return_addresses(&self) -> impl Iterator<Item = u64> {
-        self.0.iter().map(|found| found.interrupted_at)
+        self.frames.iter().map(|found| found.interrupted_at)
+    }
+
+    /// Like [`Self::return_addresses`], but omits handlers that appear to have returned already.
+    pub(crate) fn likely_return_addresses(&self) -> impl Iterator<Item = u64> {
+        self.frames
+            .iter()
+            .filter(|found| !self.appears_finished(found))
+            .map(|found| found.interrupted_at)
     }
 
     /// Returns the frames that hold registers in a CPU-specific layout. `has_keys` says whether the process
     /// uses protection keys, whose access rights are among those registers.
-    pub(crate) fn cpu_specific(&self, thread: &Thread, has_keys: bool) -> impl Iterator<Item = SignalFrame> {
-        self.0.iter().filter_map(move |found| {
+    pub(crate) fn cpu_specific(&self, has_keys: bool) -> impl Iterator<Item = SignalFrame> {
+        self.frames.iter().filter_map(move |found| {
             // Code that calls a system call wrapper cannot keep data in vector registers. Inline system
-            // calls could, so wait anyway if a newly blocked signal shows that the handler is running.
-            let is_optional =
-                found.interrupted_syscall && !has_keys && thread.blocked & !found.saved_mask == 0;
+            // calls could, so wait anyway if the signal mask shows that the handler is running.
+            let is_plain_call = found.interrupted_syscall && !has_keys && !self.blocks_more_than(found);
+            let is_optional = !found.has_avx_data && (is_plain_call || self.appears_finished(found));
             Some(SignalFrame {
                 state_bytes: found.state_bytes,
                 optional_marker: is_optional.then_some(found.marker?),
@@ -140,11 +180,24 @@ fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<Foun
         let state = frame + STATE_DISTANCE.contains(&distance).then_some(distance as usize)?;
         let state_bytes = word(state + STATE_BYTES)? as u32;
         let end = state + state_bytes as usize;
-        let has_marker = stack.get(end..end + 4) == Some(&END_MARKER.to_le_bytes());
+        let is_intact = stack
+            .get(end..end + 4)
+            .is_none_or(|bytes| bytes == END_MARKER.to_le_bytes());
+        let magic = word(state + MAGIC)? as u32;
+        let (base, size) = (word(frame + ALTERNATE_STACK.0)?, word(frame + ALTERNATE_STACK.1)?);
+        let is_on_alternate_stack = (start + frame as u64).wrapping_sub(base) < size;
+        // The search can run into an idle alternate stack. Go allocates them among its other stacks.
+        let is_foreign = is_on_alternate_stack && stack_pointer < base;
+        if is_foreign || ![MAGIC_VALUE, PORTABLE_MAGIC].contains(&magic) {
+            return None;
+        }
         let interrupted_at = word(frame + INSTRUCTION_POINTER)?;
-        (word(state + MAGIC)? as u32 == MAGIC_VALUE).then_some(FoundFrame {
+        Some(FoundFrame {
             state_bytes,
-            marker: has_marker.then(|| start + end as u64),
+            marker: (is_intact && magic == MAGIC_VALUE).then(|| start + (state + MAGIC) as u64),
+            has_avx_data: word(state + super::state::IN_USE.start)? & AVX.0 != 0
+                && AVX.1.step_by(8).any(|at| word(state + at) != Some(0)),
+            is_on_alternate_stack,
             interrupted_at,
             // A call that will be restarted resumes at the `syscall` instruction itself.
             interrupted_syscall: matches!(word(frame + SYSCALL_RETURN)?.wrapping_sub(interrupted_at), 0 | 2),
