@@ -50,11 +50,13 @@ struct PendingChanges {
     /// The pre-forked deputies that are being set up for new guests. Maps each deputy's pid to its parent's.
     /// An entry is removed once the deputy has received the state that a child inherits on `fork`.
     settling: HashMap<u32, u32>,
+    /// Whether the connection to the node has ended, after which no deputy's confirmation is read.
+    is_closed: bool,
 }
 
 impl PendingChanges {
     fn is_unsettled(&self) -> bool {
-        !self.awaited.is_empty() || !self.settling.is_empty()
+        !self.is_closed && (!self.awaited.is_empty() || !self.settling.is_empty())
     }
 }
 
@@ -111,6 +113,12 @@ impl Exiting {
         known.awaited.retain(|_, parent| *parent != pid);
         known.settling.retain(|_, parent| *parent != pid);
         drop(known);
+        self.changed.notify_all();
+    }
+
+    /// Stops waiting for confirmations from deputies, because the connection to the node has ended.
+    pub fn close(&self) {
+        lock(&self.pending).is_closed = true;
         self.changed.notify_all();
     }
 

@@ -712,6 +712,7 @@ impl Session {
         }
         self.writer.shutdown();
         self.calls.close(&why);
+        self.guests.exiting.close();
         self.poller.wake();
     }
 
