@@ -102,6 +102,7 @@ scenarios! {
     the_agent_is_killed_during_injected_calls: "injections 4";
     #[ignore = "long run"]
     the_agent_is_killed_during_many_injected_calls: "injections 100";
+    a_temporary_name_is_not_saved: "temporary_name";
     refusals_name_their_cause: "refusals";
     a_scripts_log_is_not_cut_back: "shared_log";
     commands_reach_into_namespaces: "namespaces";

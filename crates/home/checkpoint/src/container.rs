@@ -271,10 +271,20 @@ impl Drop for Writer {
     }
 }
 
+const TEMPORARY_PREFIX: &str = ".afield-";
+
 /// Returns a random name for a hidden file.
 pub(crate) fn temporary_name() -> String {
     let random = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), std::process::id());
-    format!(".afield-{random:016x}")
+    format!("{TEMPORARY_PREFIX}{random:016x}")
+}
+
+/// Returns whether the last component of `path` comes from [`temporary_name`].
+pub(crate) fn has_temporary_name(path: &Path) -> bool {
+    let random = path
+        .file_name()
+        .and_then(|name| name.to_str()?.strip_prefix(TEMPORARY_PREFIX));
+    random.is_some_and(|digits| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
 /// A checkpoint file whose checksums have been verified.

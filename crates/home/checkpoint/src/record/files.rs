@@ -64,8 +64,9 @@ impl Files {
             return Ok(*index);
         }
         let path = fs::read_link(&link)?;
-        let is_unlinked =
-            !fs::symlink_metadata(&path).is_ok_and(|found| (found.dev(), found.ino()) == identity);
+        // A restore that has just resumed the process may not have removed its temporary names yet.
+        let is_unlinked = crate::container::has_temporary_name(&path)
+            || !fs::symlink_metadata(&path).is_ok_and(|found| (found.dev(), found.ino()) == identity);
         let saved = SavedFile {
             path: path.into_os_string().into_vec(),
             mode: status.mode(),
