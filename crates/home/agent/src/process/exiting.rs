@@ -50,7 +50,7 @@ struct PendingChanges {
     /// The pre-forked deputies that are being set up for new guests. Maps each deputy's pid to its parent's.
     /// An entry is removed once the deputy has received the state that a child inherits on `fork`.
     settling: HashMap<u32, u32>,
-    /// Whether the connection to the node has ended, after which no deputy's confirmation is read.
+    /// Whether the connection to the node has failed, after which deputies' confirmations may go unread.
     is_closed: bool,
 }
 

@@ -696,9 +696,11 @@ impl Session {
 
     /// Permanently closes the connection to the node. The event loop does the remaining cleanup.
     ///
-    /// Does nothing if the connection is already closed, or if `error` is only a failure to send. After a
-    /// failed send, the reading threads close the connection when they reach end of file.
+    /// If `error` is only a failure to send, the connection stays open until the reading threads reach end
+    /// of file.
     pub fn end(&self, error: &SessionError) {
+        // A failed send also interrupts reading a deputy's messages, so its confirmations may never be seen.
+        self.guests.exiting.close();
         if error.is_send_failure() {
             return;
         }
@@ -712,7 +714,7 @@ impl Session {
         }
         self.writer.shutdown();
         self.calls.close(&why);
-        self.guests.exiting.close();
+
         self.poller.wake();
     }
 
