@@ -13,9 +13,9 @@ use crate::mounts::{self, Mount};
 /// Mount points assumed to stay mounted while the system runs.
 const PERMANENT_MOUNTS: [&str; 7] = ["/", "/home", "/opt", "/srv", "/tmp", "/usr", "/var"];
 
-/// The atime age from which home assumes that a read updates the atime under `relatime`. This is the kernel's
-/// threshold of 24 hours, less a safety margin of one hour.
-const RELATIME_AGE_SECONDS: i64 = 23 * 3600;
+/// The age from which the kernel updates an atime under `relatime`. A safety margin would disable caching and
+/// prefetching for that long every day, because reads within the margin do not renew the atime.
+const RELATIME_AGE_SECONDS: i64 = 24 * 3600;
 
 /// A mount's atime policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,7 +45,7 @@ type Table = (Option<u64>, Arc<HashMap<u64, Options>>);
 pub struct Mounts(RwLock<Table>);
 
 impl Mounts {
-    /// Returns true if reads will not update the file's atime within the next hour, given its mount options.
+    /// Returns true if reading the file now would not update its atime, given its mount options.
     /// `state` is the mount table's generation number; the options are reread when it changes.
     pub fn is_atime_stable(&self, stat: &Statx, state: u64) -> bool {
         let Some(options) = self
@@ -170,5 +170,7 @@ mod tests {
         stat.stx_atime.tv_sec -= RELATIME_AGE_SECONDS;
         (stat.stx_mtime.tv_sec, stat.stx_ctime.tv_sec) = (0, 0);
         assert!(!mounts.is_atime_stable(&stat, 1));
+        stat.stx_atime.tv_sec = now - (23 * 60 + 50) * 60;
+        assert!(mounts.is_atime_stable(&stat, 1));
     }
 }

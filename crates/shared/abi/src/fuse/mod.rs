@@ -526,7 +526,7 @@ pub const OPEN_HAS_HASHES: u32 = 1 << 24;
 /// afield-specific bit in a [`CreateRequest`]'s `open_flags`.
 pub const CREATE_LOCKED: u32 = 1 << 31;
 
-/// [`Attributes`] flag: reads will not change the file's atime for the next hour. Home sets the flag so that
+/// [`Attributes`] flag: reads do not currently change the file's atime. Home sets the flag so that
 /// the node can keep using the cached attributes after a read.
 pub const ATTRIBUTES_ATIME_STABLE: u32 = 1 << 31;
 

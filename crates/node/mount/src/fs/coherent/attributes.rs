@@ -23,8 +23,8 @@ use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes};
 /// Maximum number of inodes with cached attributes. The cache is cleared on overflow.
 const NODES_MAX: usize = 1 << 16;
 
-/// How long the node caches a file's attributes. This must be less than one hour, the period for which home
-/// guarantees them.
+/// How long the node caches a file's attributes. This bounds how late guests see the daily update of
+/// an access time under `relatime`, which home does not report.
 const LIFETIME: Duration = Duration::from_secs(50 * 60);
 
 /// The validity of an inode's cached attributes.
