@@ -123,17 +123,46 @@ impl Restore {
         )
     }
 
-    /// Returns whether `PR_SET_MDWE` prevents creating or filling an executable mapping.
-    fn is_forbidden_code(&self, mapping: &Mapping) -> bool {
-        let allows = |access: i32| mapping.protection & access as u32 != 0;
-        let is_shared_memory = match mapping.content {
-            Content::File { file, shared, .. } => shared && self.image.files[file as usize].memory,
-            _ => false,
+    /// Fails if the process may not add code, and one of its executable mappings therefore cannot be created
+    /// or filled. On the way home, a later failure to fill it would lose the process.
+    fn check_code(&mut self) -> Result<(), Error> {
+        if self.layout.may_add_code {
+            return Ok(());
+        }
+        let refuse = |what| {
+            Refusal::state(
+                DENY_WRITE_EXECUTE,
+                format!("this or a similar policy forbids recreating its {what} code"),
+            )
         };
-        !self.layout.may_add_code
-            && self.image.denies_new_code()
-            && allows(libc::PROT_EXEC)
-            && (allows(libc::PROT_WRITE) || is_shared_memory)
+        let mut needs_forced_writes = false;
+        let is_code =
+            |mapping: &&Mapping| mapping.protection & libc::PROT_EXEC as u32 != 0 && !mapping.is_kernel();
+        for mapping in self.image.mappings.iter().filter(is_code) {
+            let is_writable = mapping.protection & libc::PROT_WRITE as u32 != 0;
+            let is_shared = matches!(mapping.content, Content::File { file, shared: true, .. } if self.image.files[file as usize].memory);
+            if is_writable || is_shared {
+                return Err(refuse("shared or writable"));
+            }
+            needs_forced_writes |= mapping.written;
+        }
+        if needs_forced_writes {
+            // The first scratch page is unused, since it could not be made executable.
+            let start = self.layout.scratch.start;
+            let protect = Call::new(libc::SYS_mprotect, [start, 1, libc::PROT_READ as u64]);
+            self.injector
+                .call_checked(&self.caller, "protecting memory", protect)?;
+            self.filler()
+                .write(
+                    &[Span {
+                        start,
+                        end: start + 1,
+                    }],
+                    &[0],
+                )
+                .map_err(|_| refuse("generated"))?;
+        }
+        Ok(())
     }
 
     /// Creates the image's mappings.
@@ -148,24 +177,19 @@ impl Restore {
     /// Maps address ranges in the process being restored. Each item of `parts` is an index into the image's
     /// mappings and the part of that mapping to create.
     pub(super) fn map_parts(&mut self, parts: &[(usize, Span)]) -> Result<(), Error> {
+        self.check_code()?;
         let call = |&(index, part): &(usize, Span)| self.mapping_call(&self.image.mappings[index], part);
         let calls: Vec<Call> = parts.iter().map(call).collect();
         let results = self.injector.run(&self.caller, &calls)?;
         for ((&(index, part), mut call), result) in parts.iter().zip(calls).zip(results) {
             let mapping = &self.image.mappings[index];
-            if self.is_forbidden_code(mapping) {
-                return Err(Refusal::state(
-                    DENY_WRITE_EXECUTE,
-                    "it forbids recreating the process's shared or writable code",
-                ));
-            }
+
             let mut made = succeeded(result);
             if made.is_err() && mapping.flags & flags::DROPPABLE != 0 {
                 // Older kernels lack `MAP_DROPPABLE`; private memory is a valid substitute.
                 call.arguments[3] = call.arguments[3] & !(MAP_DROPPABLE as u64) | libc::MAP_PRIVATE as u64;
                 made = succeeded(self.injector.call(&self.caller, call)?);
             }
-
             let what = match &mapping.content {
                 Content::File { file, .. } => {
                     String::from_utf8_lossy(&self.image.files[*file as usize].path).into_owned()

@@ -4,8 +4,8 @@
 //! machine with another layout would restore them incompletely when the handler returns.
 //!
 //! Linux does not record which handlers are running, and a finished handler's frame may survive in an
-//! uninitialized buffer. Waiting for such a frame could take forever, so a frame that appears finished or
-//! holds no AVX data is made portable instead.
+//! uninitialized buffer. Waiting for such a frame could take forever, so where possible a frame is reduced
+//! to the registers that all CPUs save alike.
 
 use std::io;
 
