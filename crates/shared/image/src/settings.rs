@@ -167,12 +167,15 @@ pub(crate) fn restore(
             }
         };
         if injector.call(caller, call)? < 0 && value != 0 {
-            let row = match setting {
-                Setting::DenyWriteExecute => rows::DENY_WRITE_EXECUTE,
-                Setting::Personality => rows::PERSONALITY,
+            let (row, why) = match setting {
+                Setting::DenyWriteExecute => (
+                    rows::DENY_WRITE_EXECUTE,
+                    "the target's kernel rejects it, as all before Linux 6.3 do",
+                ),
+                Setting::Personality => (rows::PERSONALITY, "the target's kernel rejects it"),
                 _ => continue,
             };
-            return Err(Refusal::state(row, "the target's kernel rejects it"));
+            return Err(Refusal::state(row, why));
         }
     }
     Ok(())

@@ -714,7 +714,6 @@ impl Session {
         }
         self.writer.shutdown();
         self.calls.close(&why);
-
         self.poller.wake();
     }
 

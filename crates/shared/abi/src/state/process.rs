@@ -49,7 +49,7 @@ rows! {
     NAMESPACE: HOME_ONLY, "its own mount, pid, user, IPC or network namespace", "run afield inside the container";
     UTS_NAMESPACE: [Carried, Impossible, Impossible], "created a UTS namespace", "";
     TRACER: REFUSED, "a tracer (a debugger or strace)", "detach it first";
-    DENY_WRITE_EXECUTE: CARRIED, "`PR_SET_MDWE`", "the target needs Linux 6.3";
+    DENY_WRITE_EXECUTE: CARRIED, "`PR_SET_MDWE`", "";
 
     DIRECTORY: CARRIED, "a working directory and a umask", "";
     ROOT_DIRECTORY: REFUSED, "another root directory (chroot)", "";

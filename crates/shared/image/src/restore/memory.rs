@@ -183,7 +183,6 @@ impl Restore {
         let results = self.injector.run(&self.caller, &calls)?;
         for ((&(index, part), mut call), result) in parts.iter().zip(calls).zip(results) {
             let mapping = &self.image.mappings[index];
-
             let mut made = succeeded(result);
             if made.is_err() && mapping.flags & flags::DROPPABLE != 0 {
                 // Older kernels lack `MAP_DROPPABLE`; private memory is a valid substitute.
