@@ -33,7 +33,12 @@ fn compares(name: &str, options: &[&str]) {
     job.arguments
         .extend(options.iter().chain(&["status"]).map(Into::into));
     // Other tests compare mount tables and rely on caches, both of which the sshfs mount would change.
-    job.arguments.splice(..0, ["unshare", "--mount"].map(Into::into));
+    let keeps_mounts =
+        r#"before=$(grep -c sshfs /proc/mounts); "$@" && test "$(grep -c sshfs /proc/mounts)" = $before"#;
+    job.arguments.splice(
+        ..0,
+        ["unshare", "--mount", "sh", "-c", keeps_mounts, "sh"].map(Into::into),
+    );
     job.timeout = Duration::from_secs(120);
     let outcome = arena.run(&job);
     outcome.expect_exit(0);
@@ -46,7 +51,7 @@ fn compares(name: &str, options: &[&str]) {
         floors.iter().all(|floor| floor["value"].as_f64() > Some(0.0)),
         "{figures}"
     );
-    // No mount, process or directory may remain.
+    // No process or directory may remain.
     arena.expect_clean();
 }
 
