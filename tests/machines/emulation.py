@@ -63,6 +63,7 @@ class Machine:
     kernel: str
     cpu: str
     has_gpus: bool = False
+    kernel_arguments: str = ""
 
     def put(self, path: str, contents: bytes) -> None:
         file = Path(self.name + path)
@@ -86,7 +87,7 @@ class Machine:
         command = [
             *"qemu-system-x86_64 -accel tcg -nodefaults -display none -no-reboot -m 1536 -serial stdio".split(),
             *["-cpu", f"{self.cpu},check=off", "-kernel", str(next(kernel.glob("boot/vmlinuz-*"))), "-initrd", f"{self.name}.cpio"],
-            *["-append", "console=ttyS0 quiet panic=-1 no_timer_check mitigations=off"],
+            *["-append", f"console=ttyS0 quiet panic=-1 no_timer_check mitigations=off {self.kernel_arguments}"],
             *["-netdev", f"user,id=net,restrict=on{forward}", "-device", "virtio-net-pci,netdev=net,romfile="],
             *["-device", "virtio-gpu-pci"] * self.has_gpus,
         ]

@@ -496,9 +496,11 @@ static void interrupt_vdso(const char *function, int flags, void (*action)(void)
 
 static void inner_handler(int signal) { await_attempt(); }
 
+static int alternate_stack_flags;
+
 static void nest_on_alternate_stack(void) {
     volatile char depth[100 << 10] = "";
-    MUST(sigaltstack(&(stack_t){.ss_sp = malloc(1 << 16), .ss_size = 1 << 16}, NULL));
+    MUST(sigaltstack(&(stack_t){.ss_sp = malloc(1 << 16), .ss_size = 1 << 16, .ss_flags = alternate_stack_flags}, NULL));
     MUST(sigaction(SIGUSR1, &(struct sigaction){.sa_handler = inner_handler, .sa_flags = SA_ONSTACK}, NULL));
     raise(SIGUSR1);
     (void)depth[0];
@@ -508,20 +510,71 @@ PROBE(CLOCKS__interrupted) { interrupt_vdso("__vdso_clock_gettime", 0, await_att
 PROBE(CLOCKS__interrupted_without_mask) { interrupt_vdso("__vdso_time", SA_NODEFER, await_attempt); }
 PROBE(CLOCKS__interrupted_twice) { interrupt_vdso("__vdso_clock_gettime", 0, nest_on_alternate_stack); }
 
+// With SS_AUTODISARM, a thread appears to have no alternate stack while it runs on one.
+PROBE(CLOCKS__interrupted_twice_disarmed) {
+    alternate_stack_flags = 1U << 31;
+    interrupt_vdso("__vdso_clock_gettime", 0, nest_on_alternate_stack);
+}
+
 static void return_at_once(void) {}
 
 // A finished handler's frame survives in an uninitialized buffer, and must not hold up the move.
-PROBE(CLOCKS__interrupted_earlier) {
-    vdso_steps = 8;
-    time_t seconds = call_interrupted("__vdso_clock_gettime", 0, return_at_once);
+static void move_below_old_frame(const char *function, int flags) {
+    time_t seconds = call_interrupted(function, flags, return_at_once);
     void *volatile buffer = alloca(64 << 10);
     move_here();
+    // The marker at the end of the frame.
+    MUST(memmem(buffer, 64 << 10, "EXPF", 4) ? 0 : -1);
     HOLDS(seconds > 0);
 }
 
-PROBE(CLOCKS__interrupted_later) {
+PROBE(CLOCKS__interrupted_earlier) {
     vdso_steps = 8;
-    interrupt_vdso("__vdso_clock_gettime", 0, await_attempt);
+    move_below_old_frame("__vdso_clock_gettime", 0);
+}
+
+PROBE(CLOCKS__interrupted_earlier_without_mask) { move_below_old_frame("__vdso_time", SA_NODEFER); }
+
+static void interrupt_later(int flags, void (*action)(void)) {
+    vdso_steps = 8;
+    interrupt_vdso("__vdso_clock_gettime", flags, action);
+}
+
+static void unblock_trap(void) {
+    sigset_t trap;
+    sigemptyset(&trap);
+    sigaddset(&trap, SIGTRAP);
+    sigprocmask(SIG_UNBLOCK, &trap, NULL);
+    await_attempt();
+}
+
+// Leaves the same state as SA_RESETHAND.
+static void remove_handler(void) {
+    signal(SIGTRAP, SIG_DFL);
+    await_attempt();
+}
+
+static void use_large_buffer(void) {
+    volatile char buffer[1 << 20];
+    buffer[0] = 0;
+    await_attempt();
+    (void)buffer[0];
+}
+
+static void *interrupt_with_large_buffer(void *unused) {
+    interrupt_later(0, use_large_buffer);
+    return unused;
+}
+
+PROBE(CLOCKS__interrupted_later) { interrupt_later(0, await_attempt); }
+PROBE(CLOCKS__interrupted_and_unblocked) { interrupt_later(0, unblock_trap); }
+PROBE(CLOCKS__interrupted_and_reset) { interrupt_later(SA_NODEFER, remove_handler); }
+PROBE(CLOCKS__interrupted_deeply) { interrupt_with_large_buffer(NULL); }
+
+PROBE(CLOCKS__interrupted_deeply_in_thread) {
+    pthread_t thread;
+    pthread_create(&thread, NULL, interrupt_with_large_buffer, NULL);
+    pthread_join(thread, NULL);
 }
 
 static long statistic(const char *path, const char *key) {

@@ -50,7 +50,7 @@ struct FrozenThread {
 /// on their return to user mode. On success or failure they are left as they were and can be resumed.
 ///
 /// The caller must check whether the program has its own seccomp filter, since only the caller knows which
-/// filters it installed.
+/// filters it installed. It must also complete the image with [`capture_signal_frames`].
 ///
 /// # Errors
 /// [`Error::Refused`] gives the reason why the process cannot be moved.
@@ -77,6 +77,25 @@ pub(crate) fn capture_with(
         let _ = ptrace::set_blocked(thread.tid, thread.blocked);
     }
     image
+}
+
+/// Adds the running signal handlers to the image of process `leader`, which must still be stopped.
+///
+/// This is separate from [`capture`] because it reads mapped files. A node's tracer must not do that: the
+/// read could wait for a reply from home that only the tracer can deliver.
+///
+/// # Errors
+/// [`Refusal::InterruptedVdso`] if a handler has to return before the process can move.
+pub fn capture_signal_frames(leader: i32, image: &mut Image) -> Result<(), Error> {
+    let vdso = vdso_span(&image.mappings).map_or(0..0, |span| span.start..span.end);
+    let frames = arch::SignalFrames::find(leader, image, &vdso);
+    let return_addresses: Vec<u64> = frames.return_addresses().collect();
+    if image.breaks_vdso_return(vdso.start, &return_addresses) {
+        return Err(Refusal::InterruptedVdso.into());
+    }
+    image.signal_frames = frames.cpu_specific().collect();
+    origin::drop_retired_vdso(image, &return_addresses);
+    Ok(())
 }
 
 /// Injects a non-blocking system call into a stopped thread. Returns the raw result, which may be a negated
@@ -289,7 +308,7 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
     for mapping in mappings.iter_mut().filter(|mapping| !mapping.guards.is_empty()) {
         mapping.guards = pages::guards(&pagemap, mapping.span).step("looking for guard pages")?;
     }
-    let (vdso_start, vdso) = read_vdso(leader.tid, &mappings)?;
+    let vdso = read_vdso(leader.tid, &mappings)?;
 
     let mut injector = Injector::with(leader.tid, injection)?;
     let length = STUB_PAGE_BYTES + RECORDS_BYTES + (RECORDS * RESULT_BYTES) as u64;
@@ -311,20 +330,8 @@ fn capture_frozen(frozen: &[FrozenThread], status: &Status, injection: Injection
             image.executable = executable;
             image.vdso = vdso;
             capture_threads(&mut injector, frozen, &callers, &scratch, &mut image)?;
-            let (mut return_addresses, mut likely) = (Vec::new(), Vec::new());
-            for thread in &image.threads {
-                let frames =
-                    arch::SignalFrames::find(leader.tid, thread, &image.mappings, &image.dispositions);
-                image.signal_frames.extend(frames.cpu_specific(image.keys > 1));
-                return_addresses.extend(frames.return_addresses());
-                likely.extend(frames.likely_return_addresses());
-            }
-            if image.breaks_vdso_return(vdso_start, &return_addresses, &likely) {
-                return Err(Refusal::InVdso.into());
-            }
             cpu_clocks::add_earlier_time(leader.tid, &mut image);
             capture_memory_policies(&mut injector, &leader, &scratch, &mut image.mappings)?;
-            origin::drop_retired_vdso(&mut image, &return_addresses);
             image.keep_copies(leader.tid)?;
             Ok(image)
         });
@@ -377,16 +384,20 @@ fn executable_of(tid: i32, maps: &mut Maps) -> Result<u32, Error> {
     }))
 }
 
-/// Returns the address and contents of a process's vDSO.
-fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<(u64, Vec<u8>), Error> {
+fn vdso_span(mappings: &[Mapping]) -> Option<memory::Span> {
     let is_code =
         |mapping: &&Mapping| matches!(&mapping.content, Content::Kernel { name } if name == "[vdso]");
-    let Some(Mapping { span, .. }) = mappings.iter().find(is_code) else {
-        return Ok((0, Vec::new()));
+    mappings.iter().find(is_code).map(|mapping| mapping.span)
+}
+
+/// Returns the contents of a process's vDSO.
+fn read_vdso(tid: i32, mappings: &[Mapping]) -> Result<Vec<u8>, Error> {
+    let Some(span) = vdso_span(mappings) else {
+        return Ok(Vec::new());
     };
     let mut code = vec![0; span.length() as usize];
     memory::read(tid, span.start, &mut code).step("reading the vDSO")?;
-    Ok((span.start, code))
+    Ok(code)
 }
 
 /// Collects process-wide state through injected system calls.

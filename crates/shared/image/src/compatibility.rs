@@ -20,7 +20,9 @@ pub enum CpuMismatch {
     Registers(&'static str),
     /// A thread is in a signal handler whose frame has a different register layout from the target's. The
     /// move becomes possible when the handler returns.
-    #[error("a thread is running a signal handler, and the target's CPU saves registers in another layout")]
+    #[error(
+        "a thread may be running a signal handler, and the target's CPU saves registers in another layout; if no handler is running, `afield move --force` moves it"
+    )]
     SignalFrame,
 }
 

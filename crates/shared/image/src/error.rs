@@ -44,6 +44,11 @@ pub enum Refusal {
     /// the process has run again.
     #[error("a thread is inside a vDSO function")]
     InVdso,
+    /// A signal handler may return into vDSO code that would not work on another machine.
+    #[error(
+        "a signal handler appears to have interrupted a clock read in the vDSO; try again after the program has made progress"
+    )]
+    InterruptedVdso,
 }
 
 impl Refusal {
@@ -78,7 +83,7 @@ pub enum Error {
 impl Error {
     /// Returns whether retrying the failed capture may succeed after the process has run for a moment.
     pub fn is_temporary(&self) -> bool {
-        matches!(self, Self::Refused(Refusal::InVdso))
+        matches!(self, Self::Refused(Refusal::InVdso | Refusal::InterruptedVdso))
     }
 }
 

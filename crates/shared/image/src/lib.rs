@@ -49,7 +49,7 @@ mod tracking;
 mod waits;
 
 pub use arch::{Call, ExtendedState, IllegalInstruction, Registers, local_cpu, local_cpu_model};
-pub use capture::{call_once, capture};
+pub use capture::{call_once, capture, capture_signal_frames};
 pub use clocks::Clocks;
 pub use compatibility::CpuMismatch;
 pub use credentials::{Credentials, Privileges};

@@ -77,7 +77,8 @@ impl StoppedProcess {
                 ));
             }
         }
-        let image = capture_with(&self.threads, &self.sleepers, self.injection)?;
+        let mut image = capture_with(&self.threads, &self.sleepers, self.injection)?;
+        crate::capture_signal_frames(leader, &mut image)?;
         // The capability does not count in a node's sandbox, so later allocations would fail there.
         if image.future_locks != 0 && privileges.has(CapabilitySet::IPC_LOCK) {
             return Err(Refusal::state(

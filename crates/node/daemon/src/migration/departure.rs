@@ -240,7 +240,7 @@ fn leave(
         .ok_or_else(|| Refusal::temporary("other guests' descriptors are being replaced"))?;
     let sleepers = Arc::new(SleepSamples::sample(leader));
     pause_guest(&turn, pid)?;
-    let mut image = capture(supervisor, pid, &sleepers)?;
+    let mut image = capture(supervisor, (pid, leader), &sleepers)?;
     sharing::check_address_space(&supervisor.mount.guests, (pid, leader))?;
     // Writes to mapped files and pending closes must reach home before the guest appears elsewhere.
     if supervisor.mount.files.mapped.is_active() {
@@ -274,7 +274,7 @@ pub(super) fn pause_guest(turn: &QuiesceGuard, pid: u32) -> Result<(), Refusal> 
 /// restarted.
 pub(super) fn capture(
     supervisor: &SupervisorState,
-    pid: u32,
+    (pid, leader): (u32, i32),
     sleepers: &Arc<SleepSamples>,
 ) -> Result<Image, Refusal> {
     let until = Instant::now() + PAUSE_TIMEOUT;
@@ -287,7 +287,11 @@ pub(super) fn capture(
             .tracer
             .run(move |tracer| tracer.capture(pid, &sleepers))?
         {
-            Ok(image) => return Ok(image),
+            Ok(mut image) => {
+                afield_image::capture_signal_frames(leader, &mut image)
+                    .map_err(|error| Refusal::temporary(error.to_string()))?;
+                return Ok(image);
+            }
             Err(CaptureError::Later(why)) => return Err(Refusal::temporary(why)),
             Err(CaptureError::Never(why)) => return Err(Refusal::new(why)),
             Err(CaptureError::Busy(why)) if Instant::now() >= until => return Err(Refusal::temporary(why)),

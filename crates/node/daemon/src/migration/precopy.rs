@@ -114,7 +114,7 @@ fn while_stopped<T>(moves: &Moves, pid: u32, work: impl FnOnce(Image) -> T) -> R
     let sleepers = Arc::new(SleepSamples::sample(leader));
     let begun = Instant::now();
     let result = pause_guest(&turn, pid)
-        .and_then(|()| capture(supervisor, pid, &sleepers))
+        .and_then(|()| capture(supervisor, (pid, leader), &sleepers))
         .map(work);
     drop(turn);
     stay(moves, pid);

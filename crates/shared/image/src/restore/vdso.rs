@@ -74,14 +74,8 @@ fn redirect(vdso: &mut [u8]) -> Option<()> {
 
 impl Image {
     /// Returns whether migrating now would break a vDSO call that a signal handler has interrupted.
-    /// `return_addresses` are the addresses at which the process's handlers may return. `likely` omits those
-    /// of handlers that appear to have returned already.
-    pub(crate) fn breaks_vdso_return(
-        &self,
-        vdso_start: u64,
-        return_addresses: &[u64],
-        likely: &[u64],
-    ) -> bool {
+    /// `return_addresses` are the addresses at which the process's handlers may return.
+    pub(crate) fn breaks_vdso_return(&self, vdso_start: u64, return_addresses: &[u64]) -> bool {
         let breaks = |offset: u64| {
             let called = VDSO_CALLS.iter().find_map(|&(name, _)| {
                 let code = function(&self.vdso, name).filter(|code| code.contains(&offset))?;
@@ -92,10 +86,7 @@ impl Image {
                 Some((_, at)) if self.origin.page.is_none() && at < arch::jump(0, 0).len() => at != 0,
                 Some(("gettimeofday" | "getcpu" | "getrandom", _)) => false,
                 Some(("time", _)) => true,
-                _ => {
-                    likely.contains(&(vdso_start + offset))
-                        && !arch::is_at_precise_clock(&self.vdso, offset as usize)
-                }
+                _ => !arch::is_at_precise_clock(&self.vdso, offset as usize),
             }
         };
         let offsets = return_addresses

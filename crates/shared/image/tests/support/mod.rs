@@ -322,7 +322,8 @@ trait Captured {
 impl Captured for StoppedProcess {
     /// Checkpoints the stopped process. The result is encoded and decoded again, to exercise the wire format.
     fn capture(&self) -> Image {
-        let image = capture(&self.threads, &self.sleepers).unwrap();
+        let mut image = capture(&self.threads, &self.sleepers).unwrap();
+        afield_image::capture_signal_frames(self.threads[0].outer, &mut image).unwrap();
         Image::decode(&image.encode().unwrap()).unwrap()
     }
 }

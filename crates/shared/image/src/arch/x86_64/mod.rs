@@ -7,6 +7,7 @@ mod rescue;
 mod signal_frame;
 mod state;
 mod stub;
+mod unwind;
 
 pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};

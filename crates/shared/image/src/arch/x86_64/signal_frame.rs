@@ -4,31 +4,35 @@
 //! machine with another layout would restore them incompletely when the handler returns.
 //!
 //! Linux does not record which handlers are running, and a finished handler's frame may survive in an
-//! uninitialized buffer. Waiting for such a frame could take forever, so where possible a frame is reduced
-//! to the registers that all CPUs save alike.
+//! uninitialized buffer. Waiting for such a frame could take forever, so the call stack is unwound to
+//! recognize it. The signal mask proves nothing, because a handler can change it.
 
 use std::io;
+use std::ops::Range;
 
 use afield_abi::arch::native::cpu::Cpu;
 
-use crate::image::{Disposition, Thread};
-use crate::maps::Mapping;
+use super::unwind;
+use crate::image::{Image, Thread};
+use crate::maps::{Mapping, flags};
 use crate::sys::memory::{self, Span};
 
-/// How far above the stack pointer to search for a signal frame.
+/// How far above the stack pointer to search for signal frames if the end of the stack is unknown.
 const SEARCH_BYTES: u64 = 256 << 10;
+/// The same limit for a stack whose end is known. This is the default stack size.
+const STACK_BYTES_MAX: u64 = 8 << 20;
+/// Limits per process, which bound the work for forged stacks.
+const UNWIND_STEPS_MAX: usize = 1 << 16;
+const FRAMES_MAX: usize = 1 << 18;
 /// Offset of the saved instruction pointer in `struct rt_sigframe`, counted from the signal handler's return
 /// address.
 const INSTRUCTION_POINTER: usize = 176;
 const STACK_POINTER: usize = 168;
-/// Offset of the saved `rcx`, in which `syscall` leaves the address of the next instruction.
-const SYSCALL_RETURN: usize = 160;
 const STATE_POINTER: usize = 232;
 /// Offsets of the base and size of the alternate signal stack at the time of the signal.
 const ALTERNATE_STACK: (usize, usize) = (24, 40);
-const SIGNAL_MASK: usize = 304;
 /// Bytes from the start of a signal frame to its FPU state: the size of `struct rt_sigframe`, plus alignment.
-const STATE_DISTANCE: std::ops::Range<u64> = 440..512;
+const STATE_DISTANCE: Range<u64> = 440..512;
 /// Offset of the `magic1` field in the FPU state saved in a signal frame.
 const MAGIC: usize = 464;
 const STATE_BYTES: usize = 480;
@@ -40,7 +44,9 @@ const MAGIC_VALUE: u32 = 0x4650_5853;
 /// is the same on all CPUs.
 const PORTABLE_MAGIC: u32 = 0x4600_5853;
 /// The bit of the AVX registers in `XSTATE_BV`, and their place in the FPU state.
-const AVX: (u64, std::ops::Range<usize>) = (4, 576..832);
+const AVX: (u64, Range<usize>) = (4, 576..832);
+/// The bits in `XSTATE_BV` other than x87, SSE, AVX and the protection key rights.
+const OTHER_COMPONENTS: u64 = !0x207;
 /// `FP_XSTATE_MAGIC2`, which follows the FPU state.
 const END_MARKER: u32 = 0x4650_5845;
 
@@ -73,104 +79,105 @@ impl SignalFrame {
 
 /// A signal frame found on a stack. Its handler may have returned long ago.
 struct FoundFrame {
+    /// The stack pointer after the handler's return.
+    return_stack_pointer: u64,
     state_bytes: u32,
-    /// Address of the [`MAGIC_VALUE`]; `None` if the frame is already portable or partly overwritten.
+    /// Address of the [`MAGIC_VALUE`]; `None` if the frame is already portable.
     marker: Option<u64>,
-    has_avx_data: bool,
-    is_on_alternate_stack: bool,
+    /// Whether the interrupted code may need registers other than x87 and SSE.
+    has_extended_data: bool,
     interrupted_at: u64,
-    interrupted_syscall: bool,
-    saved_mask: u64,
-    saved_stack_pointer: u64,
+    /// The interrupted code's stack pointer, if the signal switched to the alternate stack.
+    previous_stack: Option<u64>,
 }
 
-/// The signal frames above a thread's stack pointer, innermost first.
-pub(crate) struct SignalFrames {
-    frames: Vec<FoundFrame>,
-    /// The thread's current signal mask.
-    blocked: u64,
-    /// Whether an `SA_NODEFER` handler, which need not change the mask, can run on the thread's normal stack.
-    has_unmasked_handler: bool,
-}
+/// The frames of a process's signal handlers that may be running.
+pub(crate) struct SignalFrames(Vec<FoundFrame>);
 
 impl SignalFrames {
-    /// Finds the signal frames on a stopped thread's stack. If the thread is on its alternate signal stack,
+    /// Finds the signal frames on the stacks of a stopped process. For a thread on its alternate signal stack,
     /// also searches the stack of the interrupted code.
-    pub(crate) fn find(tid: i32, thread: &Thread, mappings: &[Mapping], handlers: &[Disposition]) -> Self {
-        let mut frames = search(tid, thread.registers.rsp, mappings).unwrap_or_default();
-        let (base, _, size) = thread.alternate_stack;
-        let is_alternate = |address: u64| address.wrapping_sub(base) < size;
-        let mut interrupted = frames.iter().map(|found| found.saved_stack_pointer);
-        if is_alternate(thread.registers.rsp)
-            && let Some(address) = interrupted.find(|&address| !is_alternate(address))
-        {
-            frames.extend(search(tid, address, mappings).unwrap_or_default());
-        }
-        let has_unmasked_handler = handlers.iter().any(|handler| {
-            handler.flags & libc::SA_NODEFER as u64 != 0
-                && (size == 0 || handler.flags & libc::SA_ONSTACK as u64 == 0)
+    pub(crate) fn find(tid: i32, image: &Image, vdso: &Range<u64>) -> Self {
+        let may_delay = |found: &FoundFrame| found.has_extended_data || vdso.contains(&found.interrupted_at);
+        let mut steps = 0..UNWIND_STEPS_MAX;
+        let frames = image.threads.iter().flat_map(|thread| {
+            let search = |stack_pointer| search(tid, image, thread, stack_pointer).unwrap_or_default();
+            let mut frames = search(thread.registers.rsp);
+            // Unwinding may have to read files, so skip it unless a frame could delay the move.
+            if frames.iter().any(may_delay) {
+                let callers = unwind::stack_pointers(tid, image, &thread.registers);
+                drop_finished(&mut frames, callers.take_while(|_| steps.next().is_some()));
+            }
+            // The frame that switched stacks is the outermost one on the alternate stack.
+            if let Some(stack_pointer) = frames.iter().rev().find_map(|found| found.previous_stack) {
+                frames.extend(search(stack_pointer));
+            }
+            frames
         });
-        Self {
-            frames,
-            blocked: thread.blocked,
-            has_unmasked_handler,
-        }
+        Self(frames.take(FRAMES_MAX).collect())
     }
 
-    /// Returns whether the thread blocks a signal that a return from the frame's handler would unblock.
-    fn blocks_more_than(&self, found: &FoundFrame) -> bool {
-        self.blocked & !found.saved_mask != 0
-    }
-
-    fn appears_finished(&self, found: &FoundFrame) -> bool {
-        !(self.blocks_more_than(found) || found.is_on_alternate_stack || self.has_unmasked_handler)
-    }
-
-    /// Returns every address at which the thread may resume when a signal handler returns.
+    /// Returns every address at which a thread may resume when a signal handler returns.
     pub(crate) fn return_addresses(&self) -> impl Iterator<Item = u64> {
-        self.frames.iter().map(|found| found.interrupted_at)
+        self.0.iter().map(|found| found.interrupted_at)
     }
 
-    /// Like [`Self::return_addresses`], but omits handlers that appear to have returned already.
-    pub(crate) fn likely_return_addresses(&self) -> impl Iterator<Item = u64> {
-        self.frames
-            .iter()
-            .filter(|found| !self.appears_finished(found))
-            .map(|found| found.interrupted_at)
-    }
-
-    /// Returns the frames that hold registers in a CPU-specific layout. `has_keys` says whether the process
-    /// uses protection keys, whose access rights are among those registers.
-    pub(crate) fn cpu_specific(&self, has_keys: bool) -> impl Iterator<Item = SignalFrame> {
-        self.frames.iter().filter_map(move |found| {
-            // Code that calls a system call wrapper cannot keep data in vector registers. Inline system
-            // calls could, so wait anyway if the signal mask shows that the handler is running.
-            let is_plain_call = found.interrupted_syscall && !has_keys && !self.blocks_more_than(found);
-            let is_optional = !found.has_avx_data && (is_plain_call || self.appears_finished(found));
+    /// Returns the frames that hold registers in a CPU-specific layout.
+    pub(crate) fn cpu_specific(&self) -> impl Iterator<Item = SignalFrame> {
+        self.0.iter().filter_map(|found| {
             Some(SignalFrame {
                 state_bytes: found.state_bytes,
-                optional_marker: is_optional.then_some(found.marker?),
+                optional_marker: (!found.has_extended_data).then_some(found.marker?),
             })
         })
     }
 }
 
-/// Returns the signal frames above `stack_pointer`, or `None` if that memory is unreadable.
-fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<FoundFrame>> {
-    // The return address has already been popped just before `rt_sigreturn`.
-    let start = stack_pointer.checked_sub(8)? & !7;
-    let limit = start.checked_add(SEARCH_BYTES)?;
-    let mut span = Span {
-        start,
-        end: stack_pointer,
-    };
+/// Removes the innermost frames that start among a function's local variables: their handlers have finished.
+/// `stack_pointers` are the boundaries between the thread's function calls, in ascending order.
+fn drop_finished(frames: &mut Vec<FoundFrame>, stack_pointers: impl Iterator<Item = u64>) {
+    let mut boundaries = stack_pointers.peekable();
+    let finished = frames.iter().take_while(|found| {
+        while boundaries
+            .next_if(|&at| at < found.return_stack_pointer)
+            .is_some()
+        {}
+        boundaries
+            .peek()
+            .is_some_and(|&at| at > found.return_stack_pointer)
+    });
+    frames.drain(..finished.count());
+}
+
+/// Returns the address at which the search for signal frames above `stack_pointer` ends.
+fn search_end(mappings: &[Mapping], thread: &Thread, stack_pointer: u64) -> u64 {
+    let (mut end, mut is_main_stack) = (stack_pointer, false);
     // `mlock` or `madvise` may have split the stack into several mappings.
     for mapping in &mappings[mappings.partition_point(|mapping| mapping.span.end <= stack_pointer)..] {
-        if mapping.span.start > span.end || mapping.protection & libc::PROT_WRITE as u32 == 0 {
+        if mapping.span.start > end || mapping.protection & libc::PROT_WRITE as u32 == 0 {
             break;
         }
-        span.end = mapping.span.end.min(limit);
+        end = mapping.span.end;
+        is_main_stack = mapping.flags & flags::GROWS_DOWN != 0;
     }
+    // POSIX threads keep their control block directly above their stack. Go's threads have no `clear_tid`.
+    let control_block = thread.registers.fs_base;
+    let length = if is_main_stack {
+        STACK_BYTES_MAX
+    } else if thread.clear_tid != 0 && (stack_pointer..end).contains(&control_block) {
+        (control_block - stack_pointer).min(STACK_BYTES_MAX)
+    } else {
+        SEARCH_BYTES
+    };
+    end.min(stack_pointer.saturating_add(length))
+}
+
+/// Returns the signal frames above `stack_pointer`, or `None` if that memory is unreadable.
+fn search(tid: i32, image: &Image, thread: &Thread, stack_pointer: u64) -> Option<Vec<FoundFrame>> {
+    // The return address has already been popped just before `rt_sigreturn`.
+    let start = stack_pointer.checked_sub(8)? & !7;
+    let end = search_end(&image.mappings, thread, stack_pointer);
+    let span = Span { start, end };
     let mut stack = vec![0; span.length() as usize];
     let length = memory::read_spans(tid, &[span], &mut stack).ok()?;
     let word = |offset: usize| Some(u64::from_le_bytes(*stack.get(offset..length)?.first_chunk()?));
@@ -188,21 +195,20 @@ fn search(tid: i32, stack_pointer: u64, mappings: &[Mapping]) -> Option<Vec<Foun
         let is_on_alternate_stack = (start + frame as u64).wrapping_sub(base) < size;
         // The search can run into an idle alternate stack. Go allocates them among its other stacks.
         let is_foreign = is_on_alternate_stack && stack_pointer < base;
-        if is_foreign || ![MAGIC_VALUE, PORTABLE_MAGIC].contains(&magic) {
+        if is_foreign || !is_intact || ![MAGIC_VALUE, PORTABLE_MAGIC].contains(&magic) {
             return None;
         }
-        let interrupted_at = word(frame + INSTRUCTION_POINTER)?;
+        let in_use = word(state + super::state::IN_USE.start)?;
+        let has_avx_data = in_use & AVX.0 != 0 && AVX.1.step_by(8).any(|at| word(state + at) != Some(0));
+        let uses_keys = image.keys > 1;
         Some(FoundFrame {
+            return_stack_pointer: start + frame as u64 + 8,
             state_bytes,
-            marker: (is_intact && magic == MAGIC_VALUE).then(|| start + (state + MAGIC) as u64),
-            has_avx_data: word(state + super::state::IN_USE.start)? & AVX.0 != 0
-                && AVX.1.step_by(8).any(|at| word(state + at) != Some(0)),
-            is_on_alternate_stack,
-            interrupted_at,
-            // A call that will be restarted resumes at the `syscall` instruction itself.
-            interrupted_syscall: matches!(word(frame + SYSCALL_RETURN)?.wrapping_sub(interrupted_at), 0 | 2),
-            saved_mask: word(frame + SIGNAL_MASK)?,
-            saved_stack_pointer: word(frame + STACK_POINTER)?,
+            marker: (magic == MAGIC_VALUE).then(|| start + (state + MAGIC) as u64),
+            has_extended_data: has_avx_data || uses_keys || in_use & OTHER_COMPONENTS != 0,
+            interrupted_at: word(frame + INSTRUCTION_POINTER)?,
+            previous_stack: word(frame + STACK_POINTER)
+                .filter(|saved| is_on_alternate_stack && saved.wrapping_sub(base) >= size),
         })
     });
     Some(frames.collect())
