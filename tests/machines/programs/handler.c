@@ -18,11 +18,10 @@ static void await_line(int number) {
 
 static void return_at_once(int number) {}
 
-static __attribute__((noinline)) bool survives_trap(void (*handler)(int), bool uses_avx) {
+static __attribute__((noinline)) bool survives_trap(bool uses_avx) {
     // A kernel that expects a larger frame reads this as protection key rights, which then deny all access.
     long data[128];
     memset(data, 0xff, sizeof data);
-    sigaction(SIGTRAP, &(struct sigaction){.sa_handler = handler, .sa_flags = SA_NODEFER | SA_RESETHAND}, NULL);
     if (uses_avx)
         __asm__ volatile("vmovdqu %0, %%ymm7; int3; vmovdqu %%ymm7, %0; vzeroupper" : "+m"(data) : : "xmm7");
     else
@@ -39,9 +38,11 @@ static __attribute__((noinline)) void await_line_below_buffer(void) {
 int main(int count, char **arguments) {
     bool is_finished = !strcmp(arguments[1], "finished"), uses_avx = is_finished || !strcmp(arguments[1], "avx");
     int key = strcmp(arguments[1], "keys") ? 0 : pkey_alloc(0, PKEY_DISABLE_WRITE);
+    struct sigaction action = {.sa_handler = is_finished ? return_at_once : await_line, .sa_flags = SA_NODEFER | SA_RESETHAND};
     setlinebuf(stdout);
     for (puts("ready"); getchar() != EOF;) {
-        bool is_intact = survives_trap(is_finished ? return_at_once : await_line, uses_avx);
+        sigaction(SIGTRAP, &action, NULL);
+        bool is_intact = survives_trap(uses_avx);
         if (is_finished)
             await_line_below_buffer();
         puts(is_intact && (key == 0 || pkey_get(key) == PKEY_DISABLE_WRITE) ? "intact" : "damaged");
