@@ -50,6 +50,63 @@ fn sharers_come_home_and_are_remembered() {
 }
 
 #[test]
+fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
+    let script = r#"ln -s /usr/bin/python3 parent; cat > pair.py <<'END'
+import multiprocessing, os
+def work(done):
+    with open('started', 'w') as started: print(os.getppid(), os.getpid(), file=started)
+    open('moved').read()
+    import _multiprocessing
+    _multiprocessing.SemLock._rebuild(0, 1, 1, done).release()
+if __name__ == '__main__':
+    context = multiprocessing.get_context('spawn')
+    done = context.Semaphore(0)
+    context.Process(target=work, args=[done._semlock.name]).start()
+    print(done.acquire())
+END
+        mkfifo started moved
+        for moves in 'child:node parent:node2' 'parent:node child:node2' parent:node; do
+            spread nothing './parent pair.py' &
+            read parent child < started
+            for move in $moves; do name=${move%:*}; afield move ${!name} ${move#*:} > /dev/null; done
+            : > moved; wait $!
+        done"#;
+    check(&["python3"], script, &"True\n".repeat(3));
+}
+
+/// Overloads home with programs that map shared memory, until rebalancing has tried to move one of them.
+#[test]
+#[ignore = "long run"]
+fn rebalancing_leaves_reachable_memory_at_home() {
+    let script = r#"ln -s /usr/bin/python3 busy; cat > busy.py <<'END'
+import mmap, multiprocessing, os, sys
+if sys.argv[1] == 'descriptor':
+    shared = multiprocessing.RawValue('i')
+else:
+    # Only another member of the group maps the semaphore.
+    page = mmap.mmap(-1, 1)
+    shared = multiprocessing.Lock()
+    if sys.argv[1] == 'name' and os.fork() == 0:
+        import _multiprocessing, time
+        named = _multiprocessing.SemLock(1, 1, 1, f'/busy{os.getpid()}', False)
+        while not os.path.exists('stop'): time.sleep(0.1)
+        _multiprocessing.sem_unlink(named.name)
+        os._exit(0)
+while not os.path.exists('stop'): sum(range(1000000))
+if sys.argv[1] == 'name': os.wait()
+END
+        outcomes() { afield log | grep -oE 'not moved: other processes may share|from home$' || :; }
+        for kind in descriptor name unlinked; do
+            before=$(outcomes | wc -l)
+            spread nothing "for i in \$(seq $((2 * $(nproc)))); do ./busy busy.py $kind & done; wait" &
+            until outcomes | sed -n $((before + 1))p | grep .; do sleep 0.2; done
+            touch stop; wait $!; rm stop
+        done"#;
+    let stays = "not moved: other processes may share\n";
+    check(&["python3"], script, &format!("{stays}{stays}from home\n"));
+}
+
+#[test]
 fn a_preloaded_library_is_not_held_against_the_program() {
     let script = r#"cp $(which rendezvous) worker
         spread worker 'sent worker env LD_PRELOAD=libm.so.6 rendezvous sysv'

@@ -20,7 +20,7 @@ use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use crate::connect::reachability;
-use crate::migration::{Destination, RetryPolicy, ReturnReason, Watcher};
+use crate::migration::{Destination, Purpose, RetryPolicy, ReturnReason, Watcher};
 use crate::placement::local_start::program_of;
 use crate::placement::return_supervisor::ReturnSupervisor;
 use crate::placement::returning::MonitoredJob;
@@ -254,7 +254,7 @@ impl Agent {
                 channel::send_control(socket.as_fd(), 0, &answer, None)
             }
             Request::Move {
-                pid,
+                pid: named,
                 force,
                 place,
                 place_name,
@@ -268,14 +268,18 @@ impl Agent {
                     sent.map_err(|error| error.to_string())
                 };
                 let how = (RetryPolicy::for_one(), &mut watcher as &mut Watcher<'_>);
-                let pid = self.resolve_pid(pid);
+                let purpose = match self.supervisor(pid) {
+                    Some(_) => Purpose::Balancing,
+                    None => Purpose::Required,
+                };
+                let pid = self.resolve_pid(named);
                 let moved = match &place {
                     Some(place) => self
                         .await_allocation(pid, (place, &place_name), &environment, &socket)
                         .and_then(|()| {
                             self.migrate(
                                 pid,
-                                Destination::Node(place, &place_name, &environment),
+                                Destination::Node(place, &place_name, &environment, purpose),
                                 force,
                                 how,
                             )

@@ -101,9 +101,7 @@ impl Supervisor {
             return self.placing.postponed();
         }
         // A process cannot move out of the namespaces of a jail.
-        if self.is_here(process)
-            && (self.spread.jail.is_some() || ties::must_stay(process) || ties::maps_named_object(process))
-        {
+        if self.is_here(process) && (self.spread.jail.is_some() || ties::must_stay(process)) {
             return self.placing.relocated(None);
         }
         let order = PlannedMove {
@@ -206,7 +204,11 @@ impl Supervisor {
             match current.agent.next::<Answer>() {
                 Ok(Some(Answer::Moving(_))) => {}
                 Ok(None) => return,
-                Ok(Some(Answer::Moved(outcome))) => break outcome.ok(),
+                Ok(Some(Answer::Moved(Ok(moved)))) => break Some(moved),
+                Ok(Some(Answer::Moved(Err(why)))) => {
+                    self.report.not_rebalanced(current.order.process, &why);
+                    break None;
+                }
                 Ok(Some(_)) | Err(_) => break None,
             }
         };

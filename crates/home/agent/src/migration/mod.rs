@@ -105,10 +105,19 @@ impl<'a> ReturnReason<'a> {
     }
 }
 
+/// Why a process migrates to a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    /// The user asked for it, or the process needs the node's CPU.
+    Required,
+    /// afield chose the node to distribute load.
+    Balancing,
+}
+
 /// The destination of a migration.
 pub(crate) enum Destination<'a, 'b> {
     /// A node: how to reach it, its name as the user gave it, and the environment for ssh.
-    Node(&'a Place, &'a str, &'a [Vec<u8>]),
+    Node(&'a Place, &'a str, &'a [Vec<u8>], Purpose),
     Home(ReturnReason<'a>, Option<&'a mut BeforeResume<'b>>),
 }
 
@@ -125,7 +134,8 @@ impl Agent {
         if self.would_restrict(&self.view_of(pid), place) {
             return Err(format!("node {name} is restricted"));
         }
-        self.migrate(pid, Destination::Node(place, name, environment), false, how)
+        let to = Destination::Node(place, name, environment, Purpose::Required);
+        self.migrate(pid, to, false, how)
     }
 
     /// [Migrates](Self::migrate) a guest home.
@@ -167,8 +177,8 @@ impl Agent {
                 .movers
                 .begin(pid, matches!(to, Destination::Home(ReturnReason::Call(_), _)));
             let result = reserved.and_then(|_reserved| match &mut to {
-                Destination::Node(place, name, environment) => {
-                    self.drive_to_node(&mut driver, (*place, *name), environment)
+                Destination::Node(place, name, environment, purpose) => {
+                    self.drive_to_node(&mut driver, (*place, *name), environment, *purpose)
                 }
                 // Nothing would enforce the view of a native process.
                 Destination::Home(..)
@@ -177,7 +187,12 @@ impl Agent {
                             .find_guest(pid)
                             .is_some_and(|(_, session)| session.embedded_pid.is_none()) =>
                 {
-                    self.drive_to_node(&mut driver, (&Place::Embedded, "embedded"), &[])
+                    self.drive_to_node(
+                        &mut driver,
+                        (&Place::Embedded, "embedded"),
+                        &[],
+                        Purpose::Required,
+                    )
                 }
                 Destination::Home(why, hook) => self.drive_home(&mut driver, *why, hook.as_deref_mut()),
             });
@@ -196,6 +211,7 @@ impl Agent {
         driver: &mut Driver<'_, '_>,
         (place, name): (&Place, &str),
         environment: &[Vec<u8>],
+        purpose: Purpose,
     ) -> Result<Moved, Refusal> {
         let (pid, found) = (driver.pid, self.find_guest(driver.pid));
         if found.is_none() {
@@ -226,7 +242,7 @@ impl Agent {
                 driver.run(&mut Guests::new(&source, Some(&session), &deputy)?, &mut target)
             }
             None => driver.run(
-                &mut Natives::new(self, &session, (place, name, environment)),
+                &mut Natives::new(self, &session, (place, name, environment), purpose),
                 &mut target,
             ),
         }
@@ -273,7 +289,7 @@ impl Agent {
         )
     }
 
-    fn find_guest(&self, pid: u32) -> Option<(Arc<DeputyEntry>, Arc<Session>)> {
+    pub(crate) fn find_guest(&self, pid: u32) -> Option<(Arc<DeputyEntry>, Arc<Session>)> {
         self.sessions()
             .into_iter()
             .find_map(|session| Some((session.deputy(pid)?, session)))

@@ -10,7 +10,7 @@ use afield_proto::reports::Progress;
 use afield_sched::memory::{needed_bytes, reserve_bytes};
 use tracing::debug;
 
-use super::{BeforeResume, Destination, RetryPolicy, ReturnReason};
+use super::{BeforeResume, Destination, Purpose, RetryPolicy, ReturnReason};
 use crate::Agent;
 use crate::session::Session;
 
@@ -85,7 +85,8 @@ impl<'a> Refuges<'a> {
                 (index, best.place.clone(), best.name.clone())
             };
             crate::stats::events::evicts(self.agent, pid, &name);
-            match self.migrate(pid, Destination::Node(&place, &name, &[]), retry()) {
+            let to = Destination::Node(&place, &name, &[], Purpose::Balancing);
+            match self.migrate(pid, to, retry()) {
                 Ok(to) => return Some(to),
                 Err(why) => debug!("cannot move process {pid} to {name}: {why}"),
             }

@@ -3,18 +3,92 @@
 //! The node forwards the system call that would start the sharing. The migration interrupts that call, and
 //! the process restarts it at home.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
 use afield_abi::filter::IPC_CALLS;
 use afield_abi::syscalls::{self, nr};
 use afield_home_sys::proc;
 use afield_home_sys::thread::{lock, spawn};
+use afield_link::migration::Refusal;
 use afield_link::rendezvous::Mapped;
 use afield_link::wire::CallHeader;
 
+use super::spread::Supervisor;
+use crate::Agent;
 use crate::migration::{RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
+
+/// Tracks the processes of a `--spread` job that take shared memory to a node, as on `afield move`. They have to
+/// return when another process comes home to share memory, since it may be theirs.
+#[derive(Debug, Default)]
+pub(crate) struct Sharers {
+    /// The start time of each such process, by pid.
+    departed: HashMap<u32, u64>,
+    /// The number of processes that are on their way home to share memory.
+    arriving: usize,
+}
+
+impl Sharers {
+    /// Records that `pids` are about to leave home. Fails while a process that may join them is on its way.
+    pub(crate) fn depart(&mut self, pids: Vec<u32>) -> Result<(), Refusal> {
+        if self.arriving > 0 {
+            return Err(Refusal::temporary(
+                "another process of its job is coming home to share memory",
+            ));
+        }
+        self.forget_exited();
+        self.departed.extend(
+            pids.into_iter()
+                .filter_map(|pid| Some((pid, proc::start_time(pid)?))),
+        );
+        Ok(())
+    }
+
+    fn forget_exited(&mut self) {
+        self.departed
+            .retain(|&pid, &mut start| proc::start_time(pid) == Some(start));
+    }
+}
+
+/// Migrates guest `pid` home for `call`, after the processes that may have taken its shared memory to a node.
+/// Returns whether `pid` was migrated on its own.
+fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, pid: u32, call: &str) -> bool {
+    let departed: Vec<u32> = {
+        let mut sharers = lock(&supervisor.sharers);
+        sharers.arriving += 1;
+        sharers.forget_exited();
+        sharers
+            .departed
+            .keys()
+            .copied()
+            .filter(|&other| other != pid)
+            .collect()
+    };
+    let bring = |pid| {
+        agent.bring_home(
+            pid,
+            ReturnReason::Call(call),
+            (RetryPolicy::for_one(), &mut |_| Ok(())),
+        )
+    };
+    for other in departed {
+        if let Err(why) = bring(other)
+            && let Some((_, session)) = agent.find_guest(other)
+        {
+            let text = format!(
+                "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
+            );
+            // An error means that the link is gone, and the process with it.
+            let _ = session.notice_once(other, text);
+        }
+        lock(&supervisor.sharers).departed.remove(&other);
+    }
+    let has_moved = bring(pid).is_ok();
+    lock(&supervisor.sharers).arriving -= 1;
+    has_moved
+}
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
 /// mapping or an IPC call.
@@ -71,14 +145,9 @@ pub(crate) fn share_at_home(
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
     let work = {
-        let session = Arc::clone(session);
+        let (session, supervisor) = (Arc::clone(session), Arc::clone(supervisor));
         move || {
-            let moved = agent.bring_home(
-                pid,
-                ReturnReason::Call(name),
-                (RetryPolicy::for_one(), &mut |_| Ok(())),
-            );
-            if moved.is_err()
+            if !gather(&agent, &supervisor, pid, name)
                 && session.pending.remove(id).is_some()
                 && let Err(error) = refuse(&session)
             {

@@ -22,6 +22,7 @@ use afield_view::View;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::jailed::{self, JailedJob};
+use super::rendezvous::Sharers;
 use crate::process::deputies::DeputyEntry;
 use crate::session::Session;
 use crate::session::confinement::ShownDenials;
@@ -46,6 +47,7 @@ pub struct Supervisor {
     /// includes the access limits configured for its node.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
+    pub(crate) sharers: Mutex<Sharers>,
     /// The sandbox settings for the job's processes at home, or `None` if those processes are not sandboxed.
     pub(crate) jailed: Option<JailedJob>,
 }
@@ -264,6 +266,7 @@ impl Agent {
         let supervisor = Arc::new(Supervisor {
             views: nodes.iter().map(|(place, _)| view_on(place)).collect(),
             denials: ShownDenials::default(),
+            sharers: Mutex::default(),
             jailed,
             socket,
             outgoing: Mutex::default(),

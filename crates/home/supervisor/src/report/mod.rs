@@ -188,6 +188,11 @@ impl Reporter {
         self.add_to_log(LogEntry::Place(pid, text), Duration::ZERO);
     }
 
+    /// Logs why the migration that [`Self::rebalances`] announced has failed.
+    pub fn not_rebalanced(&mut self, pid: u32, why: &str) {
+        self.add_to_log(LogEntry::Place(pid, format!("not moved: {why}")), Duration::ZERO);
+    }
+
     /// Records the CPU time that a program has used on its current machine.
     pub fn progress(&mut self, pid: u32, cpu: Duration) {
         if let Some(run) = self.ledger.running.get_mut(&pid) {

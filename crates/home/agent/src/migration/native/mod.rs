@@ -34,11 +34,11 @@ use zerocopy::IntoBytes;
 use self::describe::Captured;
 use self::open_files::Open;
 use self::process::{Process, refuse_foreign};
-use self::sharing::{SharedObjects, find_by_name};
+use self::sharing::{SharedObjects, find_by_name, reachable_path};
 use super::driver::{Failure, Sink, Snapshot, Source};
 use super::group::all_pids;
 use super::removed::{Aliases, carry_removed_code};
-use super::{HOME, stopped};
+use super::{HOME, Purpose, stopped};
 use crate::Agent;
 use crate::placement::returning::MonitoredJob;
 use crate::process::deputies::DeputyEntry;
@@ -52,6 +52,7 @@ pub(super) struct Natives<'a> {
     /// The address and name of the migration's target node, and the environment variables for running ssh to
     /// reach it.
     route: (&'a Place, &'a str, &'a [Vec<u8>]),
+    purpose: Purpose,
     /// The result of the latest search for processes that share memory with the migrating processes. It is
     /// used to fill in the `shared` field.
     survey: Survey,
@@ -76,11 +77,13 @@ impl<'a> Natives<'a> {
         agent: &'a Arc<Agent>,
         target: &'a Arc<Session>,
         route: (&'a Place, &'a str, &'a [Vec<u8>]),
+        purpose: Purpose,
     ) -> Self {
         Self {
             agent,
             target,
             route,
+            purpose,
             survey: Survey::default(),
             shared: None,
             aliases: Aliases::new(target),
@@ -117,6 +120,22 @@ impl<'a> Natives<'a> {
             inventory,
             carried,
         })
+    }
+
+    /// Checks that the surveyed group may leave home, where the rest of a `--spread` job would map its shared
+    /// memory.
+    fn check_spread_sharing(&self) -> Result<(), Refusal> {
+        let members = self.survey.members();
+        let Some(supervisor) = members.iter().find_map(|&pid| self.agent.supervisor_above(pid)) else {
+            return Ok(());
+        };
+        match (reachable_path(self.agent, &self.survey), self.purpose) {
+            (None, _) => Ok(()),
+            (Some(path), Purpose::Balancing) => {
+                Err(format!("other processes may share its mapping of {path}").into())
+            }
+            (Some(_), Purpose::Required) => lock(&supervisor.sharers).depart(members),
+        }
     }
 
     fn shared_objects(&mut self, order: &[u32]) -> Result<SharedObjects, String> {
@@ -178,6 +197,8 @@ impl Source for Natives<'_> {
 
     fn sharers(&mut self, seeds: &[u32]) -> Result<(Vec<u32>, bool), Refusal> {
         self.survey = survey(self.agent, seeds)?;
+        // This also runs once the group has stopped, so it covers mappings that are newer than the request.
+        self.check_spread_sharing()?;
         let is_named = |object: &&Object| object.is_posix() && find_by_name(object).is_some();
         Ok((self.survey.members(), self.survey.objects().iter().any(is_named)))
     }
@@ -342,7 +363,7 @@ impl Source for Natives<'_> {
         self.target
             .deputies
             .retain_arriving(|pid| !self.stopped.contains_key(&pid));
-        *self = Self::new(self.agent, self.target, self.route);
+        *self = Self::new(self.agent, self.target, self.route, self.purpose);
     }
 }
 

@@ -4,17 +4,18 @@ use std::collections::HashMap;
 use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
-use std::sync::Arc;
 
+use afield_home_sys::proc;
 use afield_image::{Image, Pages};
 use afield_link::migration::Refusal;
+use afield_link::rendezvous;
 use afield_link::sharing::{ObjectId, SharedDescriptors};
+use afield_link::wire::presentable;
 use afield_sharing::{Object, Survey};
 
 use crate::Agent;
 use crate::migration::removed::{as_path, directory_above, open_path};
 use crate::process::placeholders::has_unreceived_descriptors;
-use crate::session::Session;
 
 /// Opens the file behind a shared mapping. If the mapping's path is stale, searches the same directory for
 /// another hard link. This is needed because `sem_open` maps a file under a temporary name and then links it
@@ -26,6 +27,35 @@ pub(super) fn find_by_name(object: &Object) -> Option<OwnedFd> {
     }
     let mut entries = fs::read_dir(object.directory()?).ok()?.flatten();
     open_path(entries.find(|entry| entry.ino() == inode)?.path())
+}
+
+/// Opens the file behind a shared mapping, if a node is using that file. `device` is its device number.
+fn find_on_nodes(agent: &Agent, object: &Object, device: u64) -> Option<OwnedFd> {
+    agent.sessions().iter().find_map(|session| {
+        let files = &session.files;
+        files.find_in_use(device, files.inode_shown(device, object.id.1))
+    })
+}
+
+/// Returns the path of one of a group's shared objects that another process could still map, by name or through
+/// a descriptor.
+pub(super) fn reachable_path(agent: &Agent, survey: &Survey) -> Option<String> {
+    let program = match survey.members()[..] {
+        [pid] => proc::read(&format!("{pid}/comm")).unwrap_or_default(),
+        _ => String::new(),
+    };
+    let find_file = |object: &Object| {
+        find_by_name(object).or_else(|| {
+            let (_, device) = directory_above(as_path(&object.path))?;
+            find_on_nodes(agent, object, device)
+        })
+    };
+    let object = survey.objects().into_iter().find(|object| {
+        rendezvous::classify(&object.path, true, program.trim_end()).is_some()
+            && (survey.open_files(object.id).next().is_some()
+                || !object.is_memory && find_file(object).is_some())
+    })?;
+    Some(presentable(&String::from_utf8_lossy(&object.path)))
 }
 
 /// The shared memory objects of the stopped processes that migrate together.
@@ -49,20 +79,14 @@ impl SharedObjects {
         let mut paths = HashMap::new();
         for object in survey.objects().into_iter().filter(|object| !object.is_memory) {
             let find_open = || {
-                let ((_, device), inode) = (directory_above(as_path(&object.path))?, object.id.1);
+                let (_, device) = directory_above(as_path(&object.path))?;
                 let is_it =
                     |file: &OwnedFd| rustix::fs::fstat(file).is_ok_and(|status| status.st_dev == device);
-                let of_guests = |session: &Arc<Session>| {
-                    session
-                        .files
-                        .find_in_use(device, session.files.inode_shown(device, inode))
-                };
                 let mut open = survey.open_files(object.id).filter_map(|file| {
                     open_path(file.link())
                         .filter(|opened| order.contains(&(file.tid as u32)) || is_it(opened))
                 });
-                open.next()
-                    .or_else(|| agent.sessions().iter().find_map(of_guests))
+                open.next().or_else(|| find_on_nodes(agent, object, device))
             };
             let path = find_by_name(object).or_else(find_open).map(&path_to);
             paths.insert(
