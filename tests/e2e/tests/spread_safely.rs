@@ -52,26 +52,35 @@ fn sharers_come_home_and_are_remembered() {
 #[test]
 fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
     let script = r#"ln -s /usr/bin/python3 parent; cat > pair.py <<'END'
-import multiprocessing, os
-def work(done):
-    with open('started', 'w') as started: print(os.getppid(), os.getpid(), file=started)
-    open('moved').read()
-    import _multiprocessing
-    _multiprocessing.SemLock._rebuild(0, 1, 1, done).release()
-if __name__ == '__main__':
-    context = multiprocessing.get_context('spawn')
-    done = context.Semaphore(0)
-    context.Process(target=work, args=[done._semlock.name]).start()
-    print(done.acquire())
+import os, sys
+from _multiprocessing import SemLock, sem_unlink
+name, (reader, writer) = f'/pair{os.getpid()}', os.pipe()
+if (child := os.fork()) == 0:
+    os.read(reader, 1)
+    SemLock._rebuild(0, 1, 1, name).release()
+    os._exit(0)
+done = SemLock(1, 0, 1, name, False)
+with open('started', 'w') as started: print(os.getpid(), child, file=started)
+if 'fork' in open('moved').read():
+    first = os.getpid()
+    if os.fork(): os._exit(0)
+    while os.getppid() == first: pass
+os.write(writer, b'.')
+print(done.acquire())
+sem_unlink(name)
 END
         mkfifo started moved
-        for moves in 'child:node parent:node2' 'parent:node child:node2' parent:node; do
-            spread nothing './parent pair.py' &
+        try() {
+            spread nothing './parent pair.py | grep .' &
             read parent child < started
-            for move in $moves; do name=${move%:*}; afield move ${!name} ${move#*:} > /dev/null; done
-            : > moved; wait $!
-        done"#;
-    check(&["python3"], script, &"True\n".repeat(3));
+            for move in $1; do name=${move%:*}; afield move ${!name} ${move#*:} > /dev/null; done
+            echo $2 > moved; wait $!
+        }
+        try parent:node
+        try 'parent:node child:node2'
+        try 'child:node parent:node2'
+        try 'child:node parent:node2' fork"#;
+    check(&["python3"], script, &"True\n".repeat(4));
 }
 
 /// Overloads home with programs that map shared memory, until rebalancing has tried to move one of them.

@@ -74,6 +74,8 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
+    /// Another process is coming home, and may be about to map the guest's shared memory.
+    Sharing,
     /// The guest migrates home because its job mostly waits for network round trips.
     ///
     /// The first field holds the number of round trips and the period measured. The second field is set if
@@ -95,6 +97,7 @@ impl<'a> ReturnReason<'a> {
             Self::Asked => String::new(),
             Self::Drained => ": the node is draining or short of memory".to_owned(),
             Self::Call(call) => format!(": {call} is possible only there"),
+            Self::Sharing => ": its job shares memory there".to_owned(),
             Self::Waits(Loss { trips, time }, _) => {
                 format!(
                     ": its job had waited for home {trips} times in {:.1} s",
@@ -173,9 +176,11 @@ impl Agent {
         };
         loop {
             // A call cannot do without its move, so it waits for another one to end.
-            let reserved = self
-                .movers
-                .begin(pid, matches!(to, Destination::Home(ReturnReason::Call(_), _)));
+            let waits = matches!(
+                to,
+                Destination::Home(ReturnReason::Call(_) | ReturnReason::Sharing, _)
+            );
+            let reserved = self.movers.begin(pid, waits);
             let result = reserved.and_then(|_reserved| match &mut to {
                 Destination::Node(place, name, environment, purpose) => {
                     self.drive_to_node(&mut driver, (*place, *name), environment, *purpose)

@@ -25,7 +25,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Deadline and exponential backoff for retrying a migration.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RetryPolicy {
     time: Duration,
     until: Instant,

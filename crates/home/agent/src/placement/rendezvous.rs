@@ -3,7 +3,7 @@
 //! The node forwards the system call that would start the sharing. The migration interrupts that call, and
 //! the process restarts it at home.
 
-use std::collections::HashMap;
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 
 use afield_abi::filter::IPC_CALLS;
@@ -24,68 +24,80 @@ use crate::session::{Outstanding, Session, SessionError};
 /// return when another process comes home to share memory, since it may be theirs.
 #[derive(Debug, Default)]
 pub(crate) struct Sharers {
-    /// The start time of each such process, by pid.
-    departed: HashMap<u32, u64>,
+    /// The pid and start time of each such process.
+    departed: BTreeSet<(u32, u64)>,
     /// The number of processes that are on their way home to share memory.
     arriving: usize,
 }
 
 impl Sharers {
     /// Records that `pids` are about to leave home. Fails while a process that may join them is on its way.
-    pub(crate) fn depart(&mut self, pids: Vec<u32>) -> Result<(), Refusal> {
+    pub(crate) fn depart(&mut self, agent: &Agent, pids: Vec<u32>) -> Result<(), Refusal> {
         if self.arriving > 0 {
             return Err(Refusal::temporary(
                 "another process of its job is coming home to share memory",
             ));
         }
-        self.forget_exited();
+        self.departed
+            .retain(|&process| !with_forks(agent, process).is_empty());
         self.departed.extend(
             pids.into_iter()
                 .filter_map(|pid| Some((pid, proc::start_time(pid)?))),
         );
         Ok(())
     }
+}
 
-    fn forget_exited(&mut self) {
-        self.departed
-            .retain(|&pid, &mut start| proc::start_time(pid) == Some(start));
+/// Returns `pid`, unless it has exited, and the guests that have descended from it since it left home.
+fn with_forks(agent: &Agent, (pid, start): (u32, u64)) -> Vec<u32> {
+    let mut pids = match proc::start_time(pid) {
+        Some(time) if time == start => vec![pid],
+        Some(_) => return Vec::new(),
+        None => Vec::new(),
+    };
+    for session in agent.sessions() {
+        let forks = session
+            .all_deputies()
+            .into_iter()
+            .filter(|guest| guest.job == pid && guest.pid != pid);
+        pids.extend(forks.map(|guest| guest.pid));
     }
+    pids
 }
 
 /// Migrates guest `pid` home for `call`, after the processes that may have taken its shared memory to a node.
 /// Returns whether `pid` was migrated on its own.
 fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, pid: u32, call: &str) -> bool {
-    let departed: Vec<u32> = {
+    let departed = {
         let mut sharers = lock(&supervisor.sharers);
         sharers.arriving += 1;
-        sharers.forget_exited();
-        sharers
-            .departed
-            .keys()
-            .copied()
+        sharers.departed.clone()
+    };
+    let bring = |pid, reason, retry| agent.bring_home(pid, reason, (retry, &mut |_| Ok(())));
+    // One deadline covers all, since each member of a group meets the same obstacle.
+    let retry = RetryPolicy::for_one();
+    for process in departed {
+        let mut has_returned = true;
+        for other in with_forks(agent, process)
+            .into_iter()
             .filter(|&other| other != pid)
-            .collect()
-    };
-    let bring = |pid| {
-        agent.bring_home(
-            pid,
-            ReturnReason::Call(call),
-            (RetryPolicy::for_one(), &mut |_| Ok(())),
-        )
-    };
-    for other in departed {
-        if let Err(why) = bring(other)
-            && let Some((_, session)) = agent.find_guest(other)
         {
-            let text = format!(
-                "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
-            );
-            // An error means that the link is gone, and the process with it.
-            let _ = session.notice_once(other, text);
+            if let Err(why) = bring(other, ReturnReason::Sharing, retry.clone())
+                && let Some((_, session)) = agent.find_guest(other)
+            {
+                has_returned = false;
+                let text = format!(
+                    "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
+                );
+                // An error means that the link is gone, and the process with it.
+                let _ = session.notice_once(other, text);
+            }
         }
-        lock(&supervisor.sharers).departed.remove(&other);
+        if has_returned {
+            lock(&supervisor.sharers).departed.remove(&process);
+        }
     }
-    let has_moved = bring(pid).is_ok();
+    let has_moved = bring(pid, ReturnReason::Call(call), RetryPolicy::for_one()).is_ok();
     lock(&supervisor.sharers).arriving -= 1;
     has_moved
 }

@@ -134,7 +134,7 @@ impl<'a> Natives<'a> {
             (Some(path), Purpose::Balancing) => {
                 Err(format!("other processes may share its mapping of {path}").into())
             }
-            (Some(_), Purpose::Required) => lock(&supervisor.sharers).depart(members),
+            (Some(_), Purpose::Required) => lock(&supervisor.sharers).depart(self.agent, members),
         }
     }
 
