@@ -1,5 +1,5 @@
 /* rendezvous KIND: counts together with two newly executed workers, in a file, in POSIX shared memory, in an
-   inherited memory file or in a System V segment. */
+   inherited memory file or in a System V segment. With `mprotect`, a file is first mapped read-only. */
 #define _GNU_SOURCE
 #include <assert.h>
 #include <fcntl.h>
@@ -15,6 +15,12 @@
 static atomic_int *attach(const char *kind, const char *name, int create) {
     const int inherited = 9, flags = O_RDWR | (create ? O_CREAT : 0);
     if (!strcmp(kind, "sysv")) return shmat(shmget(atoi(name), 8, create ? IPC_CREAT | 0600 : 0), NULL, 0);
+    if (!strcmp(kind, "mprotect")) {
+        int file = open(name, flags, 0600);
+        assert(!create || ftruncate(file, 8) == 0);
+        void *shared = mmap(NULL, 8, PROT_READ, MAP_SHARED, file, 0);
+        return mprotect(shared, 8, PROT_READ | PROT_WRITE) ? MAP_FAILED : shared;
+    }
     int file = !strcmp(kind, "file")    ? open(name, flags, 0600)
                : !strcmp(kind, "posix") ? shm_open(name, flags, 0600)
                : create                 ? dup2(memfd_create(name, MFD_CLOEXEC), inherited)
@@ -37,7 +43,7 @@ int main(int count, char **arguments) {
     while (wait(NULL) > 0) {}
     printf("%s %d\n", kind, shared[1]);
     return !strcmp(kind, "sysv")    ? shmctl(shmget(atoi(name), 0, 0), IPC_RMID, NULL)
-           : !strcmp(kind, "file")  ? unlink(name)
            : !strcmp(kind, "posix") ? shm_unlink(name)
-                                    : 0;
+           : !strcmp(kind, "memfd") ? 0
+                                    : unlink(name);
 }

@@ -144,6 +144,25 @@ PROBE(MAPPED_FILE__reader) {
     wait_for("child", child);
 }
 
+// No mapping is writable during the move.
+PROBE(MAPPED_FILE__protected) {
+    int fd = new_file(), gate[2];
+    struct table *table = new_table(fd);
+    close(fd);
+    MUST(pipe(gate));
+    MUST(mprotect(table, PAGE, PROT_READ));
+    char byte = 0;
+    pid_t child = CHILD({
+        MUST(read(gate[0], &byte, 1));
+        MUST(mprotect(table, PAGE, PROT_READ | PROT_WRITE));
+        answer(table);
+    });
+    move_here();
+    MUST(write(gate[1], &byte, 1));
+    MUST(mprotect(table, PAGE, PROT_READ | PROT_WRITE));
+    ask(table, child);
+}
+
 PROBE(MAPPED_FILE__locked) {
     int fd = new_file();
     MUST(flock(fd, LOCK_EX));

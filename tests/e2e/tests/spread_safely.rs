@@ -50,6 +50,112 @@ fn sharers_come_home_and_are_remembered() {
 }
 
 #[test]
+fn a_mapping_that_becomes_writable_later_is_shared() {
+    let script = "cp $(which rendezvous) worker; spread worker 'sent worker rendezvous mprotect'";
+    check(&[], script, "mprotect 3000000\n");
+}
+
+/// The reader makes no system call that could update its mapping.
+#[test]
+fn a_reader_comes_home_only_while_its_file_has_a_writer() {
+    let script = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
+import mmap, os
+flag = mmap.mmap(os.open('flag', os.O_RDONLY), 1, prot=mmap.PROT_READ)
+print(flag[0], flush=True)
+while not flag[0]: pass
+END
+        cat > writer.py <<'END'
+import mmap, os, subprocess
+flag = mmap.mmap(os.open('flag', os.O_RDWR), 1)
+flag[0] = 0
+with subprocess.Popen(['./worker', 'reader.py'], stdout=subprocess.PIPE) as reader:
+    flag[0] = int(reader.stdout.readline()) + 1
+print(reader.returncode)
+END
+        echo > flag
+        returns() { afield log | grep -c 'shared memory is possible only there' || :; }
+        spread worker 'sent worker ./parent writer.py'; returns
+        spread worker 'sent worker ./worker reader.py'; returns"#;
+    check(&["python3"], script, "0\n1\n1\n1\n");
+}
+
+#[test]
+fn a_memfd_is_passed_at_home_unless_it_is_sealed() {
+    let script = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > sender.py <<'END'
+import fcntl, mmap, os, socket, sys
+kind, file = sys.argv[0], os.memfd_create('flag', os.MFD_ALLOW_SEALING)
+os.write(file, b'\1')
+if kind == 'sealed':
+    fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_WRITE)
+else:
+    flag = mmap.mmap(file, 1)
+if kind == 'immovable':
+    # A process cannot move while it has a removed directory open.
+    os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
+socket.send_fds(socket.socket(fileno=0), [b'.'], [file])
+if kind == 'plain':
+    while flag[0] != 2: pass
+    flag[0] = 3
+    while flag[0] != 4: pass
+END
+        cat > receiver.py <<'END'
+import mmap, os, socket, subprocess, sys
+kind, (ours, theirs) = sys.argv[1], socket.socketpair()
+with subprocess.Popen(['./worker', kind], stdin=theirs) as sender:
+    [file] = socket.recv_fds(ours, 1, 1)[1]
+    if kind == 'plain':
+        flag = mmap.mmap(file, 1)
+        flag[0] = 2
+        while flag[0] != 3: pass
+        flag[0] = 4
+print(kind, sender.returncode, os.pread(file, 1, 0)[0])
+END
+        for kind in sealed immovable plain; do
+            cp sender.py $kind
+            spread worker "sent worker ./parent receiver.py $kind" 2> errors
+            echo $(afield log | grep -c 'shared memory is possible only there') $(grep -c 'not atomic' errors)
+        done"#;
+    check(
+        &["python3"],
+        script,
+        "sealed 0 1\n0 0\nimmovable 0 1\n0 1\nplain 0 4\n1 0\n",
+    );
+}
+
+#[test]
+fn a_sharer_that_cannot_return_is_reported_and_tried_again() {
+    let script = r#"ln -s /usr/bin/python3 parent; cat > three.py <<'END'
+import os
+from _multiprocessing import SemLock, sem_unlink
+name, (reader, writer) = f'/three{os.getpid()}', os.pipe()
+def start():
+    if child := os.fork(): return child
+    releases = os.read(reader, 1) == b'+'
+    done = SemLock._rebuild(0, 1, 1, name)
+    if releases: done.release()
+    os._exit(0)
+children = start(), start()
+done = SemLock(1, 0, 1, name, False)
+with open('started', 'w') as started: print(*children, os.getpid(), file=started)
+open('moved').read()
+os.mkdir('gone'); obstacle = os.open('gone', 0); os.rmdir('gone')
+os.write(writer, b'.')
+print(os.wait()[1])
+os.close(obstacle)
+os.write(writer, b'+')
+print(done.acquire(), os.wait()[1])
+sem_unlink(name)
+END
+        mkfifo started moved
+        spread nothing './parent three.py | grep .' 2> errors &
+        read first second parent < started
+        { afield move $first node; afield move $second node; afield move $parent node2; } > /dev/null
+        : > moved; wait $!
+        grep -c "process $parent cannot come home, so its shared memory is not atomic.*removed" errors"#;
+    check(&["python3"], script, "0\nTrue 0\n1\n");
+}
+
+#[test]
 fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
     let script = r#"ln -s /usr/bin/python3 parent; cat > pair.py <<'END'
 import os, sys

@@ -5,14 +5,20 @@
 //! process at home opens such an object. So home is the only machine on which all of them are certain to see
 //! the same object.
 
+use std::ffi::CString;
 use std::os::unix::ffi::OsStrExt;
 
+use afield_abi::syscalls::{Restart, nr};
 use afield_guests::descriptors::look_up;
+use afield_guests::sys::inodes::fuse_inode;
+use afield_guests::sys::seccomp::Notification;
 use afield_link::rendezvous::{self, Mapped};
 
 use super::handlers::InterceptedCall;
-use super::notify::{SyscallSupervisor, Verdict};
-use crate::forwarded::ReplyAction;
+use super::notify::{SyscallSupervisor, Verdict, later};
+use crate::calls::complete_call;
+use crate::forward::homecoming_header;
+use crate::forwarded::{Call, Continuation, ReplyAction};
 
 impl SyscallSupervisor {
     /// Asks home to take a guest back before the guest maps shared memory. If a job spans several machines,
@@ -24,21 +30,53 @@ impl SyscallSupervisor {
         Some(self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Execute))
     }
 
+    /// Asks home to take a guest back before `call` passes a memfd to a process that may be on another machine.
+    /// Calls `send` if the guest has to stay.
+    pub(super) fn pass_memory_at_home(
+        &self,
+        notification: &Notification,
+        mut call: Call,
+        send: Continuation,
+    ) -> Result<Verdict, i32> {
+        // Home treats this like the mapping that the receiver is about to create.
+        let arguments = [Mapped::File as u64, 0, 0, libc::MAP_SHARED as u64, 0, 0];
+        let mut header = homecoming_header(notification, call.pid, arguments);
+        header.number = nr::MMAP.into();
+        // The send itself has not blocked, so a signal must not make it fail with `EINTR`.
+        let restart = std::mem::replace(&mut call.restart, Restart::Always);
+        call.then = ReplyAction::Continue(Box::new(move |supervisor, mut call, reply| {
+            call.then = ReplyAction::Answer;
+            if reply.result < 0 {
+                return complete_call(supervisor, call, &reply);
+            }
+            call.restart = restart;
+            send(supervisor, call, reply);
+        }));
+        later(self.supervisor.request_homecoming(call, &header))
+    }
+
     fn shared_object(&self, call: &InterceptedCall) -> Option<Mapped> {
-        let [_, _, protection, flags, number, _] = call.arguments.map(|argument| argument as i32);
+        let [_, _, _, flags, number, _] = call.arguments.map(|argument| argument as i32);
         if !self.is_spread || flags & libc::MAP_SHARED == 0 {
             return None;
         }
         let file = look_up(call.tid, number as u32)?;
-        // Memory files and devices of the node reach only the guest's descendants, which stay with it.
+        // Until it is passed over a socket, a memfd of the node reaches only the guest's descendants, which stay
+        // with it.
         if !self.supervisor.mount.files.mount_points.is_mount(file.mount) {
             return None;
         }
-        let path = std::fs::read_link(format!("/proc/{}/fd/{number}", call.tid)).ok()?;
+        let link = format!("/proc/{}/fd/{number}", call.tid);
+        let path = std::fs::read_link(&link).ok()?;
         let program = std::fs::read_to_string(format!("/proc/{}/comm", call.tid)).unwrap_or_default();
-        // A descriptor from another process may be of a memory file that the sender writes.
-        let may_change = protection != libc::PROT_READ || self.home_handle(call.tid, number as u32).is_some();
-        let is_writable = may_change && file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
-        rendezvous::classify(path.as_os_str().as_bytes(), is_writable, program.trim_end())
+        // The requested protection does not matter, since `mprotect` is not intercepted.
+        let is_writable = file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
+        let may_change = is_writable
+            || fuse_inode(&CString::new(link).ok()?)
+                .is_some_and(|(_, inode)| self.supervisor.mount.files.home.is_written_elsewhere(inode));
+        match rendezvous::classify(path.as_os_str().as_bytes(), may_change, program.trim_end())? {
+            Mapped::File if !is_writable => Some(Mapped::ChangingFile),
+            kind => Some(kind),
+        }
     }
 }

@@ -7,8 +7,10 @@
 pub enum Mapped {
     /// A POSIX semaphore or shared memory object.
     IpcObject,
-    /// An ordinary file, which other processes may or may not map.
+    /// An ordinary file or a memfd, which other processes may or may not map.
     File,
+    /// An ordinary file that the guest only reads, while another process has it open for writing.
+    ChangingFile,
 }
 
 /// Directories of the statistics files that every JVM and Go tool maps with `MAP_SHARED`. No program's output
@@ -16,15 +18,16 @@ pub enum Mapped {
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
 /// Decides whether `program` might communicate with other processes through a `MAP_SHARED` mapping of `path`.
-/// If so, returns the kind of file. `None` means that the mapping works on any machine.
-pub fn classify(path: &[u8], is_writable: bool, program: &str) -> Option<Mapped> {
+/// If so, returns the kind of file. `None` means that the mapping works on any machine. `may_change` says
+/// whether any process can write to the file.
+pub fn classify(path: &[u8], may_change: bool, program: &str) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
     if is_linker(program) || STATISTICS.into_iter().any(contains) {
         return None;
     }
     match path.starts_with(b"/dev/shm/") {
         true => Some(Mapped::IpcObject),
-        false => is_writable.then_some(Mapped::File),
+        false => may_change.then_some(Mapped::File),
     }
 }
 

@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::fs;
 use std::ops::Range;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_link::sharing::ObjectId;
@@ -59,22 +60,24 @@ pub(crate) struct View {
     pub(crate) object: Object,
     /// The range of file offsets that the mapping covers.
     pub(crate) range: Range<u64>,
+    /// Whether the mapping is writable, or `mprotect` could make it so.
     is_writable: bool,
 }
 
 impl View {
-    /// Returns whether this mapping forces all users of the mapped object to migrate together. False for a
-    /// read-only mapping of an ordinary file, such as a font cache.
+    /// Returns whether this mapping forces all users of the mapped object to migrate together. False for an
+    /// ordinary file that was opened read-only, such as a font cache.
     pub(crate) fn binds(&self) -> bool {
         self.is_writable || self.object.is_ipc()
     }
 
-    /// Parses a line of `/proc/PID/maps`.
-    fn parse(line: &[u8]) -> Option<Self> {
+    /// Parses a line of `/proc/PID/maps`. `may_write` is called with the addresses of a read-only mapping.
+    fn parse(line: &[u8], may_write: impl Fn(Range<u64>) -> bool) -> Option<Self> {
         let mut words = line.splitn(6, |&byte| byte == b' ');
         let mut word = || std::str::from_utf8(words.next()?).ok();
         let hex = |text| u64::from_str_radix(text, 16).ok();
         let (start, end) = word()?.split_once('-')?;
+        let (start, end) = (hex(start)?, hex(end)?);
         let access = word()?.strip_suffix('s')?;
         let offset = hex(word()?)?;
         let (major, minor) = word()?.split_once(':')?;
@@ -85,9 +88,9 @@ impl View {
         let is_file = object.path.starts_with(b"/") && !is_special.contains(&true);
         (is_file || object.is_ipc() || object.path.starts_with(b"/dev/hugepages/")).then_some(Self {
             object,
-            range: offset..offset.checked_add(hex(end)?.checked_sub(hex(start)?)?)?,
+            range: offset..offset.checked_add(end.checked_sub(start)?)?,
             // An inaccessible mapping is waiting for `mprotect`.
-            is_writable: access.contains('w') || access == "---",
+            is_writable: access.contains('w') || access == "---" || may_write(start..end),
         })
     }
 }
@@ -95,8 +98,13 @@ impl View {
 /// The shared mappings of a process; none if it has ended or is hidden from the caller.
 pub(crate) fn views(tid: i32) -> Vec<View> {
     let maps = fs::read(format!("/proc/{tid}/maps")).unwrap_or_default();
+    // The link's mode shows how the file was opened. `smaps` has this too, but walks all page tables.
+    let may_write = |Range { start, end }| {
+        fs::symlink_metadata(format!("/proc/{tid}/map_files/{start:x}-{end:x}"))
+            .is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
+    };
     maps.split(|&byte| byte == b'\n')
-        .filter_map(View::parse)
+        .filter_map(|line| View::parse(line, may_write))
         .collect()
 }
 
@@ -207,7 +215,7 @@ mod tests {
             ("rw-s", "/SYSV00000000 (deleted)", None),
         ] {
             let line = format!("7000-9000 {access} 00001000 00:1a 27     {path}");
-            let view = View::parse(line.as_bytes());
+            let view = View::parse(line.as_bytes(), |_| false);
             let kind = view.as_ref().map(|view| (view.object.is_memory, view.binds()));
             assert_eq!(kind, expected, "{line}");
             assert!(view.is_none_or(|view| (view.object.id, view.range) == (((0, 26), 27), 0x1000..0x3000)));
@@ -229,7 +237,7 @@ mod tests {
                 line[at] = BYTES[below(BYTES.len())];
             }
             line.truncate(below(2 * line.len()));
-            assert!(View::parse(&line).is_none_or(|view| view.range.start <= view.range.end));
+            assert!(View::parse(&line, |_| false).is_none_or(|view| view.range.start <= view.range.end));
         }
     }
 }

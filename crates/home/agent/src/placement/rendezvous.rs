@@ -3,7 +3,8 @@
 //! The node forwards the system call that would start the sharing. The migration interrupts that call, and
 //! the process restarts it at home.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::sync::{Arc, Weak};
 
 use afield_abi::filter::IPC_CALLS;
@@ -20,20 +21,23 @@ use crate::migration::{RetryPolicy, ReturnReason};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
 
+const SEE_VERBOSE: &str = "`-v` says why";
+
 /// Tracks the processes of a `--spread` job that take shared memory to a node, as on `afield move`. They have to
 /// return when another process comes home to share memory, since it may be theirs.
 #[derive(Debug, Default)]
 pub(crate) struct Sharers {
     /// The pid and start time of each such process.
     departed: BTreeSet<(u32, u64)>,
-    /// The number of processes that are on their way home to share memory.
-    arriving: usize,
+    /// The processes that are on their way home to share memory, with their further calls. Each attempt to
+    /// migrate restarts the call, so one thread per call would multiply the attempts.
+    arriving: BTreeMap<u32, Vec<Request>>,
 }
 
 impl Sharers {
     /// Records that `pids` are about to leave home. Fails while a process that may join them is on its way.
     pub(crate) fn depart(&mut self, agent: &Agent, pids: Vec<u32>) -> Result<(), Refusal> {
-        if self.arriving > 0 {
+        if !self.arriving.is_empty() {
             return Err(Refusal::temporary(
                 "another process of its job is coming home to share memory",
             ));
@@ -45,6 +49,59 @@ impl Sharers {
                 .filter_map(|pid| Some((pid, proc::start_time(pid)?))),
         );
         Ok(())
+    }
+
+    /// Queues `request` if a thread is already bringing its process home. Otherwise returns it, and the caller
+    /// must handle it and all that [`Self::next_request`] returns.
+    fn arrive(&mut self, request: Request) -> Option<Request> {
+        let Some(queue) = self.arriving.get_mut(&request.pid) else {
+            self.arriving.insert(request.pid, Vec::new());
+            return Some(request);
+        };
+        queue.retain(Request::is_pending);
+        queue.push(request);
+        None
+    }
+
+    fn next_request(&mut self, pid: u32) -> Option<Request> {
+        let mut queue = self.arriving.remove(&pid)?;
+        queue.retain(Request::is_pending);
+        let request = queue.pop()?;
+        self.arriving.insert(pid, queue);
+        Some(request)
+    }
+}
+
+/// A guest's system call that would start sharing.
+#[derive(Debug)]
+struct Request {
+    session: Arc<Session>,
+    id: u64,
+    pid: u32,
+    /// The call's name in messages.
+    name: &'static str,
+    /// Whether the call may run on the node if the guest cannot come home. Most mapped files have a single user.
+    is_file: bool,
+}
+
+impl Request {
+    fn is_pending(&self) -> bool {
+        self.session.pending.with(self.id, |call| call.is_some())
+    }
+
+    /// Answers the call of a guest that stays on its node, and tells the user.
+    fn refuse(&self, why: &str) -> Result<(), SessionError> {
+        let Self { pid, name, .. } = *self;
+        // With the result 0 the node makes the call.
+        let (errno, outcome) = match self.is_file {
+            true => (0, "its file mapping is not atomic with those on other machines"),
+            false => (libc::EPERM, "the call fails"),
+        };
+        let text = format!(
+            "process {pid} cannot come home for {name} ({why}), so {outcome}; name the program in `stay`"
+        );
+        self.session.notice_once(pid, text)?;
+        self.session.fail_call(self.id, errno)
     }
 }
 
@@ -68,11 +125,7 @@ fn with_forks(agent: &Agent, (pid, start): (u32, u64)) -> Vec<u32> {
 /// Migrates guest `pid` home for `call`, after the processes that may have taken its shared memory to a node.
 /// Returns whether `pid` was migrated on its own.
 fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, pid: u32, call: &str) -> bool {
-    let departed = {
-        let mut sharers = lock(&supervisor.sharers);
-        sharers.arriving += 1;
-        sharers.departed.clone()
-    };
+    let departed = lock(&supervisor.sharers).departed.clone();
     let bring = |pid, reason, retry| agent.bring_home(pid, reason, (retry, &mut |_| Ok(())));
     // One deadline covers all, since each member of a group meets the same obstacle.
     let retry = RetryPolicy::for_one();
@@ -97,9 +150,7 @@ fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, pid: u32, call: &str) -> 
             lock(&supervisor.sharers).departed.remove(&process);
         }
     }
-    let has_moved = bring(pid, ReturnReason::Call(call), RetryPolicy::for_one()).is_ok();
-    lock(&supervisor.sharers).arriving -= 1;
-    has_moved
+    bring(pid, ReturnReason::Call(call), RetryPolicy::for_one()).is_ok()
 }
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
@@ -124,10 +175,13 @@ pub(crate) fn share_at_home(
         nr::MMAP => "shared memory",
         _ => syscalls::row(number).map_or("", |row| row.name),
     };
-    // With the result 0 the node makes the call. Most mapped files have a single user.
-    let (errno, outcome) = match number == nr::MMAP && header.arguments[0].get() == Mapped::File as u64 {
-        true => (0, "its file mapping is not atomic with those on other machines"),
-        false => (libc::EPERM, "the call fails"),
+    let maps = |kind: Mapped| number == nr::MMAP && header.arguments[0].get() == kind as u64;
+    let request = Request {
+        session: Arc::clone(session),
+        id,
+        pid,
+        name,
+        is_file: maps(Mapped::File) || maps(Mapped::ChangingFile),
     };
     let Some(supervisor) = &deputy.job_record.supervisor else {
         return session.fail_call(id, 0);
@@ -135,40 +189,41 @@ pub(crate) fn share_at_home(
     if session.confinement.view().is_restricted() {
         // The process cannot come home, but the program's next run can start there.
         supervisor.tell_shares(deputy.job);
-        session.notice_once(pid, format!("process {pid} cannot come home from a restricted node for {name}, so {outcome}; name the program in `stay`"))?;
-        return session.fail_call(id, errno);
+        return request.refuse("its node is restricted");
     }
-    let refuse = move |session: &Session| {
-        let text = format!(
-            "process {pid} cannot come home for {name} (`-v` says why), so {outcome}; name the program in `stay`"
-        );
-        session.notice_once(pid, text)?;
-        session.fail_call(id, errno)
-    };
     let agent = session.agent.get().and_then(Weak::upgrade);
     let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
-        return refuse(session);
+        return request.refuse(SEE_VERBOSE);
     };
-    // Calls of a preloaded library say nothing about the program's next run.
-    if proc::variable(deputy.job, "LD_PRELOAD").is_none() {
+    // Neither a preloaded library nor another process's open file says anything about the program's next run.
+    if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
         supervisor.tell_shares(deputy.job);
     }
     session
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
-    let work = {
-        let (session, supervisor) = (Arc::clone(session), Arc::clone(supervisor));
-        move || {
-            if !gather(&agent, &supervisor, pid, name)
-                && session.pending.remove(id).is_some()
-                && let Err(error) = refuse(&session)
+    let mut sharers = lock(&supervisor.sharers);
+    let Some(first) = sharers.arrive(request) else {
+        return Ok(());
+    };
+    let supervisor = Arc::clone(supervisor);
+    let work = move || {
+        let later = iter::from_fn(|| lock(&supervisor.sharers).next_request(pid));
+        for request in iter::once(first).chain(later) {
+            if !gather(&agent, &supervisor, pid, request.name)
+                && request.session.pending.remove(request.id).is_some()
+                && let Err(error) = request.refuse(SEE_VERBOSE)
             {
-                session.end(&error);
+                request.session.end(&error);
             }
         }
     };
-    if spawn("rendezvous", work).is_err() && session.pending.remove(id).is_some() {
-        return session.fail_call(id, libc::ENOMEM);
+    if spawn("rendezvous", work).is_err() {
+        sharers.arriving.remove(&pid);
+        drop(sharers);
+        if session.pending.remove(id).is_some() {
+            return session.fail_call(id, libc::ENOMEM);
+        }
     }
     Ok(())
 }

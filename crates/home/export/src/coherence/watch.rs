@@ -124,6 +124,12 @@ impl Mark {
         }
     }
 
+    /// Returns whether a lease has shown that the file is open for writing. Estimates for other users' files
+    /// do not count.
+    pub fn has_known_writer(&self) -> bool {
+        self.can_lease && self.writers() == Writers::Some
+    }
+
     /// Returns a counter for detecting races while testing whether this file has writers. Home caches the
     /// result of that test, and each invalidation of the result increments the counter. Read the counter
     /// before testing, and discard the new result if the counter has changed meanwhile.

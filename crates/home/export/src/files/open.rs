@@ -360,14 +360,16 @@ impl FileService {
             open_flags |= open_reply_flag::STORE_WRITES;
         }
         // Start watching before any data is read.
-        let cached = !direct
+        let is_cacheable = !direct
             && self
                 .cacheability_of_open(&pin.0, descriptor.as_fd(), flags)
-                .contents
-// The node keeps a cacheable file open after its guests have closed it.
-&& (writes || !self.inodes.budget.is_near_limit(descriptor.as_fd()));
+                .contents;
+        // The node keeps a cacheable file open after its guests have closed it.
+        let cached = is_cacheable && (writes || !self.inodes.budget.is_near_limit(descriptor.as_fd()));
         if cached {
             open_flags |= open_reply_flag::KEEP_CACHE;
+        } else if !writes && pin.0.mark().is_some_and(|mark| mark.has_known_writer()) {
+            open_flags |= open_reply_flag::HAS_WRITER;
         }
         let file = Arc::new(OpenFile {
             handle: descriptor,

@@ -16,6 +16,7 @@ use afield_link::message::{
 };
 use afield_link::wire::{self, Buffer, CallHeader, HandleOp};
 use afield_mount::fs::{RESERVED_BITS, handles};
+use rustix::fs::{SealFlags, fcntl_get_seals};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
@@ -41,6 +42,8 @@ struct OutgoingMessages {
     /// The `SCM_RIGHTS` descriptors that refer to objects in the node's kernel, such as pipes. A receiving
     /// guest gets the same open file; for other receivers the objects are moved to home.
     private: Vec<LocalObject>,
+    /// Whether `private` includes a memfd whose contents can still change.
+    shares_memory: bool,
     /// Keeps the passed descriptors open for the receiver, and releases them if the messages are not sent.
     kept: HeldResources,
     /// Address of the `struct mmsghdr` array of `sendmmsg`.
@@ -146,6 +149,7 @@ impl SyscallSupervisor {
             objects: Vec::new(),
             files: Vec::new(),
             private: Vec::new(),
+            shares_memory: false,
             kept: HeldResources {
                 supervisor: Arc::clone(&self.supervisor),
                 pid,
@@ -182,6 +186,16 @@ impl SyscallSupervisor {
             restart(notification),
             Some(handle),
         );
+        if self.is_spread && letter.shares_memory {
+            let send = move |supervisor: &Arc<SupervisorState>, call, reply| {
+                fail_unsent(
+                    supervisor,
+                    send_files(supervisor, call, letter, handle, flags),
+                    reply,
+                );
+            };
+            return self.pass_memory_at_home(notification, call, Box::new(send));
+        }
         if !letter.kept.placeholders.is_empty() || !letter.files.is_empty() {
             let sent = send_files(&supervisor, call, letter, handle, flags);
             return later(sent);
@@ -265,6 +279,8 @@ impl SyscallSupervisor {
         let link = link.into_os_string().into_encoded_bytes();
         if PRIVATE.iter().any(|prefix| link.starts_with(prefix)) {
             let copy = copy_of(pid, &self.supervisor, number as i32)?;
+            letter.shares_memory |=
+                fcntl_get_seals(&copy).is_ok_and(|seals| !seals.contains(SealFlags::WRITE));
             let promise = self.supervisor.in_flight.keep(copy)?;
             letter.kept.placeholders.push(promise);
             letter.private.push(LocalObject {

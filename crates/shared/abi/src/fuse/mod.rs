@@ -293,6 +293,9 @@ pub mod open_reply_flag {
     /// The node may copy guests' writes to this file into its disk cache. Home sets this flag, which is an
     /// afield extension and is hidden from the kernel.
     pub const STORE_WRITES: u32 = 1 << 24;
+    /// The file was opened read-only while another process has it open for writing. This afield extension is
+    /// hidden from the kernel.
+    pub const HAS_WRITER: u32 = 1 << 23;
 }
 
 /// Bits of [`SetAttributesRequest::valid`]: which fields are to be set.

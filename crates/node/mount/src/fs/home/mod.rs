@@ -11,7 +11,7 @@ mod pending;
 pub mod retained;
 pub mod unflushed;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ffi::CString;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -63,6 +63,8 @@ pub struct Home {
     direct: AtomicBool,
     /// Read-only file handles, whose `FLUSH` need not be sent to home.
     readers: Mutex<HashSet<u64>>,
+    /// The inode and handle of each open file that home has marked with [`open_reply_flag::HAS_WRITER`].
+    written_elsewhere: Mutex<BTreeSet<(u64, u64)>>,
     unflushed: unflushed::UnflushedFiles,
     /// The kernel's FUSE poll handles for polled files in home's tree. Home does not report when these files
     /// become ready, so their pollers are woken periodically.
@@ -99,6 +101,7 @@ impl Home {
             privileged: owner.0 == 0,
             direct: AtomicBool::new(false),
             readers: Mutex::default(),
+            written_elsewhere: Mutex::default(),
             unflushed: Mutex::default(),
             polled: Mutex::default(),
             locked: Mutex::default(),
@@ -164,6 +167,7 @@ impl Home {
                 if let Ok(release) = request.record::<ReleaseRequest>() {
                     self.release_unflushed(shared, request.header.node, &release);
                     lock(&self.readers).remove(&release.handle);
+                    lock(&self.written_elsewhere).remove(&(request.header.node, release.handle));
                     self.locked_files.closed(release.handle);
                     shared.files.write_behind.released(release.handle);
                     if !shared.files.write_behind.is_mappable(request.header.node) {
@@ -184,7 +188,9 @@ impl Home {
     fn opened(&self, files: &Files, node: u64, reply: &mut OpenReply, how: PendingOpen) {
         self.limit_files.opened(reply);
         let may = reply.open_flags & open_reply_flag::BEHIND != 0;
+        let has_writer = reply.open_flags & open_reply_flag::HAS_WRITER != 0;
         reply.open_flags &= !(open_reply_flag::BEHIND
+            | open_reply_flag::HAS_WRITER
             | open_reply_flag::LOCKED
             | open_reply_flag::RETAIN
             | open_reply_flag::STORE_WRITES);
@@ -203,6 +209,9 @@ impl Home {
             reply.handle = handle;
         } else if how.read_only {
             lock(&self.readers).insert(reply.handle);
+            if has_writer {
+                lock(&self.written_elsewhere).insert((node, reply.handle));
+            }
         } else if !directory {
             files
                 .write_behind
@@ -214,6 +223,13 @@ impl Home {
     pub fn wake_pollers(&self, connections: &Connections) {
         let polled = std::mem::take(&mut *lock(&self.polled));
         polled.into_iter().for_each(|handle| connections.wake(handle));
+    }
+
+    /// Returns whether a guest is reading a file that another process had open for writing when the guest
+    /// opened it.
+    pub fn is_written_elsewhere(&self, node: u64) -> bool {
+        let files = lock(&self.written_elsewhere);
+        files.range((node, 0)..=(node, u64::MAX)).next().is_some()
     }
 
     /// Records that a guest moving to this node may hold locks on a file.
