@@ -125,7 +125,7 @@ END
 #[test]
 fn a_sharer_that_cannot_return_is_reported_and_tried_again() {
     let script = r#"ln -s /usr/bin/python3 parent; cat > three.py <<'END'
-import os
+import mmap, os
 from _multiprocessing import SemLock, sem_unlink
 name, (reader, writer) = f'/three{os.getpid()}', os.pipe()
 def start():
@@ -141,6 +141,8 @@ open('moved').read()
 os.mkdir('gone'); obstacle = os.open('gone', 0); os.rmdir('gone')
 os.write(writer, b'.')
 print(os.wait()[1])
+# Its own request to come home fails too.
+mmap.mmap(os.open('three.py', os.O_RDWR), 1).close()
 os.close(obstacle)
 os.write(writer, b'+')
 print(done.acquire(), os.wait()[1])

@@ -122,35 +122,36 @@ fn with_forks(agent: &Agent, (pid, start): (u32, u64)) -> Vec<u32> {
     pids
 }
 
-/// Migrates guest `pid` home for `call`, after the processes that may have taken its shared memory to a node.
-/// Returns whether `pid` was migrated on its own.
-fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, pid: u32, call: &str) -> bool {
-    let departed = lock(&supervisor.sharers).departed.clone();
+/// Migrates the caller of `request` home, after the processes that may have taken its shared memory to a node.
+/// Returns whether the caller was migrated on its own.
+fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, request: &Request) -> bool {
+    let (pid, departed) = (request.pid, lock(&supervisor.sharers).departed.clone());
     let bring = |pid, reason, retry| agent.bring_home(pid, reason, (retry, &mut |_| Ok(())));
     // One deadline covers all, since each member of a group meets the same obstacle.
     let retry = RetryPolicy::for_one();
-    for process in departed {
-        let mut has_returned = true;
-        for other in with_forks(agent, process)
-            .into_iter()
-            .filter(|&other| other != pid)
+    let mut tried = BTreeSet::from([pid]);
+    // The second pass finds the children of a process that forked and exited during the first.
+    let others = departed
+        .iter()
+        .chain(&departed)
+        .flat_map(|&process| with_forks(agent, process));
+    for other in others.filter(|&other| tried.insert(other)) {
+        if let Err(why) = bring(other, ReturnReason::Sharing, retry.clone())
+            && agent.find_guest(other).is_some()
         {
-            if let Err(why) = bring(other, ReturnReason::Sharing, retry.clone())
-                && let Some((_, session)) = agent.find_guest(other)
-            {
-                has_returned = false;
-                let text = format!(
-                    "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
-                );
-                // An error means that the link is gone, and the process with it.
-                let _ = session.notice_once(other, text);
-            }
-        }
-        if has_returned {
-            lock(&supervisor.sharers).departed.remove(&process);
+            let text = format!(
+                "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
+            );
+            // An error means that the link is gone, and the caller with it.
+            let _ = request.session.notice_once(pid, text);
         }
     }
-    bring(pid, ReturnReason::Call(call), RetryPolicy::for_one()).is_ok()
+    let has_moved = bring(pid, ReturnReason::Call(request.name), RetryPolicy::for_one()).is_ok();
+    let is_guest = |pid| agent.find_guest(pid).is_some();
+    lock(&supervisor.sharers)
+        .departed
+        .retain(|&process| with_forks(agent, process).into_iter().any(is_guest));
+    has_moved
 }
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
@@ -210,7 +211,7 @@ pub(crate) fn share_at_home(
     let work = move || {
         let later = iter::from_fn(|| lock(&supervisor.sharers).next_request(pid));
         for request in iter::once(first).chain(later) {
-            if !gather(&agent, &supervisor, pid, request.name)
+            if !gather(&agent, &supervisor, &request)
                 && request.session.pending.remove(request.id).is_some()
                 && let Err(error) = request.refuse(SEE_VERBOSE)
             {
