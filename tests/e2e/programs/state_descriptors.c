@@ -131,6 +131,31 @@ PROBE(REMOVED_DIRECTORY) {
     CALL(mkdirat(fd, "a", 0700));
 }
 
+PROBE(REMOVED_DIRECTORY__path) {
+    MUST(mkdir("directory", 0700));
+    int fd = MUST(open("directory", O_PATH));
+    MUST(rmdir("directory"));
+    move_here();
+    CALL(mkdirat(fd, "a", 0700));
+}
+
+PROBE(REMOVED_LINK) {
+    MUST(symlink("file", "link"));
+    int link = MUST(open("link", O_PATH | O_NOFOLLOW));
+    MUST(unlink("link"));
+    move_here();
+    char target[8];
+    CALL(readlinkat(link, "", target, sizeof target));
+}
+
+PROBE(REMOVED_LINK__socket) {
+    MUST(mknod("socket", S_IFSOCK | 0600, 0));
+    int fd = MUST(open("socket", O_PATH));
+    MUST(unlink("socket"));
+    move_here();
+    CALL(fstat(fd, &(struct stat){}));
+}
+
 // Compares the identities of files before and after a move.
 static void keep_identities(void) {
     int file = new_file(O_RDONLY), directory = new_directory();
@@ -513,6 +538,13 @@ PROBE(MEMFD) {
         CALL(lseek(all[i], 0, SEEK_SET));
         print_rest("contents", all[i]);
     }
+}
+
+PROBE(MEMFD__executed_at_home) {
+    int fd = MUST(memfd_create("script", 0));
+    MUST(dprintf(fd, "#!/bin/sh\nexit 7\n"));
+    move_here();
+    wait_for("child", CHILD(CALL(fexecve(fd, (char *[]){"script", NULL}, environ))));
 }
 
 PROBE(INOTIFY) {

@@ -153,8 +153,12 @@ struct Trial {
 /// Runs a test program and migrates it in the direction `route`, or runs it natively if that is `None`.
 fn run(arena: &Arena, mut job: Job, route: Option<Route>) -> Trial {
     if matches!(route, Some(Route::NodeToNode | Route::NodeToHome)) {
-        let mut prefix = arena.afield(&["run", "--stay", "--on", &arena.node_address()]);
-        if job.arguments[1].to_string_lossy().ends_with("__portable") {
+        let mut prefix = arena.afield(&["run", "--on", &arena.node_address()]);
+        let probe = job.arguments[1].to_string_lossy();
+        if !probe.ends_with("_at_home") {
+            prefix.arguments.push("--stay".into());
+        }
+        if probe.ends_with("__portable") {
             prefix.arguments.push("--portable".into());
         }
         prefix.arguments.push("--".into());

@@ -83,9 +83,14 @@ impl Deputy {
 fn sealed(operation: &Operation, seals: SealFlags, mode: Mode, flags: OFlags) -> Result<OwnedFd, Errno> {
     let file = operation.file();
     let access = flags & OFlags::from_bits_retain(libc::O_ACCMODE as u32);
-    // Reopen first, since the new mode may forbid it.
-    let (directory, path) = proc::resolve(&format!("self/fd/{}", file.as_raw_fd()));
-    let again = rustix::fs::openat(directory, &*path, access | OFlags::CLOEXEC, Mode::empty())?;
+    let again = if access == OFlags::RDWR {
+        // Unlike the original descriptor, a reopened one would make `fexecve` fail with `ETXTBSY`.
+        rustix::io::fcntl_dupfd_cloexec(file, 0)?
+    } else {
+        // Reopen first, since the new mode may forbid it.
+        let (directory, path) = proc::resolve(&format!("self/fd/{}", file.as_raw_fd()));
+        rustix::fs::openat(directory, &*path, access | OFlags::CLOEXEC, Mode::empty())?
+    };
     rustix::fs::fchmod(file, mode)?;
     rustix::fs::fcntl_add_seals(file, seals)?;
     if rustix::fs::fcntl_get_seals(file)? != seals {

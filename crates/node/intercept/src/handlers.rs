@@ -212,6 +212,7 @@ impl SyscallSupervisor {
             Handler::Offset => self.seek(notification, tid, pid)?,
             Handler::QueueAccess => self.access_queue(call)?,
             Handler::Pipe => self.use_pipe_buffers(call)?,
+            Handler::Program => self.execute_descriptor(call)?,
             Handler::Readiness => self.watch_readiness(call)?,
             Handler::Segment => {
                 let go_on = || self.answer(notification.id, Answer::Continue);

@@ -106,6 +106,21 @@ impl SyscallSupervisor {
         )
     }
 
+    /// Handles `fexecve`. The node's kernel cannot execute a file that is open only at home, so this asks to
+    /// migrate the guest there.
+    pub(crate) fn execute_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
+        let number = call.arguments[0];
+        if self.home_handle(call.tid, number as u32).is_none() || self.is_stream(call.tid, number) {
+            return Ok(EXECUTE);
+        }
+        self.migrate_home_for(
+            call.notification,
+            call.caller(),
+            call.arguments,
+            ReplyAction::Answer,
+        )
+    }
+
     /// Handles `mmap` of a file or with `MAP_LOCKED`.
     pub(crate) fn map(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let (tid, flags, number) = (call.tid, call.arguments[3] as i32, call.arguments[4]);

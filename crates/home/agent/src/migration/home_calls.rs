@@ -49,6 +49,7 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
         _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
         _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(libc::EBADF),
+        _ if header.number.get() == nr::EXECVEAT => Some(libc::EACCES),
         _ if LOCKING.contains(&header.number.get()) => Some(libc::EPERM),
         _ => None,
     }
@@ -97,7 +98,7 @@ fn is_dumped(limit: u64) -> bool {
 fn may_succeed_at_home(pid: u32, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     match header.number.get() {
-        nr::PTRACE | nr::TEE | nr::VMSPLICE => true,
+        nr::PTRACE | nr::TEE | nr::VMSPLICE | nr::EXECVEAT => true,
         nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
         nr::SCHED_SETSCHEDULER => has(CAP_SYS_NICE) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,

@@ -135,7 +135,8 @@ pub fn execute_bytes(program: &[u8]) -> io::Error {
             c"".as_ptr(),
             nothing.as_ptr().cast(),
             nothing.as_ptr().cast(),
-            libc::AT_EMPTY_PATH,
+            // The second flag only distinguishes this call from a guest's `fexecve`, which is intercepted.
+            libc::AT_EMPTY_PATH | libc::AT_SYMLINK_NOFOLLOW,
         )
     };
     io::Error::last_os_error()

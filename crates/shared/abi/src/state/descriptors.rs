@@ -12,6 +12,7 @@ rows! {
     DIRECTORY: CARRIED, "an open directory",
         "a process that shares it has its own read position afterwards";
     REMOVED_DIRECTORY: REFUSED, "an open directory that has been removed", "";
+    REMOVED_LINK: REFUSED, "an `O_PATH` descriptor of a removed symbolic link or socket", "";
     DEVICE_NUMBERS: CARRIED, "seen home's device numbers (`st_dev`)",
         "see [device numbers](compatibility.md#device-numbers)";
     DIRECTORY_WALK: [Impossible, Carried, Refused], "recorded a node's device number for an open directory",

@@ -190,7 +190,15 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::FILE_GETATTR, File),
     call(nr::FILE_SETATTR, File),
     call(nr::EXECVE, File),
-    call(nr::EXECVEAT, File),
+    call(nr::EXECVEAT, File)
+        .handler(Handler::Program)
+        .rules(&[rule(
+            4,
+            Equal(libc::AT_EMPTY_PATH as u32),
+            Event(Notify),
+            "fexecve",
+        )])
+        .note("a process moves home to execute a memfd or another file that is open only there"),
     call(nr::UMASK, Both)
         .shaped([Value])
         .note("the node's kernel includes it in file requests to home"),

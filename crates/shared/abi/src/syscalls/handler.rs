@@ -95,6 +95,8 @@ pub enum Handler {
     Splice,
     /// Handles `tee` and `vmsplice`.
     Pipe,
+    /// `fexecve`, whose program may be open only at home.
+    Program,
 
     /// Handles `accept` and `accept4`.
     Accept,

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use afield_abi::state::descriptors::REMOVED_LINK;
 use afield_abi::syscalls::{Restart, TAKE_DESCRIPTORS};
 use afield_link::migration;
 use afield_mount::facts::CacheEffect;
@@ -61,7 +62,11 @@ pub fn promote_shared(
         };
         complete_call(supervisor, call, &nothing);
         then(moved.map(drop).map_err(|refusal| migration::Refusal {
-            why: refusal.to_string(),
+            why: match refusal {
+                // Home reports this for any file that is not regular, and `files` has no directories.
+                Refusal::Directory(_) => REMOVED_LINK.refusal(""),
+                _ => refusal.to_string(),
+            },
             is_temporary: refusal.is_temporary(),
             may_be_temporary: false,
         }));

@@ -249,8 +249,14 @@ impl Entry {
 
     /// Returns why this open file prevents migration to a node, if it does.
     fn obstacle(&self, leader: i32) -> io::Result<Option<Row>> {
+        let path = std::ffi::OsStr::from_bytes(&self.link).as_ref();
         if self.has_flag(libc::O_PATH) {
-            return Ok(None);
+            let row = match FileType::from_raw_mode(rustix::fs::fstat(&self.copy)?.st_mode) {
+                FileType::Directory => Some(rows::REMOVED_DIRECTORY),
+                FileType::Symlink | FileType::Socket => Some(rows::REMOVED_LINK),
+                _ => None,
+            };
+            return Ok(row.filter(|_| self.link.ends_with(b" (deleted)") && !leads_to(path, &self.copy)));
         }
         let owner = Owner::of(self.copy.as_fd())?;
         if owner.kind == owner::THREAD
@@ -264,7 +270,6 @@ impl Entry {
         }
         let status = rustix::fs::fstat(&self.copy)?;
         let is_lease = |kind| !["POSIX", "FLOCK", "OFDLCK"].contains(&kind);
-        let path = std::ffi::OsStr::from_bytes(&self.link).as_ref();
         Ok(match FileType::from_raw_mode(status.st_mode) {
             _ if self.link == IO_URING => Some(rows::IO_URING),
             _ if self.link.starts_with(b"anon_inode:") => Some(rows::KERNEL_OBJECT),
