@@ -8,6 +8,9 @@ use crate::limits::output;
 ///
 /// afield uses a node only once it is connected and has free capacity. So `sent` repeats the command until
 /// `NAME` has started on a node. It prints each distinct output line once.
+///
+/// `spread GO SCRIPT [STAY]` runs a job. A busy home may send any unlisted program to a node. If it shares
+/// memory there, it is never sent again, so a program that a later job needs on a node belongs in `STAY`.
 const FUNCTIONS: &str = r#"
 set -eo pipefail
 starts() { afield log | grep -E ' start +[0-9]+ on ' | grep -cw -- "$1" || :; }
@@ -16,7 +19,7 @@ sent() {
     while "${@:2}" || exit; [ $(starts $1) = $before ]; do :; done | awk '!seen[$0]++'
 }
 export -f starts sent
-spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent afield run --spread bash -eo pipefail -c "$2"; }
+spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent${3:+,$3} afield run --spread bash -eo pipefail -c "$2"; }
 "#;
 
 fn check(tools: &[&'static str], script: &str, expected: &str) {
@@ -195,7 +198,7 @@ END
 #[test]
 #[ignore = "long run"]
 fn rebalancing_leaves_reachable_memory_at_home() {
-    let script = r#"ln -s /usr/bin/python3 busy; cat > busy.py <<'END'
+    let script = r#"cat > busy.py <<'END'
 import mmap, multiprocessing, os, sys
 if sys.argv[1] == 'descriptor':
     shared = multiprocessing.RawValue('i')
@@ -204,23 +207,34 @@ else:
     page = mmap.mmap(-1, 1)
     shared = multiprocessing.Lock()
     if sys.argv[1] == 'name' and os.fork() == 0:
+        # Rebalancing does not choose a process that has children.
+        if os.fork(): os._exit(0)
         import _multiprocessing, time
         named = _multiprocessing.SemLock(1, 1, 1, f'/busy{os.getpid()}', False)
         while not os.path.exists('stop'): time.sleep(0.1)
         _multiprocessing.sem_unlink(named.name)
         os._exit(0)
-while not os.path.exists('stop'): sum(range(1000000))
 if sys.argv[1] == 'name': os.wait()
+while not os.path.exists('stop'): sum(range(1000000))
 END
         outcomes() { afield log | grep -oE 'not moved: other processes may share|from home$' || :; }
+        # The nodes are on this machine, so home must leave a CPU idle for them.
+        count=$((2 * $(nproc) + 1))
+        taskset -cp $(taskset -cp $$ | grep -o '[0-9]*$') $$ > /dev/null
         for kind in descriptor name unlinked; do
+            # A program without a history has time to map its memory before it may move.
+            ln -s /usr/bin/python3 $kind
             before=$(outcomes | wc -l)
-            spread nothing "for i in \$(seq $((2 * $(nproc)))); do ./busy busy.py $kind & done; wait" &
+            spread nothing "for i in \$(seq $count); do ./$kind busy.py $kind & done; wait" | cat &
             until outcomes | sed -n $((before + 1))p | grep .; do sleep 0.2; done
             touch stop; wait $!; rm stop
         done"#;
     let stays = "not moved: other processes may share\n";
-    check(&["python3"], script, &format!("{stays}{stays}from home\n"));
+    check(
+        &["python3", "taskset"],
+        script,
+        &format!("{stays}{stays}from home\n"),
+    );
 }
 
 #[test]
@@ -291,7 +305,7 @@ int main(void) {
 }
 END
         mpicc rank.c -o rank
-        spread rank 'sent rank env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'
+        spread rank 'sent rank env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank' mpirun
         spread mpirun 'sent mpirun env TMPDIR=$PWD mpirun --oversubscribe -n 2 ./rank'"#;
     check(&["mpirun", "mpicc"], script, &"1048576\n".repeat(2));
 }
@@ -299,7 +313,7 @@ END
 #[test]
 fn fakeroot() {
     let script = r#"echo 'touch f; chown 12:34 f; stat -c %u/%g f' > script
-        spread true,chown,stat 'sent true /bin/true; fakeroot sh script'
+        spread true,chown,stat 'sent true /bin/true; fakeroot sh script' fakeroot
         spread fakeroot 'sent fakeroot fakeroot sh script'"#;
     check(&["fakeroot"], script, &"12/34\n".repeat(2));
 }
