@@ -5,11 +5,13 @@
 #include <linux/userfaultfd.h>
 #include <mqueue.h>
 #include <netinet/in.h>
+#include <spawn.h>
 #include <sys/epoll.h>
 #include <sys/eventfd.h>
 #include <sys/file.h>
 #include <sys/inotify.h>
 #include <sys/ioctl.h>
+#include <sys/sendfile.h>
 #include <sys/signalfd.h>
 #include <sys/socket.h>
 #include <sys/sysmacros.h>
@@ -545,6 +547,31 @@ PROBE(MEMFD__executed_at_home) {
     MUST(dprintf(fd, "#!/bin/sh\nexit 7\n"));
     move_here();
     wait_for("child", CHILD(CALL(fexecve(fd, (char *[]){"script", NULL}, environ))));
+}
+
+PROBE(MEMFD__executed_by_path_at_home) {
+    int fd = MUST(memfd_create("program", MFD_CLOEXEC));
+    MUST(sendfile(fd, open("/bin/sh", O_RDONLY | O_CLOEXEC), NULL, 1 << 30));
+    move_here();
+    char path[32], *arguments[] = {"sh", "-c", "exit 7", NULL};
+    sprintf(path, "/proc/self/fd/%d", fd);
+    wait_for("forked", CHILD(CALL(execv(path, arguments))));
+    sprintf(path, "/dev/fd/%d", fd);
+    pid_t child;
+    if (!posix_spawn(&child, path, NULL, NULL, arguments, environ))
+        wait_for("spawned", child);
+}
+
+PROBE(MEMFD__executed_while_mapped) {
+    int fd = MUST(memfd_create("script", 0));
+    MUST(dprintf(fd, "#!/bin/sh\nexit 7\n"));
+    char *text = mmap(NULL, 17, PROT_READ | PROT_WRITE, MAP_SHARED, fd, 0);
+    pid_t sharer = CHILD(pause());
+    move_here();
+    text[15] = '8';
+    wait_for("child", CHILD(CALL(fexecve(fd, (char *[]){"script", NULL}, environ))));
+    kill(sharer, SIGKILL);
+    wait_for("sharer", sharer);
 }
 
 PROBE(INOTIFY) {

@@ -71,15 +71,28 @@ impl SyscallSupervisor {
             // caller, which home's kernel does not know.
             arguments[1] = maker.and_then(read_inner).unwrap_or(0).into();
         }
-        if !self.uses_parents_memory(call.caller()) {
-            return self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Answer);
-        }
-        if !is_to_be_traced {
+        if !is_to_be_traced && self.uses_parents_memory(call.caller()) {
             self.report(pid, call.number, libc::EPERM);
             return Err(libc::EPERM);
         }
+        self.migrate_home_before_exec(call, arguments)
+    }
+
+    /// Like [`Self::migrate_home_for`], but also works for a `vfork` child that is about to call `execve`.
+    pub(super) fn migrate_home_before_exec(
+        &self,
+        call: &InterceptedCall,
+        arguments: [u64; 6],
+    ) -> Result<Verdict, i32> {
+        if !self.uses_parents_memory(call.caller()) {
+            return self.migrate_home_for(call.notification, call.caller(), arguments, ReplyAction::Answer);
+        }
         // Migrating with a copy of the memory releases the `vfork` parent, as `execve` would.
-        self.supervisor.mount.guests.lock().set_moves_for_exec(pid, true);
+        self.supervisor
+            .mount
+            .guests
+            .lock()
+            .set_moves_for_exec(call.pid, true);
         let then = |supervisor: &Arc<SupervisorState>, call: Call, reply: Reply| {
             if reply.result != -i64::from(libc::EINTR) {
                 supervisor.mount.guests.lock().set_moves_for_exec(call.pid, false);

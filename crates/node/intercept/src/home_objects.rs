@@ -22,6 +22,21 @@ fn is_path(tid: i32, number: u32) -> bool {
     look_up(tid, number).is_some_and(|descriptor| descriptor.flags & libc::O_PATH as u64 != 0)
 }
 
+/// Returns the caller's descriptor that the path in the first argument names, as `/dev/fd/3` does.
+fn descriptor_in_path(call: &InterceptedCall) -> Option<u64> {
+    const PATH_BYTES_MAX: usize = 64;
+    let path = memory::read_string(call.tid, call.arguments[0], PATH_BYTES_MAX).ok()?;
+    let (process, number) = str::from_utf8(&path).ok()?.split_once("/fd/")?;
+    let is_own = [
+        "/dev",
+        "/proc/self",
+        "/proc/thread-self",
+        &format!("/proc/{}", call.pid),
+    ]
+    .contains(&process);
+    number.parse::<u32>().ok().filter(|_| is_own).map(u64::from)
+}
+
 impl SyscallSupervisor {
     /// Returns whether a descriptor refers to a pipe, socket or other non-seekable file that is open at home.
     fn is_stream(&self, tid: i32, number: u64) -> bool {
@@ -106,19 +121,20 @@ impl SyscallSupervisor {
         )
     }
 
-    /// Handles `fexecve`. The node's kernel cannot execute a file that is open only at home, so this asks to
-    /// migrate the guest there.
+    /// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, so this
+    /// asks to migrate the guest there.
     pub(crate) fn execute_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
-        let number = call.arguments[0];
+        let number = match call.number {
+            nr::EXECVE => descriptor_in_path(call),
+            _ => Some(call.arguments[0]),
+        };
+        let Some(number) = number else {
+            return Ok(EXECUTE);
+        };
         if self.home_handle(call.tid, number as u32).is_none() || self.is_stream(call.tid, number) {
             return Ok(EXECUTE);
         }
-        self.migrate_home_for(
-            call.notification,
-            call.caller(),
-            call.arguments,
-            ReplyAction::Answer,
-        )
+        self.migrate_home_before_exec(call, call.arguments)
     }
 
     /// Handles `mmap` of a file or with `MAP_LOCKED`.

@@ -82,4 +82,9 @@ impl SharedDescriptors {
             .descriptors
             .sort_by_key(|descriptor| descriptor.number);
     }
+
+    /// Returns whether the file is opened only to restore a mapping. A descriptor's flags include `O_LARGEFILE`.
+    pub fn is_for_mapping(&self) -> bool {
+        self.flags == libc::O_RDWR as u32
+    }
 }

@@ -1,8 +1,8 @@
 //! Recreates shared memory at the target of a migration, with one memfd for each memfd or shared anonymous
 //! mapping of the source.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{HashMap, HashSet};
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
@@ -16,12 +16,16 @@ use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open}
 /// The memfds that replace shared memory on a migration's target machine. They are keyed by the original
 /// memory's device and inode number.
 #[derive(Debug, Default)]
-pub struct MemoryFiles(HashMap<ObjectId, OwnedFd>);
+pub struct MemoryFiles {
+    created: HashMap<ObjectId, OwnedFd>,
+    /// The memfds whose first open file description has been given to a descriptor.
+    taken: HashSet<ObjectId>,
+}
 
 impl MemoryFiles {
     /// Opens the memfd that replaces the shared memory `file` after a migration.
     ///
-    /// The memfd is created on first use, and each call returns a new open file description. `proc` is the
+    /// The memfd is created on first use, and each descriptor gets its own open file description. `proc` is the
     /// path of procfs, relative to `directory`.
     ///
     /// # Errors
@@ -32,18 +36,29 @@ impl MemoryFiles {
         file: &MemoryFile,
         (directory, proc): (BorrowedFd<'_>, &str),
     ) -> io::Result<OwnedFd> {
-        let own = |file: &OwnedFd| format!("{proc}/thread-self/fd/{}", file.as_raw_fd());
-        let path = match (file.origin, self.0.entry(file.id)) {
-            (Some((pid, number)), _) => format!("{proc}/{pid}/fd/{number}"),
-            (None, Entry::Occupied(known)) => own(known.get()),
+        let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::PATH;
+        let flags = OFlags::from_bits_retain(file.flags) & kept;
+        let first = match (file.origin, self.created.entry(file.id)) {
+            (_, Entry::Occupied(known)) => known.into_mut(),
+            (Some((pid, number)), Entry::Vacant(new)) => {
+                self.taken.insert(file.id);
+                new.insert(borrow(pid, number)?)
+            }
             (None, Entry::Vacant(new)) => {
                 let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
-                own(new.insert(rustix::fs::memfd_create(file.name.as_slice(), flags)?))
+                new.insert(rustix::fs::memfd_create(file.name.as_slice(), flags)?)
             }
         };
-        let kept = OFlags::ACCMODE | OFlags::APPEND | OFlags::NONBLOCK | OFlags::PATH;
-        let flags = OFlags::from_bits_retain(file.flags) & kept | OFlags::CLOEXEC;
-        let opened = rustix::fs::openat(directory, path, flags, Mode::empty())?;
+        // Reopening a memfd for writing makes `fexecve` fail with `ETXTBSY`, so avoid that where possible.
+        let is_reusable = rustix::fs::fcntl_getfl(&first)? & kept == flags
+            && (file.is_for_mapping() || self.taken.insert(file.id));
+        let opened = match is_reusable {
+            true => first.try_clone()?,
+            false => {
+                let path = format!("{proc}/thread-self/fd/{}", first.as_raw_fd());
+                rustix::fs::openat(directory, path, flags | OFlags::CLOEXEC, Mode::empty())?
+            }
+        };
         if file.offset > 0 {
             rustix::fs::seek(&opened, SeekFrom::Start(file.offset))?;
         }

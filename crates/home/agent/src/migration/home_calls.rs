@@ -49,7 +49,7 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<i32> {
         _ if header.number.get() == nr::PTRACE => Some(libc::EPERM),
         _ if header.number.get() == nr::TEE => Some(libc::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(libc::EBADF),
-        _ if header.number.get() == nr::EXECVEAT => Some(libc::EACCES),
+        _ if matches!(header.number.get(), nr::EXECVE | nr::EXECVEAT) => Some(libc::EACCES),
         _ if LOCKING.contains(&header.number.get()) => Some(libc::EPERM),
         _ => None,
     }
@@ -98,7 +98,7 @@ fn is_dumped(limit: u64) -> bool {
 fn may_succeed_at_home(pid: u32, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
     match header.number.get() {
-        nr::PTRACE | nr::TEE | nr::VMSPLICE | nr::EXECVEAT => true,
+        nr::PTRACE | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
         nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
         nr::SCHED_SETSCHEDULER => has(CAP_SYS_NICE) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,
@@ -244,7 +244,13 @@ fn bring(
 /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest
 /// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
 fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
-    if !LOCKING.contains(&number) {
+    if matches!(number, nr::EXECVE | nr::EXECVEAT) {
+        // The errno alone would suggest a wrong file mode.
+        let text = format!(
+            "process {pid} cannot come home to execute a descriptor that is open only there; execute the file by name, or run the program at home"
+        );
+        session.notice_once(pid, text)?;
+    } else if !LOCKING.contains(&number) {
         session.unsupported(pid, number, errno)?;
     }
     session.fail_call(id, errno)

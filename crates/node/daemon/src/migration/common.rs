@@ -18,7 +18,7 @@ use afield_intercept::sockets::promotion::{
 use afield_link::migration::Refusal;
 use afield_link::open_files;
 use afield_link::sys::compare::same_open_file;
-use afield_mount::fs::RESERVED_BITS;
+use afield_mount::fs::{HANDLE, RESERVED_BITS};
 use afield_trace::{BlockedThread, InjectedCall, Order, Task};
 
 use super::departure::{PAUSE_TIMEOUT, POLL_INTERVAL_MAX, POLL_INTERVAL_MIN, pause_guest};
@@ -206,7 +206,11 @@ pub(super) fn leaves_behind(supervisor: &SupervisorState, (pid, leader): (u32, i
             .process(pid)
             .is_some_and(|process| process.moves_for_exec)
     };
-    let is_closed = |file: Descriptor| file.flags & libc::O_CLOEXEC as u64 != 0;
+    // A regular file that is open at home may be the program to execute.
+    let may_be_program =
+        |inode| inode & HANDLE != 0 && supervisor.mount.files.handles.is_seekable(inode & !HANDLE);
+    let is_closed =
+        move |file: Descriptor| file.flags & libc::O_CLOEXEC as u64 != 0 && !may_be_program(file.inode);
     move |number| deferred.contains(&number) || executes && look_up(leader, number).is_some_and(is_closed)
 }
 

@@ -104,8 +104,17 @@ pub fn execute(program: &[u8], arguments: &[Vec<u8>], environment: &[Vec<u8>]) -
             .collect()
     };
     let (arguments, environment) = (pointers(&arguments), pointers(&environment));
+    // Unlike a guest's `execve`, this form is not intercepted.
     // SAFETY: NUL-terminated strings and NULL-terminated arrays of them, all alive.
-    unsafe { libc::execve(program.as_ptr(), arguments.as_ptr(), environment.as_ptr()) };
+    unsafe {
+        libc::execveat(
+            libc::AT_FDCWD,
+            program.as_ptr(),
+            arguments.as_ptr().cast(),
+            environment.as_ptr().cast(),
+            0,
+        )
+    };
     io::Error::last_os_error()
 }
 

@@ -189,7 +189,9 @@ pub(super) const ROWS: &[Row] = &[
         .note(XATTR_NOTE),
     call(nr::FILE_GETATTR, File),
     call(nr::FILE_SETATTR, File),
-    call(nr::EXECVE, File),
+    call(nr::EXECVE, Event(Notify))
+        .handler(Handler::Program)
+        .note("a process moves home to execute `/dev/fd/N` if that file is open only there"),
     call(nr::EXECVEAT, File)
         .handler(Handler::Program)
         .rules(&[rule(

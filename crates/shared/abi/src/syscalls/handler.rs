@@ -95,7 +95,7 @@ pub enum Handler {
     Splice,
     /// Handles `tee` and `vmsplice`.
     Pipe,
-    /// `fexecve`, whose program may be open only at home.
+    /// Handles `execve` and `fexecve`, whose program may be open only at home.
     Program,
 
     /// Handles `accept` and `accept4`.
