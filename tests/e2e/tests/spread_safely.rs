@@ -22,7 +22,7 @@ export -f starts sent
 spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent${3:+,$3} afield run --spread bash -eo pipefail -c "$2"; }
 "#;
 
-fn check(tools: &[&'static str], script: &str, expected: &str) {
+pub fn check(tools: &[&'static str], script: &str, expected: &str) {
     let mode = Mode {
         place: Place::Tcp,
         user: true,

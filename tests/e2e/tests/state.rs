@@ -216,3 +216,42 @@ fn await_request(running: &Running) -> Option<(String, Pid)> {
     }
     None
 }
+
+#[test]
+fn queued_descriptors_leave_home_only_if_they_work_on_a_node() {
+    let script = r#"cat > queued.py <<'END'
+import os, select, socket, subprocess
+ours, theirs = socket.socketpair()
+def move(place):
+    error = subprocess.run(['afield', 'move', str(os.getpid()), place], capture_output=True, text=True).stderr
+    return 'refused' if 'queued in its socket' in error else error or 'moved'
+counter = os.eventfd(5)
+for kind in 'first', 'second':
+    if kind == 'second': socket.send_fds(ours, [b'.'], [counter])
+    with select.epoll() as poll:
+        poll.register(counter, select.EPOLLIN)
+        socket.send_fds(ours, [b'.'], [poll.fileno()])
+    print(kind, move('node'))
+    if kind == 'second': socket.recv_fds(theirs, 1, 1)
+    with select.epoll.fromfd(socket.recv_fds(theirs, 1, 1)[1][0]) as poll: print(len(poll.poll()))
+ours.send(b'text')
+socket.send_fds(ours, [b'.'], [counter, ours.fileno()])
+print(move('node'))
+data, [copy, _], *_ = socket.recv_fds(theirs, 9, 2)
+print(data.decode(), os.eventfd_read(copy))
+END
+        /usr/bin/python3 queued.py"#;
+    crate::spread_safely::check(
+        &["python3"],
+        script,
+        "first refused\n1\nsecond refused\n1\nmoved\ntext. 5\n",
+    );
+}
+
+#[test]
+fn a_descriptor_that_cannot_be_executed_is_reported() {
+    let script = r#"afield run --on node env /dev/fd/3 works 3< /bin/echo
+        afield run --stay --on node env /dev/fd/3 3< /bin/echo 2> errors || echo $?
+        grep -c 'cannot come home to execute a descriptor' errors"#;
+    crate::spread_safely::check(&[], script, "works\n126\n1\n");
+}

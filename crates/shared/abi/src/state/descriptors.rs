@@ -31,7 +31,8 @@ rows! {
     PIPE: CARRIED, "a pipe or FIFO, with its contents and capacity",
         "`tee` and `vmsplice` on a pipe that is shared bring the process home";
     REOPENED_PIPE: [Carried, Refused, Refused], "a pipe that was reopened through `/dev/fd`", "";
-    SOCKET: CARRIED, "a socket", "";
+    SOCKET: CARRIED, "a socket",
+        "some [queued descriptors](compatibility.md#descriptors-after-a-move) must be received before a move";
     SOCKET_PAIR: CARRIED, "a socket pair, with its contents and options",
         "a move from a node waits until queued descriptors and credentials have been received";
     TERMINAL: CARRIED, "a terminal or a pseudo-terminal master", "";

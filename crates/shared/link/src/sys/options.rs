@@ -3,7 +3,7 @@
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-const SO_PASSPIDFD: i32 = 76;
+pub const SO_PASSPIDFD: i32 = 76;
 const SO_PASSRIGHTS: i32 = 83;
 
 /// The readable and writable `SOL_SOCKET` options that affect UNIX sockets. Not every kernel supports all of

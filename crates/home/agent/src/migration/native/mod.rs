@@ -107,6 +107,7 @@ impl<'a> Natives<'a> {
         carry_removed_code(pid, &mut image, |file| self.aliases.path_to(file))?;
         let carried = shared.descriptors(pid)?;
         let open = Open::of(pid, &carried.descriptors, &mut image)?;
+        open.check_queues(pid)?;
         open.refuse_renumbering(|device, inode| target.files.inode_shown(device, inode))?;
         let inventory =
             Inventory::of_copies(&open.copies).map_err(|error| format!("its descriptors: {error}"))?;

@@ -5,6 +5,7 @@
 //! migration.
 
 mod holders;
+mod queued;
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
@@ -85,6 +86,8 @@ pub(super) struct Open {
     /// The migrating process's descriptors that stay at home. Each entry pairs the original number with a
     /// duplicate held by home's daemon.
     pub(super) copies: Vec<(RawFd, OwnedFd)>,
+    /// The index in `copies` of each socket with queued descriptors, and their count.
+    queues: Vec<(usize, usize)>,
     /// The migrating process's descriptors that are recreated on the node instead of staying at home, such as
     /// epoll instances and private pipes.
     pub(super) recreated: Vec<Descriptor>,
@@ -139,7 +142,7 @@ impl Open {
         let signalfds = numbers(|entry| entry.link == SIGNALFD);
         let closed_on_execve = numbers(|entry| entry.has_flag(libc::O_CLOEXEC));
         let mut recreated = private_pipes(tid, &entries, &holders);
-        let mut copies = Vec::with_capacity(entries.len());
+        let (mut copies, mut queues) = (Vec::with_capacity(entries.len()), Vec::new());
         for entry in entries {
             let (number, flags) = (entry.number, entry.info.flags());
             let original = recreated
@@ -176,13 +179,19 @@ impl Open {
                 Some(object) => recreated.push(Descriptor { number, object }),
                 None => match entry.obstacle(tid).map_err(failed)? {
                     Some(row) => return Err(entry.refuse(row)),
-                    None => copies.push((number as RawFd, entry.copy)),
+                    None => {
+                        if entry.queued_count() > 0 {
+                            queues.push((copies.len(), entry.queued_count()));
+                        }
+                        copies.push((number as RawFd, entry.copy));
+                    }
                 },
             }
         }
         Ok(Self {
             process,
             copies,
+            queues,
             recreated,
             closed_on_execve,
         })
@@ -298,11 +307,14 @@ impl Entry {
         })
     }
 
+    fn queued_count(&self) -> usize {
+        self.info.number("scm_fds", 10).unwrap_or(0) as usize
+    }
+
     /// Returns whether this is a Unix socket whose receive queue may hold descriptors (`SCM_RIGHTS`).
     fn may_carry_descriptors(&self) -> bool {
         rustix::net::sockopt::socket_domain(&self.copy) == Ok(AddressFamily::UNIX)
-            && (self.info.number("scm_fds", 10).is_some_and(|count| count > 0)
-                || has_unread(self.copy.as_fd()))
+            && (self.queued_count() > 0 || has_unread(self.copy.as_fd()))
     }
 }
 
