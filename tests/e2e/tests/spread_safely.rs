@@ -82,6 +82,87 @@ END
     check(&["python3"], script, "0\n1\n1\n1\n");
 }
 
+/// Defines `late HOW`, which starts a reader on a node and then lets `store.py` change its mapping.
+const LATE_WRITER: &str = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
+import ctypes, os, sys
+libc = ctypes.CDLL(None)
+libc.mmap.restype = ctypes.POINTER(ctypes.c_int)
+file = os.open('flag', os.O_RDONLY)
+flag = libc.mmap(None, 4, 1, 1, file, None)
+os.close(file)
+if sys.argv[1] == 'immovable': os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
+print(flag[0], os.getpid(), flush=True)
+while not flag[0]:
+    # `FUTEX_WAIT`, which only a process on the same kernel can end.
+    if sys.argv[1] == 'futex': libc.syscall(202, flag, 0, 0, None)
+print(flag[0])
+END
+    cat > store.py <<'END'
+import ctypes, mmap, os, sys, time
+flag = ctypes.c_int.from_buffer(mmap.mmap(os.open('flag', os.O_RDWR), 4))
+while sys.argv[1] == 'immovable' and 'late' not in open('errors').read(): time.sleep(0.05)
+flag.value = 7
+ctypes.CDLL(None).syscall(202, ctypes.byref(flag), 1, 1)
+if sys.argv[1] == 'futex': print(input())
+END
+    late() {
+        rm -f flag; truncate -s 4 flag
+        ./worker reader.py $1 | {
+            read value pid
+            afield ps | grep -w $pid >&2 || echo late >> errors
+            ./parent store.py $1; cat
+        }
+    }
+    export -f late
+"#;
+
+#[test]
+fn a_reader_follows_a_writer_that_starts_later() {
+    let script = r#"for how in futex brief; do spread worker "sent worker late $how" rm,truncate,cat; done"#;
+    check(&["python3"], &format!("{LATE_WRITER}{script}"), "7\n7\n");
+}
+
+/// The reader runs long enough to be checked for writers twice.
+#[test]
+fn a_reader_without_a_writer_stays_on_its_node() {
+    let script = r#"ln -s /usr/bin/python3 worker; cat > reader.py <<'END'
+import mmap, os, time
+text = mmap.mmap(os.open('reader.py', os.O_RDONLY), 6, prot=mmap.PROT_READ)
+time.sleep(3.5)
+print(text[:].decode())
+END
+        spread worker,true 'sent true /bin/true; sent worker ./worker reader.py'
+        afield log | grep -c 'share.* memory' || :"#;
+    check(&["python3"], script, "import\n0\n");
+}
+
+#[test]
+fn a_reader_that_cannot_follow_its_writer_is_reported() {
+    let script = r#"try() { : > errors; late immovable; }; export -f try
+        spread worker 'sent worker try' rm,truncate,cat 2>> errors
+        grep -c 'cannot come home, so it may see stores to .*/flag late' errors"#;
+    check(&["python3"], &format!("{LATE_WRITER}{script}"), "7\n1\n");
+}
+
+/// Sends more sharers than the nodes have CPUs. Each comes home and keeps running there.
+#[test]
+fn a_program_that_comes_home_frees_its_node() {
+    let script = r#"cat > hold.py <<'END'
+import mmap, os
+page = mmap.mmap(os.open('hold.py', os.O_RDWR), 1)
+print(flush=True)
+os.close(1)
+os.read(0, 1)
+END
+        hold() { { ./$1 hold.py < end & } | grep -c ^; }; export -f hold
+        names=$(seq -s, -f worker%g $((2 * $(nproc) + 1)))
+        for name in ${names//,/ }; do ln -s /usr/bin/python3 $name; done
+        mkfifo end; exec 3<> end
+        spread $names "for name in {$names}; do sent \$name hold \$name; done" 3>&- > counts
+        uniq counts"#;
+    check(&["python3"], script, "1\n");
+}
+
 #[test]
 fn a_memfd_is_passed_at_home_unless_it_is_sealed() {
     let script = r#"ln -s /usr/bin/python3 parent; ln -s /usr/bin/python3 worker; cat > sender.py <<'END'
@@ -202,26 +283,26 @@ fn rebalancing_leaves_reachable_memory_at_home() {
 import mmap, multiprocessing, os, sys
 if sys.argv[1] == 'descriptor':
     shared = multiprocessing.RawValue('i')
+elif sys.argv[1] == 'reader':
+    writer, shared = open('busy.py', 'a'), mmap.mmap(os.open('busy.py', os.O_RDONLY), 1, prot=mmap.PROT_READ)
 else:
     # Only another member of the group maps the semaphore.
     page = mmap.mmap(-1, 1)
     shared = multiprocessing.Lock()
     if sys.argv[1] == 'name' and os.fork() == 0:
-        # Rebalancing does not choose a process that has children.
-        if os.fork(): os._exit(0)
         import _multiprocessing, time
         named = _multiprocessing.SemLock(1, 1, 1, f'/busy{os.getpid()}', False)
         while not os.path.exists('stop'): time.sleep(0.1)
         _multiprocessing.sem_unlink(named.name)
         os._exit(0)
-if sys.argv[1] == 'name': os.wait()
 while not os.path.exists('stop'): sum(range(1000000))
+if sys.argv[1] == 'name': os.wait()
 END
         outcomes() { afield log | grep -oE 'not moved: other processes may share|from home$' || :; }
         # The nodes are on this machine, so home must leave a CPU idle for them.
         count=$((2 * $(nproc) + 1))
         taskset -cp $(taskset -cp $$ | grep -o '[0-9]*$') $$ > /dev/null
-        for kind in descriptor name unlinked; do
+        for kind in descriptor name reader unlinked; do
             # A program without a history has time to map its memory before it may move.
             ln -s /usr/bin/python3 $kind
             before=$(outcomes | wc -l)
@@ -233,7 +314,7 @@ END
     check(
         &["python3", "taskset"],
         script,
-        &format!("{stays}{stays}from home\n"),
+        &format!("{stays}{stays}{stays}from home\n"),
     );
 }
 

@@ -13,7 +13,7 @@ use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MailConnection, MovedGuest};
 use afield_link::secure::Fingerprint;
-use afield_link::sharing::{SharedDescriptors, Sharers};
+use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_rpc::client::Client;
 use afield_rpc::endpoint::{Connection, Endpoint};
@@ -280,6 +280,10 @@ impl Node for StubPeer {
 
     fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), ()> {
         answer.send(&Sharers::default()).map_err(|_| ())
+    }
+
+    fn read_mappings(&self, _: Vec<u32>, answer: Answer<Vec<ReadMapping>>) -> Result<(), ()> {
+        answer.send(&Vec::new()).map_err(|_| ())
     }
 
     fn shared(

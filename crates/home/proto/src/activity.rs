@@ -21,7 +21,14 @@ pub enum GuestEvent {
     /// The guest has executed this command line.
     Executed(String),
     /// The process has migrated to the named machine.
-    Moved { to: String, pause: Duration },
+    Moved {
+        to: String,
+        pause: Duration,
+        /// The machine's index, if it is one of the job's nodes.
+        node: Option<usize>,
+        /// Whether it came home because it mostly waited for round trips.
+        was_waiting: bool,
+    },
     /// The guest has exited.
     Exited {
         /// The status, encoded as for `waitpid`.

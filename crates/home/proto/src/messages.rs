@@ -22,7 +22,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between home's afield daemon and its local clients.
-pub const PROTOCOL: u32 = 26;
+pub const PROTOCOL: u32 = 27;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -259,8 +259,6 @@ pub enum ToSupervisor {
     CpuTimes(Vec<RemoteProgress>),
     /// The final resource usage of a program that ran on a node. Sent just before the program exits.
     Used(RemoteUsage),
-    /// The process with this pid has migrated home from its assigned node, and continues to run at home.
-    Returned(u32),
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
     MissingInstruction(u32),

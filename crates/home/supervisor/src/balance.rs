@@ -195,6 +195,32 @@ impl Supervisor {
         }
     }
 
+    /// Tells the scheduler that `process` has migrated. The user, a draining node and the program's own system
+    /// calls all cause migrations that the scheduler did not propose.
+    ///
+    /// `node` is `None` for home, and for a node that the job does not use. A program there counts as idle at home.
+    pub(crate) fn follow_move(
+        &mut self,
+        process: u32,
+        node: Option<usize>,
+        pause: Duration,
+        was_waiting: bool,
+    ) {
+        // The result of an earlier proposal arrives on another connection, and must not override this migration.
+        self.handle_move_messages();
+        // The process may already have executed another program.
+        let has_moved = |running: &&mut Running| running.started.elapsed() >= pause;
+        let Some(running) = self.running.get_mut(process).filter(has_moved) else {
+            return;
+        };
+        running.node = node;
+        match was_waiting {
+            // Such a program may return to its node as soon as it computes.
+            true => self.placing.stayed(running.ticket),
+            false => self.placing.moved(running.ticket, node, pause),
+        }
+    }
+
     /// Handles reports from home's afield daemon about the migration in progress.
     pub(crate) fn handle_move_messages(&mut self) {
         let Some(current) = &mut self.balance.current else {

@@ -287,6 +287,13 @@ impl Placer {
         self.planner.relocated(cost, self.began.elapsed());
     }
 
+    /// Records that a program has migrated to the node with this index, or home if `node` is `None`.
+    pub fn moved(&mut self, ticket: Ticket, node: Option<usize>, pause: Duration) {
+        let node = node.and_then(|index| self.nodes.get(index));
+        let site = node.map_or(Site::Home, |node| Site::Node(node.id));
+        self.planner.moved(ticket, site, pause, self.began.elapsed());
+    }
+
     /// Tells the scheduler that its last proposed migration was postponed because the program had no runnable
     /// thread.
     pub fn postponed(&mut self) {

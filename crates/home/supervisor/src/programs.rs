@@ -48,7 +48,7 @@ pub struct Running {
     /// The program's path and arguments, if it is a compiler sent to a node. If the compiler is slow, they
     /// are taken from here to start a second copy on another machine.
     pub invocation: Option<Invocation>,
-    started: Instant,
+    pub started: Instant,
     next_sample: Instant,
     /// A pidfd that reports the process's exit.
     pub pidfd: OwnedFd,

@@ -7,6 +7,7 @@ use afield_guests::Guests;
 use afield_guests::sys::process;
 use afield_link::control::{Availability, GuestUsage, Load};
 use afield_link::machine::{self, CpuTimes, Cpus};
+use afield_link::sharing::ReadMapping;
 use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
@@ -31,6 +32,8 @@ pub enum LoadQuery {
     Load(Answer<Load>),
     /// Asks for each guest's CPU time and memory use.
     Uses(Answer<Vec<GuestUsage>>),
+    /// Requests the files that these guests map for reading.
+    ReadMappings(Vec<u32>, Answer<Vec<ReadMapping>>),
 }
 
 /// A sample of the CPU time used by the whole node and by one home's guests. The guests' time includes that
@@ -53,6 +56,12 @@ pub fn serve(
     for question in questions {
         let answer = match question {
             LoadQuery::Load(answer) => answer,
+            LoadQuery::ReadMappings(pids, answer) => {
+                if let Err(error) = answer.send(&crate::migration::read_mappings(guests, &pids)) {
+                    debug!("notifying home: {error}");
+                }
+                continue;
+            }
             LoadQuery::Uses(answer) => {
                 if let Err(error) = answer.send(&uses(guests)) {
                     debug!("notifying home: {error}");

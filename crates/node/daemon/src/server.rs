@@ -10,7 +10,7 @@ use afield_link::control::{GuestUsage, Load, MailSocket, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::secure::Fingerprint;
-use afield_link::sharing::{SharedDescriptors, Sharers};
+use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
 use afield_mount::fs::handles::ReadinessSample;
 use afield_rpc::Answer;
@@ -179,6 +179,12 @@ impl Node for Server {
         answer: Answer<Result<SharedDescriptors, Refusal>>,
     ) -> Result<(), SessionError> {
         self.moves.step(pid, Step::Shared(group, answer));
+        Ok(())
+    }
+
+    fn read_mappings(&self, pids: Vec<u32>, answer: Answer<Vec<ReadMapping>>) -> Result<(), SessionError> {
+        // Reading the mappings of a guest in `execve` blocks, so use a thread that no guest waits for.
+        let _ = self.loads.send(LoadQuery::ReadMappings(pids, answer));
         Ok(())
     }
 

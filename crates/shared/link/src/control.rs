@@ -16,7 +16,7 @@ use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
 use crate::secure::Fingerprint;
-use crate::sharing::{SharedDescriptors, Sharers};
+use crate::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
 
@@ -116,6 +116,10 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn sharers(&self, pids: Vec<u32>) -> Sharers;
+    /// Returns the files that the guests `pids` map shared, and that no guest on this node maps for writing.
+    #[at_least_once(timeout = "5s")]
+    #[later]
+    fn read_mappings(&self, pids: Vec<u32>) -> Vec<ReadMapping>;
     /// Returns a migrating guest's descriptors for shared memory and shared files.
     ///
     /// Guests that share memory move together. `group` lists them in the order in which the target machine

@@ -3,6 +3,7 @@
 
 use std::os::fd::BorrowedFd;
 use std::os::unix::ffi::OsStringExt;
+use std::time::Duration;
 use std::{fs, io};
 
 use afield_abi::state::{Row, descriptors as rows};
@@ -109,12 +110,15 @@ pub type Other = (u32, i32);
 pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -> Refusal {
     Refusal {
         why: row.refusal(format_args!("descriptor {number}, with process {pid}")),
-        is_temporary: [tid, other].into_iter().any(|tid| is_young(tid).unwrap_or(true)),
+        is_temporary: [tid, other]
+            .into_iter()
+            .any(|tid| age_of(tid).is_none_or(|age| age.as_secs() < YOUNG_SECONDS)),
         may_be_temporary: false,
     }
 }
 
-fn is_young(tid: i32) -> Option<bool> {
+/// Returns the time since a process started, rounded down to clock ticks.
+pub fn age_of(tid: i32) -> Option<Duration> {
     const START_TIME: usize = 19;
     let stat = crate::machine::read_proc(format!("/proc/{tid}/stat")).ok()?;
     let start = stat
@@ -122,8 +126,13 @@ fn is_young(tid: i32) -> Option<bool> {
         .1
         .split_ascii_whitespace()
         .nth(START_TIME)?;
-    let start = start.parse::<u64>().ok()? / rustix::param::clock_ticks_per_second();
-    Some((clock_gettime(ClockId::Boottime).tv_sec as u64) < start + YOUNG_SECONDS)
+    let start =
+        Duration::from_secs(start.parse::<u64>().ok()? + 1) / rustix::param::clock_ticks_per_second() as u32;
+    Some(
+        Duration::try_from(clock_gettime(ClockId::Boottime))
+            .ok()?
+            .saturating_sub(start),
+    )
 }
 
 /// Checks that all threads of a process use the same descriptor table, and that no process in `others` shares

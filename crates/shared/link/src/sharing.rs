@@ -23,6 +23,25 @@ pub struct Sharers {
     pub posix_objects: Vec<(Vec<u8>, u64)>,
 }
 
+/// A file that guests map with `MAP_SHARED`, but only for reading.
+#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
+pub struct ReadMapping {
+    pub path: Vec<u8>,
+    /// The inode number as guests see it.
+    pub inode: u64,
+    pub pids: Vec<u32>,
+}
+
+impl ReadMapping {
+    /// Maximum number of files that are checked for one job on one node.
+    pub const COUNT_MAX: usize = 1024;
+
+    /// Returns the path for use in a message.
+    pub fn name(&self) -> String {
+        crate::wire::presentable(&String::from_utf8_lossy(&self.path))
+    }
+}
+
 /// An open file description of shared memory, which the target of a migration recreates as a memfd.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MemoryFile {
@@ -53,6 +72,11 @@ impl MemoryFile {
             origin: None,
         }
     }
+
+    /// Returns whether the file is opened only to restore a mapping. A descriptor's flags include `O_LARGEFILE`.
+    pub fn is_for_mapping(&self) -> bool {
+        self.flags == libc::O_RDWR as u32
+    }
 }
 
 /// The state of a memfd apart from its contents.
@@ -81,10 +105,5 @@ impl SharedDescriptors {
             .spawn
             .descriptors
             .sort_by_key(|descriptor| descriptor.number);
-    }
-
-    /// Returns whether the file is opened only to restore a mapping. A descriptor's flags include `O_LARGEFILE`.
-    pub fn is_for_mapping(&self) -> bool {
-        self.flags == libc::O_RDWR as u32
     }
 }

@@ -23,7 +23,7 @@ pub(crate) mod native;
 mod node;
 pub(crate) mod pressure;
 mod refuges;
-mod removed;
+pub(crate) mod removed;
 mod retry;
 pub(crate) mod returned;
 pub(crate) mod stopped;
@@ -74,7 +74,7 @@ pub(crate) enum ReturnReason<'a> {
     Drained,
     /// The guest made the named system call, which only works at home.
     Call(&'a str),
-    /// Another process is coming home, and may be about to map the guest's shared memory.
+    /// A process at home, or on its way there, may use memory that the guest maps.
     Sharing,
     /// The guest migrates home because its job mostly waits for network round trips.
     ///

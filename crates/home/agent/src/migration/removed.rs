@@ -16,11 +16,11 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::session::Session;
 
-pub(super) fn as_path(bytes: &[u8]) -> &Path {
+pub(crate) fn as_path(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-pub(super) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
+pub(crate) fn open_path(path: impl AsRef<Path>) -> Option<OwnedFd> {
     rustix::fs::open(path.as_ref(), OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).ok()
 }
 
@@ -74,7 +74,7 @@ pub(super) fn guests_file(session: &Session, node: u64, path: &[u8], inode: u64)
 
 /// Opens one of a guest's mapped files with `O_PATH`. `path` and `inode` come from the guest's
 /// `/proc/PID/maps`.
-pub(super) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
+pub(crate) fn mapped_file(session: &Session, path: &[u8], inode: u64) -> Option<OwnedFd> {
     if !session.confinement.view().is_plain() {
         return session.files.find_mapped(as_path(path), inode);
     }

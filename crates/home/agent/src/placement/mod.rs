@@ -6,6 +6,7 @@ pub(crate) mod jailed;
 pub(crate) mod jobs;
 mod load;
 pub(crate) mod local_start;
+pub(crate) mod readers;
 pub(crate) mod rendezvous;
 pub(crate) mod return_supervisor;
 pub(crate) mod returning;

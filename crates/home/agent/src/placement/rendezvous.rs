@@ -122,10 +122,15 @@ fn with_forks(agent: &Agent, (pid, start): (u32, u64)) -> Vec<u32> {
     pids
 }
 
-/// Migrates the caller of `request` home, after the processes that may have taken its shared memory to a node.
-/// Returns whether the caller was migrated on its own.
-fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, request: &Request) -> bool {
-    let (pid, departed) = (request.pid, lock(&supervisor.sharers).departed.clone());
+/// Migrates guest `pid` home, after the processes that may have taken its shared memory to a
+/// node. Returns whether the guest was migrated on its own.
+pub(super) fn gather(
+    agent: &Arc<Agent>,
+    supervisor: &Supervisor,
+    (session, pid): (&Session, u32),
+    reason: ReturnReason<'_>,
+) -> bool {
+    let departed = lock(&supervisor.sharers).departed.clone();
     let bring = |pid, reason, retry| agent.bring_home(pid, reason, (retry, &mut |_| Ok(())));
     // One deadline covers all, since each member of a group meets the same obstacle.
     let retry = RetryPolicy::for_one();
@@ -143,10 +148,10 @@ fn gather(agent: &Arc<Agent>, supervisor: &Supervisor, request: &Request) -> boo
                 "process {other} cannot come home, so its shared memory is not atomic with that of process {pid}: {why}"
             );
             // An error means that the link is gone, and the caller with it.
-            let _ = request.session.notice_once(pid, text);
+            let _ = session.notice_once(pid, text);
         }
     }
-    let has_moved = bring(pid, ReturnReason::Call(request.name), RetryPolicy::for_one()).is_ok();
+    let has_moved = bring(pid, reason, RetryPolicy::for_one()).is_ok();
     let is_guest = |pid| agent.find_guest(pid).is_some();
     lock(&supervisor.sharers)
         .departed
@@ -187,19 +192,22 @@ pub(crate) fn share_at_home(
     let Some(supervisor) = &deputy.job_record.supervisor else {
         return session.fail_call(id, 0);
     };
+    // Neither a preloaded library nor another process's open file says anything about the program's next run.
+    let remember = || {
+        if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
+            supervisor.tell_shares(deputy.job);
+        }
+    };
     if session.confinement.view().is_restricted() {
         // The process cannot come home, but the program's next run can start there.
-        supervisor.tell_shares(deputy.job);
+        remember();
         return request.refuse("its node is restricted");
     }
     let agent = session.agent.get().and_then(Weak::upgrade);
     let Some(agent) = agent.filter(|_| !lock(&deputy.status).stays) else {
         return request.refuse(SEE_VERBOSE);
     };
-    // Neither a preloaded library nor another process's open file says anything about the program's next run.
-    if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
-        supervisor.tell_shares(deputy.job);
-    }
+    remember();
     session
         .pending
         .insert(id, Outstanding::Homeward(Arc::clone(deputy)))?;
@@ -211,7 +219,8 @@ pub(crate) fn share_at_home(
     let work = move || {
         let later = iter::from_fn(|| lock(&supervisor.sharers).next_request(pid));
         for request in iter::once(first).chain(later) {
-            if !gather(&agent, &supervisor, &request)
+            let reason = ReturnReason::Call(request.name);
+            if !gather(&agent, &supervisor, (&request.session, pid), reason)
                 && request.session.pending.remove(request.id).is_some()
                 && let Err(error) = request.refuse(SEE_VERBOSE)
             {

@@ -340,7 +340,6 @@ impl<'a> JobMonitor<'a> {
             let started = self.agent.start_return_supervisor(place, &self.sent.environment);
             self.sent.return_supervisor = Some(started.map_err(|error| error.to_string())?);
         }
-        let supervisor = self.sent.job.supervisor.as_ref();
         let trips = |guest: &Arc<DeputyEntry>| {
             let causes = lock(&guest.tally).by_cause();
             causes.into_iter().fold(Count::default(), Count::and).trips
@@ -361,13 +360,10 @@ impl<'a> JobMonitor<'a> {
             };
             let why = ReturnReason::Waits(loss, self.sent.return_supervisor.as_ref());
             let how: (_, &mut Watcher<'_>) = (RetryPolicy::for_each(), &mut watcher);
-            let brought = self.agent.bring_home(guest.pid, why, how);
-            match (brought, supervisor) {
-                (Ok(_), Some(supervisor)) => supervisor.report_returned(guest.pid),
-                (Err(why), _) if self.session.deputies.contains(guest) => {
-                    left.push(format!("process {}: {why}", guest.pid));
-                }
-                _ => {}
+            if let Err(why) = self.agent.bring_home(guest.pid, why, how)
+                && self.session.deputies.contains(guest)
+            {
+                left.push(format!("process {}: {why}", guest.pid));
             }
         }
         match left.is_empty() {

@@ -7,6 +7,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Instant;
 
 use afield_dial::login::waiters::Requester;
+use afield_home_sys::thread::lock;
 use afield_link::machine;
 use afield_proto::messages::Capacity;
 use afield_proto::place::Place;
@@ -63,6 +64,7 @@ pub(super) fn run(
                 Some(request),
             )
             .map_err(|error| error.to_string())?;
+        lock(&supervisor.indexes).insert(session.name.clone(), index);
         crate::stats::events::report_traffic(&session, supervisor);
         // The node can take programs at once, while its load takes a moment to measure.
         let mut first = capacity(&session);
@@ -81,6 +83,14 @@ pub(super) fn run(
     let mut sessions: Vec<Option<Arc<Session>>> = vec![None; nodes.len()];
     let (sender, results) = mpsc::sync_channel(nodes.len());
     std::thread::scope(|scope| {
+        let (_running, end) = mpsc::sync_channel(0);
+        let watch = move || super::readers::watch(agent, supervisor, &end);
+        if let Err(error) = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn_scoped(scope, watch)
+        {
+            tracing::warn!("read-only mappings are not checked for writers: {error}");
+        }
         loop {
             let now = began.elapsed();
             let mut failures = Vec::new();

@@ -48,6 +48,8 @@ pub struct Supervisor {
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
     pub(crate) sharers: Mutex<Sharers>,
+    /// The index of each node by the name of its session, which another job may have opened under another name.
+    pub(crate) indexes: Mutex<HashMap<String, usize>>,
     /// The sandbox settings for the job's processes at home, or `None` if those processes are not sandboxed.
     pub(crate) jailed: Option<JailedJob>,
 }
@@ -139,10 +141,13 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
-    /// Reports that program `pid` has migrated home. The report goes to the process that schedules the
-    /// program's `--spread` job.
-    pub fn report_returned(&self, pid: u32) {
-        let _ = self.send(&ToSupervisor::Returned(pid));
+    /// Returns the job's guests on one node.
+    pub(super) fn guests_on(&self, session: &Session) -> Vec<Arc<DeputyEntry>> {
+        let is_own = |deputy: &Arc<DeputyEntry>| {
+            let supervisor = deputy.job_record.supervisor.as_deref();
+            supervisor.is_some_and(|other| std::ptr::eq(other, self))
+        };
+        session.all_deputies().into_iter().filter(is_own).collect()
     }
 
     pub(super) fn report_node(&self, index: usize, state: Result<Capacity, String>) {
@@ -154,11 +159,7 @@ impl Supervisor {
     /// to that node. The report goes to the process that schedules the job.
     pub(super) fn report_progress(&self, session: &Session) {
         events::report_traffic(session, self);
-        let is_its = |deputy: &Arc<DeputyEntry>| {
-            let supervisor = deputy.job_record.supervisor.as_deref();
-            supervisor.is_some_and(|other| std::ptr::eq(other, self))
-        };
-        let its: Vec<_> = session.all_deputies().into_iter().filter(is_its).collect();
+        let its = self.guests_on(session);
         if its.is_empty() {
             return;
         }
@@ -267,6 +268,7 @@ impl Agent {
             views: nodes.iter().map(|(place, _)| view_on(place)).collect(),
             denials: ShownDenials::default(),
             sharers: Mutex::default(),
+            indexes: Mutex::default(),
             jailed,
             socket,
             outgoing: Mutex::default(),

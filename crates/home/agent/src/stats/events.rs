@@ -104,8 +104,14 @@ pub(crate) fn evicts(agent: &Agent, pid: u32, to: &str) {
 /// Reports a guest's migration to the job's scheduler, if the job has one (`--spread`). The report gives the
 /// destination and the downtime.
 pub(crate) fn moved(deputy: &DeputyEntry, moved: &Moved) {
-    let (to, pause) = (moved.to.clone(), moved.pause);
-    notify(deputy, GuestEvent::Moved { to, pause });
+    let supervisor = deputy.job_record.supervisor.as_ref();
+    let event = GuestEvent::Moved {
+        to: moved.to.clone(),
+        pause: moved.pause,
+        node: supervisor.and_then(|supervisor| lock(&supervisor.indexes).get(&moved.to).copied()),
+        was_waiting: moved.loss.is_some(),
+    };
+    notify(deputy, event);
 }
 
 /// Records a guest's exit status, to be logged once its deputy has exited too. In a `--spread` job, also

@@ -15,7 +15,7 @@ use afield_link::control::{
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::secure::Fingerprint;
-use afield_link::sharing::{SharedDescriptors, Sharers};
+use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::stream::{Reader, Writer, split};
 use afield_link::wire::{
     self, CallHeader, CallReply, Descriptor, HandleHeader, HandleOp, Inherited, MountPoint, Spawn,
@@ -163,6 +163,10 @@ impl Asked for RecordedCalls {
         _: Answer<Result<SharedDescriptors, Refusal>>,
     ) -> Result<(), String> {
         self.add(RecordedCall::Other("shared".to_owned()))
+    }
+
+    fn read_mappings(&self, _: Vec<u32>, _: Answer<Vec<ReadMapping>>) -> Result<(), String> {
+        Ok(())
     }
 
     fn sharers(&self, _: Vec<u32>, answer: Answer<Sharers>) -> Result<(), String> {

@@ -72,6 +72,7 @@ use crate::mounts::MOUNTS;
 use event::{Event, Key};
 use log::{Log, NextSequence};
 use remounts::Remounts;
+pub(crate) use session::has_writer;
 pub use session::{ChangeGuard, LogPosition, Session};
 pub use watch::{Mark, Search, Writers};
 
@@ -543,8 +544,7 @@ impl Coherence {
         if !mark.can_lease {
             return foreign_files::writers(file);
         }
-        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
-        match rustix::fs::openat(rustix::fs::CWD, &*proc_path(file), flags, Mode::empty()) {
+        match open_for_probe(file) {
             Ok(open) => self.probe_with_reader(open.as_fd()),
             Err(_) => Writers::Some,
         }
@@ -590,6 +590,11 @@ impl Coherence {
 /// fanotify event.
 fn may_have_writers(mark: &Mark) -> bool {
     !mark.directory && mark.writers() != Writers::None
+}
+
+fn open_for_probe(file: BorrowedFd<'_>) -> rustix::io::Result<OwnedFd> {
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY | OFlags::CLOEXEC;
+    rustix::fs::open(&*proc_path(file), flags, Mode::empty())
 }
 
 /// Returns true if a directory is known to be case-insensitive.

@@ -441,3 +441,21 @@ fn append_current_attributes(ways: &Weak<dyn InodeAccess>, payload: &mut Vec<u8>
         }
     }
 }
+
+/// Tests a regular file for writers with a lease. Returns `None` if no lease is available.
+pub(crate) fn has_writer(session: Option<&Session>, file: BorrowedFd<'_>) -> Option<bool> {
+    /// NFS, CIFS and SMB2 refuse a lease unless the server has delegated the file.
+    const DELEGATING: [u32; 3] = [0x6969, 0xff53_4d42, 0xfe53_4d42];
+    if DELEGATING.contains(&(rustix::fs::fstatfs(file).ok()?.f_type as u32)) {
+        return None;
+    }
+    let open = super::open_for_probe(file).ok()?;
+    let has_none = match session {
+        Some(session) => session.coherence.has_no_writers(open.as_fd(), false),
+        None => {
+            sys::ignore_lease_signals();
+            sys::has_no_writers(open.as_fd(), false)
+        }
+    };
+    Some(!has_none.ok()?)
+}

@@ -3,12 +3,13 @@
 //!
 //! Home always starts watching an inode before reading the inode's state, so every later change is reported.
 
-use std::os::fd::{AsFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use afield_abi::fuse::{Opcode, READ_LOCK_OWNER, ReadRequest};
 use afield_link::invalidation::FOREVER_SECONDS;
+use afield_link::open_files::age_of;
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 
@@ -122,6 +123,22 @@ impl FileService {
         if let (Some(session), Some(mark)) = (&self.session, mark) {
             session.invalidate_attributes(&mark);
         }
+    }
+
+    /// Returns whether any process or guest may be writing to `file`, an `O_PATH` descriptor. Unlike the tests for
+    /// caching, this needs no watch on the file.
+    ///
+    /// Where no lease is available, returns whether the file was modified after process `reader` started.
+    pub fn may_have_writer(&self, file: BorrowedFd<'_>, reader: u32) -> bool {
+        let is_modified = |status: std::fs::Metadata| {
+            Some(status.modified().ok()?.elapsed().ok()? < age_of(reader as i32)?)
+        };
+        let status = std::fs::metadata(format!("/proc/thread-self/fd/{}", file.as_raw_fd()));
+        status.is_ok_and(|status| {
+            status.is_file()
+                && coherence::has_writer(self.session.as_ref(), file).or_else(|| is_modified(status))
+                    == Some(true)
+        })
     }
 
     /// Returns true if only the guests served by this file server can have `file` open for writing.

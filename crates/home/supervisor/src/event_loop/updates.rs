@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant};
 
+use afield_proto::activity::GuestEvent;
 use afield_proto::messages::{RemoteProgress, ToSupervisor};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
@@ -104,7 +105,6 @@ impl Supervisor {
                         }
                     }
                 }
-                Ok(Some(ToSupervisor::Returned(process))) => self.mark_at_home(process),
                 Ok(Some(ToSupervisor::MissingInstruction(process))) => {
                     if let Some(running) = self.running.get(process) {
                         self.placing.missed_instruction(running.ticket);
@@ -121,7 +121,18 @@ impl Supervisor {
                         self.used.insert(used.pid, used);
                     }
                 }
-                Ok(Some(ToSupervisor::Guest(process, event))) => self.report.guest(process, event),
+                Ok(Some(ToSupervisor::Guest(process, event))) => {
+                    if let GuestEvent::Moved {
+                        node,
+                        pause,
+                        was_waiting,
+                        ..
+                    } = event
+                    {
+                        self.follow_move(process, node, pause, was_waiting);
+                    }
+                    self.report.guest(process, event);
+                }
                 Ok(Some(ToSupervisor::Traffic(traffic))) => self.report.traffic(traffic),
                 Ok(None) => return,
                 Err(error) => self.without_agent(&error.to_string()),

@@ -205,7 +205,7 @@ impl Ledger {
                     ..next(command, Origin::Executed, now)
                 });
             }
-            GuestEvent::Moved { to, pause } => {
+            GuestEvent::Moved { to, pause, .. } => {
                 let start = now.saturating_sub(pause).max(run.ready);
                 let mut moved = next(run.command.clone(), Origin::Moved(machine), start);
                 (moved.machine, moved.reason, moved.ready) = (self.machine(to), Reason::Moved, now);

@@ -30,7 +30,7 @@ use tracing::debug;
 
 use crate::session::{SessionError, start};
 use crate::spawner::Task;
-pub use sharing::sharers;
+pub use sharing::{read_mappings, sharers};
 
 /// A command from home to carry out one step of a guest's migration. Each migrating guest has a worker thread
 /// that executes these commands.

@@ -7,7 +7,7 @@ use afield_image::sys::{memory, ptrace};
 use afield_image::{Image, MappedFile, Pages};
 use afield_intercept::SupervisorState;
 use afield_link::migration::Refusal;
-use afield_link::sharing::{ObjectId, SharedDescriptors, Sharers};
+use afield_link::sharing::{ObjectId, ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{Descriptor, Inherited};
 use afield_mount::fs::{HANDLE, mapped};
 use afield_sharing::{OpenFile, Process, Survey, may_share};
@@ -25,19 +25,26 @@ fn takes_part(guests: &Guests, pid: u32) -> bool {
         .is_some_and(|process| process.executed && !process.has_left && !process.moves_for_exec)
 }
 
-fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
+fn processes(guests: &Guests) -> Vec<Process> {
     let leaders = guests
         .leaders()
         .into_iter()
         .filter(|(pid, _)| takes_part(guests, *pid));
-    let all: Vec<_> = leaders
+    leaders
         .map(|(pid, tid)| Process {
             pid,
             tid,
             may_join: true,
         })
-        .collect();
-    Survey::take(&all, seeds)
+        .collect()
+}
+
+fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
+    Survey::take(&processes(guests), seeds)
+}
+
+pub fn read_mappings(guests: &Guests, pids: &[u32]) -> Vec<ReadMapping> {
+    afield_sharing::read_mappings(&processes(guests), pids)
 }
 
 /// Returns the guests that share memory with the guests in `seeds` and so must migrate with them. Also

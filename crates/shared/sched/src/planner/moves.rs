@@ -176,6 +176,7 @@ impl Planner {
                 let before = moves.cost.unwrap_or(MOVE_SECONDS);
                 moves.cost = Some(before + (cost.as_secs_f64() - before) * 0.3);
                 moves.failures = 0;
+                self.moved(ticket, to, cost, now);
             }
             None => {
                 moves.next_at = now
@@ -183,21 +184,24 @@ impl Planner {
                         .saturating_mul(1 << moves.failures.min(6))
                         .min(BACKOFF_MAX);
                 moves.failures += 1;
+                if let Some(followed) = self.tickets.get_mut(&ticket.0) {
+                    // The cause of a failure is usually permanent.
+                    followed.cooldown_until = Duration::MAX;
+                }
             }
         }
-        // The program may have exited.
-        let Some(followed) = self.tickets.get(&ticket.0) else {
+    }
+
+    /// Records that a program has migrated to `to`, for any reason. Does nothing if the program has exited, or if
+    /// the migration is already recorded.
+    pub fn moved(&mut self, ticket: Ticket, to: Site, pause: Duration, now: Duration) {
+        let Some(followed) = self.tickets.get(&ticket.0).filter(|followed| followed.site != to) else {
             return;
         };
-        let carried = self.computed(followed, now.saturating_sub(cost.unwrap_or_default()));
+        let carried = self.computed(followed, now.saturating_sub(pause));
         let Some(followed) = self.tickets.get_mut(&ticket.0) else {
             return;
         };
-        if cost.is_none() {
-            // The cause of a failure is usually permanent.
-            followed.cooldown_until = Duration::MAX;
-            return;
-        }
         followed.moves += 1;
         followed.carried = carried;
         followed.last_sample = (carried, now);

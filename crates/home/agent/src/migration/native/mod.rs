@@ -40,6 +40,7 @@ use super::group::all_pids;
 use super::removed::{Aliases, carry_removed_code};
 use super::{HOME, Purpose, stopped};
 use crate::Agent;
+use crate::placement::readers;
 use crate::placement::returning::MonitoredJob;
 use crate::process::deputies::DeputyEntry;
 use crate::session::requests::join_arguments;
@@ -130,7 +131,9 @@ impl<'a> Natives<'a> {
         let Some(supervisor) = members.iter().find_map(|&pid| self.agent.supervisor_above(pid)) else {
             return Ok(());
         };
-        match (reachable_path(self.agent, &self.survey), self.purpose) {
+        let changing = || readers::changing_path(self.target, &members);
+        let path = reachable_path(self.agent, &self.survey).or_else(changing);
+        match (path, self.purpose) {
             (None, _) => Ok(()),
             (Some(path), Purpose::Balancing) => {
                 Err(format!("other processes may share its mapping of {path}").into())
