@@ -242,6 +242,18 @@ END
 }
 
 #[test]
+fn verbose_says_why_a_moved_process_cannot_come_home() {
+    let script = r#"cat > moved.py <<'END'
+import mmap, os, subprocess
+subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=2, check=True)
+os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
+mmap.mmap(os.open('moved.py', os.O_RDWR), 1)
+END
+        afield run -v --spread /usr/bin/python3 moved.py 2>&1 | grep -c 'cannot come home for shared memory: .*removed'"#;
+    check(&["python3"], script, "1\n");
+}
+
+#[test]
 fn a_moved_parent_returns_when_its_child_opens_its_semaphore() {
     let script = r#"ln -s /usr/bin/python3 parent; cat > pair.py <<'END'
 import os, sys

@@ -222,12 +222,13 @@ impl Agent {
                 nodes,
                 environment,
                 jail,
+                verbose,
             } => {
                 let jail = jail.map(|(view, directory)| Jail {
                     view: *view,
                     directory,
                 });
-                self.spread(pid, (socket, incoming), &nodes, &environment, jail);
+                self.spread(pid, (socket, incoming), &nodes, &environment, jail, verbose);
                 Ok(())
             }
             Request::Nodes {

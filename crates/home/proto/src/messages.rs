@@ -88,6 +88,8 @@ pub enum Request {
         /// field holds the access rules. The second is the directory for the socket through which the
         /// sandboxed processes reach home's afield daemon.
         jail: Option<(Box<View>, std::path::PathBuf)>,
+        /// Whether the job was started with `--verbose`.
+        verbose: bool,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {

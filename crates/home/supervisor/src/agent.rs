@@ -32,6 +32,7 @@ impl Connection {
     pub fn open(spread: &Spread) -> Result<Self, String> {
         let request = Request::Spread {
             nodes: spread.nodes.clone(),
+            verbose: spread.verbose,
             jail: spread
                 .jail
                 .clone()

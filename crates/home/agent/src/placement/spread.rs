@@ -47,6 +47,7 @@ pub struct Supervisor {
     /// includes the access limits configured for its node.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
+    pub(crate) verbose: bool,
     pub(crate) sharers: Mutex<Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
@@ -244,6 +245,7 @@ impl Agent {
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
         jail: Option<Jail>,
+        verbose: bool,
     ) {
         let view = jail.as_ref().map(|jail| jail.view.clone()).unwrap_or_default();
         let jailed = jail.map(|jail| JailedJob {
@@ -269,6 +271,7 @@ impl Agent {
             denials: ShownDenials::default(),
             sharers: Mutex::default(),
             indexes: Mutex::default(),
+            verbose,
             jailed,
             socket,
             outgoing: Mutex::default(),

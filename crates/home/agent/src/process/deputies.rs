@@ -203,11 +203,14 @@ impl DeputyEntry {
         Self {
             pid,
             job: job.pid,
+            verbose: job
+                .supervisor
+                .as_ref()
+                .is_some_and(|supervisor| supervisor.verbose),
             job_record: job,
             parent,
             forked_by: None,
             started_ms: AtomicU64::new(now_ms()),
-            verbose: false,
             channel,
             outgoing: Mutex::default(),
             commands_sent: AtomicU64::new(0),
