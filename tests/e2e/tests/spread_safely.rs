@@ -90,7 +90,10 @@ libc.mmap.restype = ctypes.POINTER(ctypes.c_int)
 file = os.open('flag', os.O_RDONLY)
 flag = libc.mmap(None, 4, 1, 1, file, None)
 os.close(file)
-if sys.argv[1] == 'immovable': os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
+if sys.argv[1] == 'immovable':
+    os.mkdir('gone'); os.open('gone', 0); os.rmdir('gone')
+    # The report must not depend on the program's first process.
+    if os.fork(): os._exit(0)
 print(flag[0], os.getpid(), flush=True)
 while not flag[0]:
     # `FUTEX_WAIT`, which only a process on the same kernel can end.
@@ -140,7 +143,7 @@ END
 fn a_reader_that_cannot_follow_its_writer_is_reported() {
     let script = r#"try() { : > errors; late immovable; }; export -f try
         spread worker 'sent worker try' rm,truncate,cat 2>> errors
-        grep -c 'cannot come home, so it may see stores to .*/flag late' errors"#;
+        grep -c 'cannot come home, so it may see stores to .*/flag late.*removed' errors"#;
     check(&["python3"], &format!("{LATE_WRITER}{script}"), "7\n1\n");
 }
 

@@ -261,6 +261,8 @@ pub enum ToSupervisor {
     CpuTimes(Vec<RemoteProgress>),
     /// The final resource usage of a program that ran on a node. Sent just before the program exits.
     Used(RemoteUsage),
+    /// A message for the user that no deputy can print.
+    Notice(String),
     /// The process with this pid, or a descendant, executed an instruction that its node's CPU does not
     /// support.
     MissingInstruction(u32),

@@ -23,7 +23,8 @@ use crate::session::Session;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Number of periods before a guest that could not come home is checked again.
+/// Minimum number of periods between attempts to bring one guest home. An attempt may fail, or an instruction that
+/// home lacks may send the process straight back.
 const BACKOFF_PERIODS: u32 = 30;
 
 /// Checks the job's guests periodically until `end` is disconnected.
@@ -33,17 +34,25 @@ pub(super) fn watch(agent: &Arc<Agent>, supervisor: &Supervisor, end: &Receiver<
     while end.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
         let before = std::mem::take(&mut delays);
         let delay = |pid| before.get(&pid).map_or(1, |delay| delay.saturating_sub(1));
+        delays.extend(before.keys().map(|&pid| (pid, delay(pid))));
+        delays.retain(|_, left| *left > 0);
         for session in agent.sessions().iter().filter(|session| is_connected(session)) {
             let guests = supervisor.guests_on(session);
             let pids = guests.iter().map(|guest| guest.pid);
             delays.extend(pids.clone().map(|pid| (pid, delay(pid))));
             for (pid, path) in with_writers(session, pids.filter(|&pid| delay(pid) == 0).collect()) {
-                let stays = session.deputy(pid).is_none_or(|guest| lock(&guest.status).stays)
-                    || session.confinement.view().is_restricted();
-                if stays || !gather(agent, supervisor, (session, pid), ReturnReason::Sharing) {
-                    delays.insert(pid, BACKOFF_PERIODS);
+                delays.insert(pid, BACKOFF_PERIODS);
+                let result = match session.deputy(pid).map(|guest| lock(&guest.status).stays) {
+                    None => continue,
+                    _ if session.confinement.view().is_restricted() => {
+                        Err("its node is restricted".to_owned())
+                    }
+                    Some(true) => Err("an earlier attempt failed".to_owned()),
+                    Some(false) => gather(agent, supervisor, (session, pid), ReturnReason::Sharing),
+                };
+                if let Err(why) = result {
                     let text = format!(
-                        "process {pid} cannot come home, so it may see stores to {path} late; name the program in `stay`"
+                        "process {pid} cannot come home, so it may see stores to {path} late ({why}); name the program in `stay`"
                     );
                     // Nothing is shown if the guest has exited or its link is gone.
                     let _ = session.notice_once(pid, text);

@@ -123,13 +123,13 @@ fn with_forks(agent: &Agent, (pid, start): (u32, u64)) -> Vec<u32> {
 }
 
 /// Migrates guest `pid` home, after the processes that may have taken its shared memory to a
-/// node. Returns whether the guest was migrated on its own.
+/// node. Fails unless the guest was migrated on its own.
 pub(super) fn gather(
     agent: &Arc<Agent>,
     supervisor: &Supervisor,
     (session, pid): (&Session, u32),
     reason: ReturnReason<'_>,
-) -> bool {
+) -> Result<(), String> {
     let departed = lock(&supervisor.sharers).departed.clone();
     let bring = |pid, reason, retry| agent.bring_home(pid, reason, (retry, &mut |_| Ok(())));
     // One deadline covers all, since each member of a group meets the same obstacle.
@@ -151,12 +151,12 @@ pub(super) fn gather(
             let _ = session.notice_once(pid, text);
         }
     }
-    let has_moved = bring(pid, reason, RetryPolicy::for_one()).is_ok();
+    let result = bring(pid, reason, RetryPolicy::for_one()).map(drop);
     let is_guest = |pid| agent.find_guest(pid).is_some();
     lock(&supervisor.sharers)
         .departed
         .retain(|&process| with_forks(agent, process).into_iter().any(is_guest));
-    has_moved
+    result
 }
 
 /// Returns whether a forwarded system call starts sharing state with other processes: a `MAP_SHARED` file
@@ -220,7 +220,7 @@ pub(crate) fn share_at_home(
         let later = iter::from_fn(|| lock(&supervisor.sharers).next_request(pid));
         for request in iter::once(first).chain(later) {
             let reason = ReturnReason::Call(request.name);
-            if !gather(&agent, &supervisor, (&request.session, pid), reason)
+            if gather(&agent, &supervisor, (&request.session, pid), reason).is_err()
                 && request.session.pending.remove(request.id).is_some()
                 && let Err(error) = request.refuse(SEE_VERBOSE)
             {

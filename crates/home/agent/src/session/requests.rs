@@ -15,7 +15,7 @@ use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::shared_reader::Next;
 use afield_link::wire::{self, CallHeader, DirectMessage, HandleHeader, HandleOp, Usage, WireError};
-use afield_proto::messages::ToDeputy;
+use afield_proto::messages::{ToDeputy, ToSupervisor};
 use afield_proto::trips::{Cause, Operation};
 use afield_streams::backlog::Disposition;
 use afield_streams::table::{Cancelled, Exit};
@@ -510,14 +510,20 @@ impl Session {
     }
 
     pub(crate) fn notice_once(&self, pid: u32, text: String) -> Result<(), SessionError> {
-        let Some(root) = self.deputy(pid).and_then(|deputy| self.deputy(deputy.job)) else {
+        let Some(guest) = self.deputy(pid) else {
             return Ok(());
         };
+        let root = self.deputy(guest.job).unwrap_or(guest);
         {
             let mut status = lock(&root.status);
             if status.shown_notices.len() >= NOTICES_MAX || !status.shown_notices.insert(text.clone()) {
                 return Ok(());
             }
+        }
+        // Only the deputy of a program's first process prints, and that process may have exited or left the node.
+        if let (true, Some(supervisor)) = (root.pid != root.job, &root.job_record.supervisor) {
+            let _ = supervisor.send(&ToSupervisor::Notice(text));
+            return Ok(());
         }
         self.send_message(&root, 0, &ToDeputy::Notice(text), None)
     }
@@ -675,7 +681,7 @@ impl Session {
     /// With `-v`, tells the user why a guest cannot migrate home. The guest has attempted the operation
     /// `what`, which works only at home.
     pub(crate) fn explain_stay(&self, pid: u32, what: &str, why: &str) {
-        if self.verbose_root(pid).is_some() {
+        if self.deputy(pid).is_some_and(|guest| guest.verbose) {
             // The session detects a failure of the deputy's channel separately.
             let _ = self.notice_once(pid, format!("process {pid} cannot come home for {what}: {why}"));
         }

@@ -133,6 +133,7 @@ impl Supervisor {
                     }
                     self.report.guest(process, event);
                 }
+                Ok(Some(ToSupervisor::Notice(text))) => self.print(&text),
                 Ok(Some(ToSupervisor::Traffic(traffic))) => self.report.traffic(traffic),
                 Ok(None) => return,
                 Err(error) => self.without_agent(&error.to_string()),
