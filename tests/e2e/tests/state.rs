@@ -248,6 +248,39 @@ END
     );
 }
 
+/// A server such as tmux collects messages and connections with descriptors while it is stopped for a move.
+#[test]
+fn queued_descriptors_of_a_busy_server_do_not_prevent_a_move() {
+    let script = r#"cat > queued.py <<'END'
+import os, socket, subprocess, sys
+kind = getattr(socket, 'SOCK_' + sys.argv[1])
+ours, theirs = socket.socketpair(type=kind)
+listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+listener.bind(''); listener.listen(); client.connect(listener.getsockname())
+ours.send(b'text')
+for value, sender in enumerate([ours, ours, ours, client], 1): socket.send_fds(sender, [b'.'], [os.eventfd(value)])
+subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=subprocess.DEVNULL, check=True)
+assert theirs.recv(4, socket.MSG_PEEK) == theirs.recv(4, socket.MSG_PEEK) == theirs.recv(4) == b'text'
+print(*(os.eventfd_read(socket.recv_fds(each, 1, 1)[1][0]) for each in [theirs, theirs, theirs, listener.accept()[0]]))
+END
+        for kind in STREAM DGRAM SEQPACKET; do /usr/bin/python3 queued.py $kind; done"#;
+    crate::spread_safely::check(&["python3"], script, &"1 2 3 4\n".repeat(3));
+}
+
+#[test]
+fn a_received_descriptor_that_works_only_at_home_is_reported() {
+    let script = r#"cat > pending.py <<'END'
+import os, select, socket, subprocess
+listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
+listener.bind(''); listener.listen(); client.connect(listener.getsockname())
+with select.epoll() as poll: socket.send_fds(client, [b'.'], [poll.fileno()])
+subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=subprocess.DEVNULL, check=True)
+socket.recv_fds(listener.accept()[0], 1, 1)
+END
+        /usr/bin/python3 pending.py 2> errors; grep -c 'has received an epoll instance from home' errors"#;
+    crate::spread_safely::check(&["python3"], script, "1\n");
+}
+
 #[test]
 fn a_descriptor_that_cannot_be_executed_is_reported() {
     let script = r#"afield run --on node env /dev/fd/3 works 3< /bin/echo

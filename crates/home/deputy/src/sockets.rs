@@ -18,6 +18,7 @@ use afield_link::message::{
     self, BufferSizes, FileLocation, Incoming, Object, Outgoing, PassedDescriptor, ReceiveRequest,
 };
 use afield_link::wire::{NODE_HANDLE, WireError, reply_flags};
+use afield_proto::messages::FromDeputy;
 use rustix::fs::{FileType, MemfdFlags, Mode, OFlags, SeekFrom};
 
 use crate::Deputy;
@@ -197,6 +198,7 @@ impl Deputy {
             .zip(files)
             .filter(|(object, _)| !object.is_placeholder)
         {
+            self.report_unusable(file.as_fd());
             self.report_connection(object.handle, file.as_fd(), false);
             lock(&self.handles).insert(object.handle, file);
         }
@@ -217,6 +219,21 @@ impl Deputy {
             data: message::encode_incoming(&incoming, &objects),
             notes: 0,
         }
+    }
+
+    /// Tells the user if a received descriptor works only in home's kernel. The guest can still pass it on.
+    fn report_unusable(&self, file: BorrowedFd<'_>) {
+        let kind = match &link_of(file)[..] {
+            b"anon_inode:[eventpoll]" => "an epoll instance",
+            b"anon_inode:[io_uring]" => "an io_uring instance",
+            b"anon_inode:[signalfd]" => "a signalfd",
+            _ => return,
+        };
+        let pid = std::process::id();
+        let text = format!(
+            "process {pid} has received {kind} from home, which cannot be used on a node; run the program at home"
+        );
+        self.send_message(0, &FromDeputy::Notice(text));
     }
 
     pub(crate) fn filter(&self, operation: &Operation) {
@@ -475,6 +492,10 @@ fn discards(socket: BorrowedFd<'_>) -> bool {
         .is_ok_and(|protocol| protocol == Some(rustix::net::ipproto::TCP))
 }
 
+fn link_of(file: BorrowedFd<'_>) -> Vec<u8> {
+    afield_home_sys::proc::link(&format!("self/fd/{}", file.as_raw_fd())).unwrap_or_default()
+}
+
 /// Builds the description (file type, flags and so on) that the node needs of a descriptor received through
 /// `SCM_RIGHTS`.
 fn describe(handle: u64, file: &OwnedFd) -> Object {
@@ -485,7 +506,7 @@ fn describe(handle: u64, file: &OwnedFd) -> Object {
     let flags = rustix::fs::fcntl_getfl(file).map_or(0, |flags| flags.bits());
     let only_path = flags & libc::O_PATH as u32 != 0;
     let regular = kind == FileType::RegularFile && !only_path;
-    let link = afield_home_sys::proc::link(&format!("self/fd/{}", file.as_raw_fd())).unwrap_or_default();
+    let link = link_of(file.as_fd());
     let promise = message::placeholder_id(&link);
     let is_way = only_path && matches!(kind, FileType::RegularFile | FileType::Symlink);
     let size = status.as_ref().map_or(0, |status| status.st_size as u64);

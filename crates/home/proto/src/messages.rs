@@ -713,6 +713,8 @@ pub enum FromDeputy {
     Done,
     /// A diagnostic message that home's afield daemon should write to its log.
     Log(String),
+    /// A message for the user, to be shown once per job.
+    Notice(String),
 }
 
 impl FromDeputy {

@@ -279,6 +279,7 @@ impl Session {
             }
             // The thread that migrates the guest home reads this reply itself.
             FromDeputy::Prepared(_) => {}
+            FromDeputy::Notice(text) => self.notice_once(pid, text)?,
             FromDeputy::Log(text) => tracing::warn!(pid, "{text}"),
         }
         Ok(())
