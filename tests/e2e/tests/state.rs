@@ -268,17 +268,20 @@ END
 }
 
 #[test]
-fn a_received_descriptor_that_works_only_at_home_is_reported() {
+fn a_received_descriptor_that_works_only_at_home_is_reported_once() {
     let script = r#"cat > pending.py <<'END'
 import os, select, socket, subprocess
 listener, client = socket.socket(socket.AF_UNIX), socket.socket(socket.AF_UNIX)
 listener.bind(''); listener.listen(); client.connect(listener.getsockname())
-with select.epoll() as poll: socket.send_fds(client, [b'.'], [poll.fileno()])
+with select.epoll() as poll:
+    for _ in 'parent', 'child': socket.send_fds(client, [b'.'], [poll.fileno()])
 subprocess.run(['afield', 'move', str(os.getpid()), 'node'], stdout=subprocess.DEVNULL, check=True)
-socket.recv_fds(listener.accept()[0], 1, 1)
+connection, child = listener.accept()[0], os.fork()
+assert socket.recv_fds(connection, 1, 1)[1]
+if child: print(os.wait()[1])
 END
         /usr/bin/python3 pending.py 2> errors; grep -c 'has received an epoll instance from home' errors"#;
-    crate::spread_safely::check(&["python3"], script, "1\n");
+    crate::spread_safely::check(&["python3"], script, "0\n1\n");
 }
 
 #[test]

@@ -229,10 +229,11 @@ impl Deputy {
             b"anon_inode:[signalfd]" => "a signalfd",
             _ => return,
         };
-        let pid = std::process::id();
         let text = format!(
-            "process {pid} has received {kind} from home, which cannot be used on a node; run the program at home"
+            "a process has received {kind} from home, which cannot be used on a node; run the program at home"
         );
+        // A daemon's standard error is often `/dev/null`.
+        self.log(text.clone());
         self.send_message(0, &FromDeputy::Notice(text));
     }
 
