@@ -102,6 +102,8 @@ scenarios! {
     the_agent_is_killed_during_injected_calls: "injections 4";
     #[ignore = "long run"]
     the_agent_is_killed_during_many_injected_calls: "injections 100";
+    version_1_is_restored: "sample version-1-home";
+    version_1_with_increments_is_restored: "sample version-1-node";
     a_temporary_name_is_not_saved: "temporary_name";
     refusals_name_their_cause: "refusals";
     a_scripts_log_is_not_cut_back: "shared_log";
