@@ -290,7 +290,8 @@ impl Spawner {
             return;
         };
         // Where each `stat` stops anyway, home's numbers cost nothing.
-        let stops = self.supervisor.mount.files.home.owners().is_some();
+        let owners = self.supervisor.mount.files.home.owners();
+        let stops = owners.is_some_and(|owners| owners.needs_correction());
         process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
         process.sigchld.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
         let here = spawn.childless && process.sigchld.keeps_zombies();

@@ -61,6 +61,11 @@ impl Owners {
         }
     }
 
+    /// Returns whether every `stat` must be intercepted to restore the real owner.
+    pub fn needs_correction(&self) -> bool {
+        self.below.is_none()
+    }
+
     /// Returns a file's real owner if the kernel was given a substitute. Substitutes are used for owners that
     /// the sandbox's user namespace does not map.
     pub fn of(&self, inode: u64) -> Option<Owner> {

@@ -225,7 +225,7 @@ fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
     let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];
     let device = match by_path.contains(&(half(truth, stat::MODE) & libc::S_IFMT)) {
         true => here,
-        false => Some(word(truth, stat::DEVICE)),
+        false => here.or(Some(word(truth, stat::DEVICE))),
     };
     let device = device.unwrap_or(device_in(shown, extended));
     if !extended {
