@@ -1,12 +1,10 @@
 //! Benchmarks a request and reply between two nodes, sent through an afield mailbox (message queue). The
-//! nodes are close to each other but far from home. The baselines are a TCP ping-pong between two processes
-//! and the same exchange routed through home.
+//! baseline is a TCP ping-pong between two processes.
 
 use std::io::{self, Write as _};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::time::Instant;
 
 use rustix::event::epoll;
 use rustix::io::Errno;
@@ -16,7 +14,7 @@ use serde::Serialize;
 use crate::cluster::{Cluster, Program};
 use crate::delay::LinkProfile;
 use crate::figure::median;
-use crate::work::{BATCH, batches};
+use crate::work::batches;
 use crate::{Failure, afield, baseline, command, own_program, program};
 
 /// Node names. The caller runs on the first node and the server on the second.
@@ -28,18 +26,17 @@ const VARIANTS: [(&str, &[&str]); 2] = [
     ("the same with epoll", &["--polls"]),
 ];
 
-/// Number of request-reply exchanges that warm up the node-to-node benchmark. The first `CALLS_VIA_HOME` of
-/// them pass through home, and their latency serves as a baseline.
-const WARM_UP_CALLS: usize = 50;
-const CALLS_VIA_HOME: usize = 4;
+/// Calls per batch. Few suffice, because each takes two round trips to home.
+const BATCH: usize = 4;
 
 /// One benchmark result: the latency of a request and reply between two nodes, in nanoseconds. For
-/// comparison, it includes the latencies over plain TCP and through home.
+/// comparison, it includes the latency over plain TCP.
 #[derive(Debug, Serialize)]
 struct Figure {
     what: &'static str,
     delay_ms: f64,
     ping_pong_ns: f64,
+    /// Equals `afield_ns`, since every message passes through home. Scripts read this JSON field.
     by_home_ns: f64,
     afield_ns: f64,
 }
@@ -50,7 +47,7 @@ pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure>
     for node in NODES {
         far.add(node, None)?;
     }
-    let mut samples: [[Vec<f64>; 3]; VARIANTS.len()] = Default::default();
+    let mut samples: [[Vec<f64>; 2]; VARIANTS.len()] = Default::default();
     for run in 0..runs {
         for ((_, options), samples) in VARIANTS.iter().zip(&mut samples) {
             let mailbox = format!("bench{run}{}", options.concat());
@@ -67,25 +64,21 @@ pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure>
             };
             let (_server, _) = start(NODES[1], "serve")?;
             let (_caller, printed) = start(NODES[0], "call")?;
-            let mut found = printed.split(' ').map(str::parse::<f64>);
             samples[0].push(baseline::ping_pong(false).map_err(Failure::workload_command)?);
-            for sample in &mut samples[1..] {
-                let value = found.next().and_then(Result::ok);
-                sample.push(
-                    value.ok_or_else(|| {
-                        Failure::workload_command(format!("the caller printed {printed:?}"))
-                    })?,
-                );
-            }
+            samples[1].push(
+                printed
+                    .parse()
+                    .map_err(|_| Failure::workload_command(format!("the caller printed {printed:?}")))?,
+            );
         }
     }
     let figures = VARIANTS.iter().zip(samples).map(|((what, _), samples)| {
-        let [ping_pong_ns, by_home_ns, afield_ns] = samples.map(median);
+        let [ping_pong_ns, afield_ns] = samples.map(median);
         Figure {
             what,
             delay_ms: line.delay.as_secs_f64() * 1000.0,
             ping_pong_ns,
-            by_home_ns,
+            by_home_ns: afield_ns,
             afield_ns,
         }
     });
@@ -98,13 +91,12 @@ pub fn bench(line: LinkProfile, runs: u32, as_json: bool) -> Result<(), Failure>
     for figure in figures {
         writeln!(
             output,
-            "{}, home {} ms away: {:.1} us, {:.2} times a ping-pong over TCP ({:.1} us); by way of home {:.1} us",
+            "{}, home {} ms away: {:.1} us, {:.2} times a ping-pong over TCP ({:.1} us)",
             figure.what,
             figure.delay_ms,
             figure.afield_ns / 1000.0,
             figure.afield_ns / figure.ping_pong_ns,
             figure.ping_pong_ns / 1000.0,
-            figure.by_home_ns / 1000.0
         )
         .map_err(Failure::workload_command)?;
     }
@@ -156,7 +148,7 @@ impl Connection {
 }
 
 /// Runs one side of the request-reply benchmark for mailboxes (message queues). With the role `serve`, echoes
-/// requests. Otherwise sends requests and prints their initial and steady-state latencies.
+/// requests. Otherwise sends requests and prints their latency.
 pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
     let connection = Connection::new(&directory.join(role), polls)?;
     if role == "serve" {
@@ -167,15 +159,8 @@ pub fn exchange(directory: &Path, role: &str, polls: bool) -> io::Result<()> {
         }
         return Ok(());
     }
-    let mut times = Vec::with_capacity(WARM_UP_CALLS);
-    for _ in 0..WARM_UP_CALLS {
-        let start = Instant::now();
-        call(&connection)?;
-        times.push(start.elapsed().as_nanos() as f64);
-    }
-    times.truncate(CALLS_VIA_HOME);
-    let later = batches(BATCH, || call(&connection))?;
-    writeln!(io::stdout(), "{} {later}", median(times))
+
+    writeln!(io::stdout(), "{}", batches(BATCH, || call(&connection))?)
 }
 
 fn call(connection: &Connection) -> io::Result<()> {

@@ -3,7 +3,6 @@
 
 mod bench;
 mod bootstrap;
-mod circuits;
 mod coherence;
 mod coherence_random;
 mod conformance;
@@ -21,6 +20,7 @@ mod jobs;
 mod languages;
 mod limits;
 mod link_faults;
+mod mail_sockets;
 mod moved_groups;
 mod moved_programs;
 mod moved_state;

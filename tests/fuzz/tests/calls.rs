@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use afield_fuzz::{Random, run};
 use afield_link::control::{
-    DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, MailSocket,
-    NODE_INTERFACE, Node, NodeClient, Statistics, dispatch_home, dispatch_node,
+    DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, NODE_INTERFACE,
+    Node, NodeClient, Statistics, dispatch_home, dispatch_node,
 };
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
-use afield_link::migration::{self, MailConnection, MovedGuest};
+use afield_link::migration::{self, MovedGuest};
 use afield_link::secure::Fingerprint;
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
@@ -367,45 +367,6 @@ impl Node for StubPeer {
     fn run(&self, _: u32) -> Result<(), ()> {
         Ok(())
     }
-
-    fn lend(&self, _: u64, _: MailSocket, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn mark(&self, _: u64, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn introduce(&self, answer: Answer<Result<Fingerprint, String>>) -> Result<(), ()> {
-        answer.send(&Err(String::new())).map_err(|_| ())
-    }
-
-    fn listen(
-        &self,
-        _: u64,
-        _: Fingerprint,
-        answer: Answer<Result<(SocketAddr, Fingerprint), String>>,
-    ) -> Result<(), ()> {
-        answer.send(&Err(String::new())).map_err(|_| ())
-    }
-
-    fn reach(
-        &self,
-        _: u64,
-        _: SocketAddr,
-        _: Fingerprint,
-        answer: Answer<Result<(), String>>,
-    ) -> Result<(), ()> {
-        answer.send(&Ok(())).map_err(|_| ())
-    }
-
-    fn recall(&self, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn restore(&self, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
 }
 
 impl Home for StubPeer {
@@ -501,26 +462,6 @@ impl Home for StubPeer {
     fn opened(&self, _: Vec<u64>) -> Result<(), ()> {
         Ok(())
     }
-
-    fn lent(&self, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn give_up(&self, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn returned(&self, _: u64, _: Vec<u8>) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn mark(&self, _: u64, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn part(&self, _: u64) -> Result<(), ()> {
-        Ok(())
-    }
 }
 
 /// Fuzzes the RPCs between home and node by mutating valid messages. Each must be executed, be refused or end
@@ -556,14 +497,6 @@ fn control_calls() {
         locked: vec![5],
         sigchld_disposition: (false, 0),
         death_signal: false,
-        mailboxes: vec![MailConnection {
-            handle: 1,
-            endpoint: "box/call".to_owned(),
-            written: 2,
-            read: 1,
-            is_blocking: true,
-            receive_timeout: Some(Duration::from_secs(1)),
-        }],
         image: vec![1, 0, 3, 0, 0, 0],
     };
     let arrived = node.begin_arrive(guest).unwrap();

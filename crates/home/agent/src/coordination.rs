@@ -4,10 +4,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use afield_hub::Journal;
-use afield_link::control::NodeClient;
-use afield_link::stream::Writer;
-use afield_rpc::endpoint::Remote;
 
 use crate::Agent;
 use crate::session::Session;
@@ -27,38 +23,14 @@ impl afield_hub::Agent for Agent {
 }
 
 impl afield_hub::Session for Session {
-    fn number(&self) -> u64 {
-        self.number
-    }
-
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn node(&self) -> &NodeClient<Remote<Writer>> {
-        &self.node
-    }
-
-    fn journal(&self) -> &Journal {
-        &self.journal
-    }
-
     fn has_guest(&self, pid: u32) -> bool {
         self.deputy(pid).is_some()
-    }
-
-    fn is_embedded(&self) -> bool {
-        self.embedded_pid.is_some()
     }
 
     fn is_down(&self) -> bool {
         self.link()
             .transport
             .is_some_and(|transport| transport.down.is_some())
-    }
-
-    fn is_over(&self) -> bool {
-        self.is_over()
     }
 
     fn fence(&self, pid: u32) {

@@ -158,7 +158,6 @@ impl Checkpoint {
                 (action.handler == libc::SIG_IGN as u64, action.flags as u32)
             }),
             death_signal: false,
-            mailboxes: Vec::new(),
             image: image.encode()?,
         };
         Ok((guest, image))

@@ -12,7 +12,6 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, sockopt};
 
 use super::Session;
-use super::circuits::MESSAGES_MIN;
 
 /// Maximum number of bytes queued for a client that is not reading.
 const PENDING_BYTES_MAX: usize = 16 << 20;
@@ -64,26 +63,7 @@ pub(super) struct Client {
     socket: OwnedFd,
     /// Pid of the process that connected.
     pub pid: u32,
-    pub role: Role,
-    /// The name of the mailbox (message queue) that `socket` is connected to, if any.
-    pub mailbox: Option<Arc<str>>,
-    /// Number of inter-process messages that home has relayed from or to this client.
-    pub messages: u64,
-    /// The value that `messages` must reach before home next tries to switch this message-queue client to
-    /// direct delivery, which bypasses home.
-    pub messages_min: u64,
-    /// Home's connection to the node to which home last delegated this message-queue client's reads and
-    /// writes.
-    pub lent_to: Option<Weak<dyn Session>>,
-    /// True if the next message for this client is a duplicate and must not be delivered. The client's node
-    /// already delivered that message directly, before home resumed relaying.
-    pub skip_next: bool,
-    /// A request from this client that home cannot handle yet. The request concerns a mailbox (message queue)
-    /// that nodes are serving directly, so they must first hand the queue back.
-    postponed: Option<(String, Vec<u8>)>,
-    /// Messages from this mailbox (message queue) client that home must deliver. They were meant to bypass
-    /// home, but the nodes returned them undelivered.
-    packets: VecDeque<Vec<u8>>,
+    role: Role,
     /// Home's connection to the node on which this client of the lock and message service runs. `None` unless
     /// the client is a guest.
     pub session: Option<Weak<dyn Session>>,
@@ -105,19 +85,12 @@ pub(super) struct Client {
 
 impl Client {
     /// Wraps a newly accepted connection.
-    pub fn new(socket: OwnedFd, pid: u32, role: Role, mailbox: Option<Arc<str>>) -> Self {
+    pub fn new(socket: OwnedFd, pid: u32, role: Role) -> Self {
         let _ = sockopt::set_socket_send_buffer_size(&socket, SEND_BUFFER_BYTES);
         Self {
             socket,
             pid,
             role,
-            mailbox,
-            messages: 0,
-            messages_min: MESSAGES_MIN,
-            lent_to: None,
-            skip_next: false,
-            postponed: None,
-            packets: VecDeque::new(),
             session: None,
             is_unreachable: false,
             assembler: Assembler::default(),
@@ -135,23 +108,8 @@ impl Client {
         matches!(self.role, Role::Receiver | Role::Server).then_some("receive")
     }
 
-    /// Returns true if a node has delivered mailbox messages directly to this program, and the program has
-    /// since migrated to a different node. `session` is home's connection to the program's current node.
-    pub fn has_moved_to(&self, session: &Arc<dyn Session>) -> bool {
-        let lent_to = self.lent_to.as_ref().and_then(Weak::upgrade);
-        lent_to.is_some_and(|lent_to| lent_to.number() != session.number())
-    }
-
     /// Returns the client's next request without blocking. `buffer` must be large enough for one packet.
     pub fn next(&mut self, buffer: &mut [u8]) -> Result<Option<(String, Vec<u8>)>, Disconnected> {
-        if let Some(received) = self.postponed.take() {
-            return Ok(Some(received));
-        }
-        if !self.is_sending
-            && let Some(packet) = self.packets.pop_front()
-        {
-            return Ok(Some(self.write(packet)));
-        }
         self.flush()?;
         if self.role == Role::Receiver
             && let Some(number) = self.unacknowledged
@@ -206,31 +164,8 @@ impl Client {
     /// is `call` if the client expects a reply, and otherwise `send`.
     fn write(&mut self, packet: Vec<u8>) -> (String, Vec<u8>) {
         self.is_sending = true;
-        self.messages += 1;
         let verb = if self.role == Role::Caller { "call" } else { "send" };
         (verb.to_owned(), packet)
-    }
-
-    /// Puts back a request that was read from this client but cannot be handled yet, so that
-    /// [`next`](Self::next) returns it again.
-    pub fn postpone(&mut self, message: (String, Vec<u8>)) {
-        self.postponed = Some(message);
-    }
-
-    /// Returns true if home has handled every request and message that this client has written to its socket.
-    pub fn is_quiet(&self) -> bool {
-        !self.is_sending && self.postponed.is_none() && self.packets.is_empty() && !self.has(PollFlags::IN)
-    }
-
-    /// Resumes relaying this client's messages through home, after direct node-to-node delivery ends.
-    /// `written` holds the client's undelivered messages, which are queued. `answers` holds the replies that
-    /// the client has not read, which are sent to it.
-    pub fn take_back(&mut self, written: Vec<Vec<u8>>, answers: &[Vec<u8>]) {
-        self.packets.extend(written);
-        for answer in answers {
-            // A disconnect is detected separately.
-            let _ = self.send(answer, &[]);
-        }
     }
 
     /// Builds a `done` request on behalf of a mailbox (message queue) client that has disconnected. The
@@ -260,11 +195,7 @@ impl Client {
             }
             (Role::Receiver | Role::Server, "message") => {
                 self.unacknowledged = Line::new(line).number("number").ok().flatten();
-                self.messages += 1;
-                match std::mem::take(&mut self.skip_next) {
-                    true => Ok(()),
-                    false => self.send(body, &[]),
-                }
+                self.send(body, &[])
             }
             // Replies to acknowledgements. `late` means that another client has the message now.
             (Role::Receiver | Role::Server, "ok" | "late") => Ok(()),
@@ -335,11 +266,7 @@ impl Client {
     }
 
     fn has_hung_up(&self) -> bool {
-        self.has(PollFlags::RDHUP)
-    }
-
-    fn has(&self, events: PollFlags) -> bool {
-        let mut polls = [PollFd::new(&self.socket, events)];
+        let mut polls = [PollFd::new(&self.socket, PollFlags::RDHUP)];
         let at_once = Timespec {
             tv_sec: 0,
             tv_nsec: 0,
@@ -357,37 +284,7 @@ mod tests {
     fn connect(role: Role) -> (Client, OwnedFd) {
         let flags = SocketFlags::CLOEXEC;
         let (socket, peer) = socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None).unwrap();
-        (Client::new(socket, 1, role, None), peer)
-    }
-
-    #[test]
-    fn messages_written_while_lent_come_first() {
-        let mut buffer = [0; 8];
-        let (mut client, peer) = connect(Role::Sender);
-        assert!(client.is_quiet());
-        rustix::net::send(&peer, b"later", SendFlags::empty()).unwrap();
-        client.take_back(vec![b"first".to_vec()], &[]);
-        assert!(!client.is_quiet());
-        for message in ["first", "later"] {
-            let received = client.next(&mut buffer).unwrap();
-            assert_eq!(received, Some(("send".to_owned(), message.into())));
-            assert_eq!(client.next(&mut buffer).unwrap(), None);
-            assert_eq!(client.answer("sent", None), ReplyOutcome::ResumeReading);
-        }
-        assert!(client.is_quiet());
-    }
-
-    #[test]
-    fn a_server_does_not_get_a_message_twice() {
-        let (mut client, peer) = connect(Role::Server);
-        client.skip_next = true;
-        for message in [1, 2] {
-            let sent = client.answer("message number=7", Some(Arc::new(vec![message])));
-            assert_eq!(sent, ReplyOutcome::Sent);
-        }
-        let mut buffer = [0; 8];
-        let (count, _) = rustix::net::recv(&peer, &mut buffer[..], RecvFlags::DONTWAIT).unwrap();
-        assert_eq!(buffer[..count], [2]);
+        (Client::new(socket, 1, role), peer)
     }
 
     /// A queued message stays unacknowledged if its receiver disconnects without reading it. Other receivers

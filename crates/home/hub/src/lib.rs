@@ -10,11 +10,9 @@
 
 mod agent;
 mod cached_locks;
-mod circuits;
 mod client;
 mod journal;
 mod mail_sockets;
-mod peer_routes;
 mod tokens;
 
 use std::collections::HashMap;
@@ -38,11 +36,8 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
 pub use agent::{Agent, Session};
 use cached_locks::CachedLocks;
-use circuits::Circuits;
-pub use circuits::{CircuitEvent, CircuitMessage};
 use client::{Client, ReplyOutcome, Role};
 pub use journal::Journal;
-use journal::JournalEntry;
 use mail_sockets::{MailSockets, SOCKETS};
 use tokens::Tokens;
 
@@ -104,9 +99,6 @@ pub struct Service {
     /// IDs of the clients to read from without waiting for an epoll event. Home stopped reading from their
     /// sockets earlier, so unread requests may remain.
     ready_clients: Vec<u64>,
-    circuits: Circuits,
-    /// IDs of the clients that have just read a message from one of home's mailboxes (message queues).
-    received: Vec<u64>,
     /// Receive buffer for one packet.
     buffer: Vec<u8>,
     next_number: u64,
@@ -186,8 +178,6 @@ impl Service {
             clients: HashMap::new(),
             fenced: HashMap::new(),
             ready_clients: Vec::new(),
-            circuits: Circuits::default(),
-            received: Vec::new(),
             buffer: vec![0; SOCKET_BYTES_MAX],
             next_number: FIRST_NUMBER,
             closed_until: closed_until(runtime)?,
@@ -219,13 +209,8 @@ impl Service {
         };
         let now = self.now();
         // Record process events before handling those processes' requests.
-        for news in self.journal.take() {
-            match news {
-                JournalEntry::Event(kind, pid, text) => {
-                    self.hub.record(now, kind, pid, text);
-                }
-                JournalEntry::Circuit(message) => self.handle_node_message(now, message),
-            }
+        for (kind, pid, text) in self.journal.take() {
+            self.hub.record(now, kind, pid, text);
         }
         let mut accepted = Ok(());
         for event in events.iter() {
@@ -246,10 +231,6 @@ impl Service {
             self.check_reachability(now);
         }
         self.send_replies(now);
-        for number in std::mem::take(&mut self.received) {
-            self.lend(number);
-        }
-        self.advance_circuits(now);
         for number in std::mem::take(&mut self.ready_clients) {
             self.handle_client(now, number);
         }
@@ -280,11 +261,7 @@ impl Service {
         let closed = self
             .closed_until
             .map(|until| until.saturating_duration_since(Instant::now()));
-        due.into_iter()
-            .chain(next_poll)
-            .chain(closed)
-            .chain(self.circuits_due())
-            .min()
+        due.into_iter().chain(next_poll).chain(closed).min()
     }
 
     /// Accepts pending connections to home's lock and message-queue service. `listener` is the epoll token of
@@ -320,17 +297,11 @@ impl Service {
                 | epoll::EventFlags::RDHUP
                 | epoll::EventFlags::ET;
             epoll::add(&self.epoll, &socket, data, flags)?;
-            self.hub.open(Connection(number), pid, mailbox.clone());
-            let mut client = Client::new(socket, pid, role, mailbox);
+            self.hub.open(Connection(number), pid, mailbox);
+            let client = Client::new(socket, pid, role);
             if let Some(line) = client.first_request() {
                 let now = self.now();
-                match self
-                    .circuits
-                    .defer_request(number, client.mailbox.as_deref(), line)
-                {
-                    true => client.postpone((line.to_owned(), Vec::new())),
-                    false => self.hub.message(now, Connection(number), line, Vec::new()),
-                }
+                self.hub.message(now, Connection(number), line, Vec::new());
             }
             self.clients.insert(number, client);
         }
@@ -348,22 +319,9 @@ impl Service {
                 return;
             }
             let Ok(message) = client.next(&mut self.buffer) else {
-                if self.circuits.defer_close(number) {
-                    return;
-                }
                 break;
             };
             let Some((line, body)) = message else { return };
-            if self
-                .circuits
-                .defer_request(number, client.mailbox.as_deref(), &line)
-            {
-                client.postpone((line, body));
-                return;
-            }
-            if matches!(client.role, Role::Receiver | Role::Server) {
-                self.received.push(number);
-            }
             let answer = self.prepare(now, &line);
             match (answer, self.clients.get_mut(&number)) {
                 (Some(text), Some(client)) => {
@@ -510,10 +468,7 @@ impl Service {
             if is_lost != std::mem::replace(&mut client.is_unreachable, is_lost) {
                 let connection = Connection(*number);
                 match is_lost {
-                    true => {
-                        self.circuits.recall_of(*number);
-                        self.hub.mark_unreachable(now, connection);
-                    }
+                    true => self.hub.mark_unreachable(now, connection),
                     false => self.hub.mark_reachable(now, connection),
                 }
                 let what = if is_lost {

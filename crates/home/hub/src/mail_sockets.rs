@@ -36,12 +36,6 @@ pub(super) const SOCKETS: [(&str, Role); 4] = [
     ("serve", Role::Server),
 ];
 
-/// Returns the file name of the socket through which clients with `role` use a mailbox (message queue).
-pub(super) fn file_of(role: Role) -> &'static str {
-    let found = SOCKETS.into_iter().find(|(_, other)| *other == role);
-    found.map_or("", |(file, _)| file)
-}
-
 /// The listening sockets of all mailboxes (named message queues), by epoll token.
 #[derive(Debug)]
 pub(super) struct MailSockets {

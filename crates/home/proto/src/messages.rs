@@ -22,7 +22,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between home's afield daemon and its local clients.
-pub const PROTOCOL: u32 = 27;
+pub const PROTOCOL: u32 = 28;
 
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]

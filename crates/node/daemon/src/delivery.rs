@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 
-use afield_intercept::{MemoryTask, calls, circuits};
+use afield_intercept::{MemoryTask, calls};
 use afield_link::control::dispatch_node;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::shared_reader::{Next, SharedReader};
@@ -183,12 +183,8 @@ fn deliver(
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
     let (supervisor, shared) = (&server.supervisor, &server.supervisor.mount);
-    supervisor.circuits.traffic.count();
     if let Kind::CallReply | Kind::FileReply | Kind::HandleReply = frame.kind {
         shared.writer.answered(frame.id);
-    }
-    if circuits::intercept_reply(supervisor, &frame) {
-        return Ok(None);
     }
     match frame.kind {
         Kind::Streams => shared

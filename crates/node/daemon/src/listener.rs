@@ -589,16 +589,6 @@ struct SessionStart {
     admissions: Admissions,
 }
 
-/// Returns the address at which the home reaches this machine. A connection relayed over ssh arrives on
-/// loopback, so the address then comes from `SSH_CONNECTION`.
-fn own_address(socket: &TcpStream) -> Option<IpAddr> {
-    let address = socket.local_addr().ok()?.ip();
-    // Client address, client port, server address, server port.
-    let login = std::env::var("SSH_CONNECTION").unwrap_or_default();
-    let server = login.split(' ').nth(2).and_then(|server| server.parse().ok());
-    server.filter(|_| address.is_loopback()).or(Some(address))
-}
-
 /// Authenticates a newly connected home, and serves it if `authorized_homes` allows its key. A home may
 /// instead present a one-time secret to get its key added to that file.
 fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(), SessionError> {
@@ -613,7 +603,6 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
     } = begun;
     let deadline = Instant::now() + HANDSHAKE_TIME_MAX;
     Answer::Accepted.write(&mut socket)?;
-    let address = own_address(&socket);
     let secured = secure::accept(socket, &options.identity, deadline)?;
     let key = secured.peer;
     let stream = Arc::new(SecureStream::new(secured)?);
@@ -658,7 +647,6 @@ fn serve(options: &Options, ledger: QuotaTable, begun: SessionStart) -> Result<(
         limits,
         control: Some(control),
         key: Some(key),
-        address,
         cache_policy: Some(options.cache_policy.clone()),
         leases: None,
         fd_channel: None,

@@ -1,15 +1,13 @@
 //! Handles the RPCs that home sends to this node. The handlers run on the thread that reads from the
 //! connection to home, so they must neither block nor write to that connection.
 
-use std::net::SocketAddr;
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use afield_intercept::{SupervisorState, circuits};
-use afield_link::control::{GuestUsage, Load, MailSocket, Node, Statistics};
+use afield_intercept::SupervisorState;
+use afield_link::control::{GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
-use afield_link::secure::Fingerprint;
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{MountPoint, Spawn, SpawnError};
 use afield_mount::fs::handles::ReadinessSample;
@@ -297,51 +295,6 @@ impl Node for Server {
 
     fn run(&self, pid: u32) -> Result<(), SessionError> {
         self.moves.step(pid, Step::Run);
-        Ok(())
-    }
-
-    fn lend(&self, end: u64, socket: MailSocket, way: u64) -> Result<(), SessionError> {
-        circuits::lend(&self.supervisor, end, &socket, way);
-        Ok(())
-    }
-
-    fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
-        circuits::pass_mark(&self.supervisor, way, mark);
-        Ok(())
-    }
-
-    fn introduce(&self, answer: Answer<Result<Fingerprint, String>>) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, |supervisor| supervisor.circuits.key())
-    }
-
-    fn listen(
-        &self,
-        way: u64,
-        from: Fingerprint,
-        answer: Answer<Result<(SocketAddr, Fingerprint), String>>,
-    ) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, move |supervisor| circuits::listen(supervisor, way, from))
-    }
-
-    fn reach(
-        &self,
-        way: u64,
-        at: SocketAddr,
-        key: Fingerprint,
-        answer: Answer<Result<(), String>>,
-    ) -> Result<(), SessionError> {
-        self.reply_from_thread(answer, move |supervisor| {
-            circuits::connect_peer(supervisor, way, at, key)
-        })
-    }
-
-    fn recall(&self, end: u64) -> Result<(), SessionError> {
-        circuits::recall(&self.supervisor, end);
-        Ok(())
-    }
-
-    fn restore(&self, end: u64) -> Result<(), SessionError> {
-        circuits::restore(&self.supervisor, end);
         Ok(())
     }
 

@@ -15,7 +15,6 @@
 //! | gate | delivers messages from home that were queued behind invalidations |
 
 use std::io::{self, Read};
-use std::net::IpAddr;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -133,8 +132,6 @@ pub struct SessionOptions {
     pub control: Option<UnixStream>,
     /// The fingerprint of the home's key, or `None` if the connection is not authenticated.
     pub key: Option<Fingerprint>,
-    /// The address at which the home reached this machine.
-    pub address: Option<IpAddr>,
     /// Policy for caching the home's file contents on disk.
     pub cache_policy: Option<afield_store::Policy>,
     /// Allocator for buffers in memory shared with a home on this machine.
@@ -308,10 +305,6 @@ fn serve_sandbox(
     );
     let mount = Arc::clone(&supervisor.mount);
     mount.files.mount_points.begin(&hello.mounts);
-    writer.set_piggyback(supervisor.circuits.traffic.clone());
-    if let Some(address) = terms.address {
-        supervisor.circuits.set_address(address);
-    }
     writer.start_maintenance()?;
     writer.start_holding()?;
     let tracer = Arc::clone(&supervisor.tracer);

@@ -22,7 +22,6 @@ use zerocopy::IntoBytes;
 use super::notify::{SyscallSupervisor, Verdict, later};
 use super::paths::socket_name;
 use super::waits;
-use crate::circuits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
 
@@ -238,15 +237,6 @@ impl SyscallSupervisor {
                 answers: true,
             });
         }
-        if let (nr::CONNECT, Some(handle)) = (number, object) {
-            let address = wire::decode_buffers(buffers, &payload[size_of::<CallHeader>()..]);
-            if let Some(address) = address
-                .ok()
-                .and_then(|buffers| buffers.first().map(|buffer| buffer.data))
-            {
-                circuits::track_connect(&self.supervisor, handle, (tid, pid, arguments[0] as u32), address);
-            }
-        }
         let header = CallHeader {
             pid: pid.into(),
             tid: notification.tid.into(),
@@ -275,9 +265,6 @@ impl SyscallSupervisor {
             if self.supervisor.mount.files.home.has_locks() {
                 // If the mount is gone, there is nothing to flush.
                 let _ = afield_mount::fs::drain_requests(&self.supervisor.mount);
-            }
-            if object.is_some_and(|handle| circuits::intercept_call(&self.supervisor, handle, &payload, id)) {
-                return Ok(());
             }
             let send = || {
                 self.supervisor

@@ -5,7 +5,6 @@
 //! * [`waits`] and [`process_tree`]: the process tree, and waiting for children.
 //! * [`sockets`]: socket messages, descriptor passing, and moving pipes and sockets to home ("promotion").
 //! * [`installer`]: gives guests descriptors for files and sockets that are open at home.
-//! * [`circuits`]: delivers message-queue traffic directly between guests, bypassing home.
 //! * [`segments`]: System V shared memory ids.
 //! * [`SupervisorState`]: the shared state. `mounted` and `traced` expose it to the FUSE server
 //!   ([`afield_mount`]) and the tracer ([`afield_trace`]).
@@ -18,15 +17,12 @@
 //!   forwarded calls, the FUSE server's cache coherence state, the writer of the connection to home.
 //! - The guest table, the table of parents and children.
 //! - The queue of promotions, the task queue of the thread that accesses guest memory.
-//! - A node-to-node connection's `flush_lock`, its `outbox`.
 //!
-//! The `circuits` module queues follow-up work while it holds its lock, and runs that work after unlocking. A
-//! promotion locks several seccomp listeners at once; only one promotion runs at a time.
+//! A promotion locks several seccomp listeners at once; only one promotion runs at a time.
 
 mod affinity;
 mod attaching;
 pub mod calls;
-pub mod circuits;
 mod control;
 mod credentials;
 mod filters;

@@ -4,11 +4,10 @@
 use std::io;
 use std::sync::{Arc, Weak};
 
-use afield_link::wire::HandleHeader;
 use afield_mount::fs::connections::ConnectionSet;
 use afield_mount::session::{MemoryTask, Session, TracerCommand as FileOrder};
 
-use crate::{SupervisorState, circuits};
+use crate::SupervisorState;
 
 /// The FUSE server's weak reference to the state for handling intercepted system calls. The methods do
 /// nothing once that state has been dropped at shutdown.
@@ -53,16 +52,5 @@ impl Session for SessionRef {
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()> {
         let supervisor = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
         supervisor.installer.write_out(connections)
-    }
-
-    fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool {
-        let supervisor = self.0.upgrade();
-        supervisor.is_some_and(|supervisor| circuits::intercept_operation(&supervisor, header, data, id))
-    }
-
-    fn interrupts(&self, id: u64) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|supervisor| circuits::interrupt(&supervisor, id))
     }
 }

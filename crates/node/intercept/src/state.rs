@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use afield_mount::session::{Session, Shared};
 use afield_trace::{Handle, Orders};
 
-use crate::circuits::Circuits;
 use crate::forwarded::PendingCalls;
 use crate::in_flight::DescriptorsInFlight;
 use crate::installer::Installer;
@@ -38,9 +37,6 @@ pub struct SupervisorState {
     /// State for moving a guest's pipe, socket or file to home when the guest passes its descriptor to a
     /// process there.
     pub(crate) promotions: Promotions,
-    /// State for passing messages directly between guests that share an afield mailbox (message queue),
-    /// bypassing home.
-    pub circuits: Circuits,
     /// Allocates ids for guests' System V shared memory segments.
     pub(crate) segments: Segments,
     /// The directory of the guests' POSIX message queues, if the kernel has such queues.
@@ -74,7 +70,6 @@ impl SupervisorState {
                 forwarded: PendingCalls::default(),
                 in_flight: DescriptorsInFlight::default(),
                 promotions: Promotions::default(),
-                circuits: Circuits::default(),
                 segments,
                 queues,
                 has_cpu_limit,

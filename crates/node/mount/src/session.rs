@@ -10,7 +10,6 @@ use afield_guests::Guests;
 use afield_link::control::HomeClient;
 use afield_link::frame::Kind;
 use afield_link::stream::Writer;
-use afield_link::wire::HandleHeader;
 use afield_rpc::endpoint::Remote;
 use tracing::debug;
 
@@ -62,17 +61,6 @@ pub trait Session: Debug + Send + Sync {
     /// # Errors
     /// Fails if the kernel reports an error or no process is available to request the writeback.
     fn write_out(&self, connections: ConnectionSet) -> io::Result<()>;
-
-    /// Tries to serve a guest's I/O request `id` without contacting home. Returns false if the request must
-    /// be sent to home.
-    ///
-    /// This works only for a mailbox (message queue) socket that home has delegated to the node.
-    fn handle_locally(&self, header: &HandleHeader, data: &[u8], id: u64) -> bool;
-
-    /// Tries to interrupt a guest's I/O request `id` without contacting home. This works for I/O on a message
-    /// queue's socket, if the node serves that I/O itself. Returns false if the request must be cancelled at
-    /// home.
-    fn interrupts(&self, id: u64) -> bool;
 }
 
 /// A task that accesses guest memory, and so runs on a worker thread instead of a FUSE server thread.
@@ -152,12 +140,8 @@ impl Shared {
         self.leases.as_ref()?.take(id)
     }
 
-    /// Interrupts a guest's pending system call or FUSE request `id`. Sends a cancellation to home unless the
-    /// node is serving it locally.
+    /// Interrupts a guest's pending system call or FUSE request `id`.
     pub fn cancel(&self, id: u64) {
-        if self.session.interrupts(id) {
-            return;
-        }
         if let Err(error) = self.writer.write_frame(Kind::Cancel, id, &[]) {
             debug!("cancelling: {error}");
         }

@@ -8,12 +8,10 @@
 //! * [`locks`]: the holders and waiters of each lock.
 //! * [`agreement`]: the client side of a lock that a majority of several hubs must grant.
 //! * [`mailboxes`]: message queues between senders and receivers.
-//! * [`circuits`]: direct message exchange that temporarily bypasses the hub.
 //! * [`names`]: the service registry and its watchers.
 //! * [`events`]: a causally ordered event log.
 
 pub mod agreement;
-pub mod circuits;
 pub mod events;
 pub mod hub;
 pub mod locks;

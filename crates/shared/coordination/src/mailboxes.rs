@@ -363,13 +363,6 @@ impl Mailboxes {
         self.outcomes.pop_front()
     }
 
-    /// Returns whether the message queue `mailbox` is empty and has exactly one waiting receiver.
-    pub fn is_awaited(&self, mailbox: &str) -> bool {
-        self.boxes
-            .get(mailbox)
-            .is_some_and(|the_box| the_box.messages.is_empty() && the_box.receivers.len() == 1)
-    }
-
     /// Returns the number of queued or unacknowledged messages.
     pub fn message_count(&self) -> usize {
         self.messages.len()

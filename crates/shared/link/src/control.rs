@@ -4,8 +4,6 @@
 //! link delivers each frame exactly once, unless it is closed or permanently lost. RPCs therefore need no
 //! retries of their own.
 
-use std::net::SocketAddr;
-
 use afield_abi::arch::native::cpu::Features;
 use afield_rpc::endpoint::Connection;
 use afield_rpc::stages::ServerTimings;
@@ -15,7 +13,6 @@ use serde::{Deserialize, Serialize};
 use crate::devices::Inventory;
 use crate::frame::{FrameError, Kind};
 use crate::migration::{MovedGuest, Refusal, SwapStep};
-use crate::secure::Fingerprint;
 use crate::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use crate::stream::{LinkError, Writer};
 use crate::wire::{MountPoint, Spawn, SpawnError, Usage};
@@ -215,48 +212,6 @@ pub trait Node {
     /// Finishes a move: the guest now belongs to this node and starts running.
     #[maybe]
     fn run(&self, pid: u32);
-    /// Asks the node to carry a guest's mailbox (message queue) traffic directly, bypassing home. The switch
-    /// takes effect when the node confirms it with [`Home::lent`].
-    ///
-    /// `end` identifies the guest's connection to the mailbox. The guest exchanges messages with one other
-    /// guest, whose connection is `end ^ 1`. `way` identifies the channel to that other guest's node, or is 0
-    /// if the two guests share this node.
-    #[maybe]
-    fn lend(&self, end: u64, socket: MailSocket, way: u64);
-    /// Tells the node to stop bypassing home for the mailbox (message queue) connection `end`. The node sends
-    /// the connection's state with [`Home::returned`], so that home can relay the messages again.
-    #[maybe]
-    fn recall(&self, end: u64);
-    /// Tells the node to unblock a guest's calls on the mailbox (message queue) connection `end`.
-    ///
-    /// The node blocks these calls while the connection switches from direct delivery back to relaying
-    /// through home. Home has now taken over all messages, including those already queued.
-    #[maybe]
-    fn restore(&self, end: u64);
-    /// Returns the fingerprint of the TLS key that this node presents on direct connections to other nodes.
-    /// The key is specific to this session with home.
-    #[at_most_once]
-    #[later]
-    fn introduce(&self) -> Result<Fingerprint, String>;
-    /// Makes the node listen for a direct connection from another node. It listens for a few seconds, and
-    /// accepts only a peer with the key fingerprint `from`. Returns the listener's address and key
-    /// fingerprint.
-    #[at_most_once]
-    #[later]
-    fn listen(&self, way: u64, from: Fingerprint) -> Result<(SocketAddr, Fingerprint), String>;
-    /// Makes the node connect directly to another node at address `at`. The other node must have the key
-    /// fingerprint `key`. `way` is the id of the new channel.
-    #[at_most_once]
-    #[later]
-    fn reach(&self, way: u64, at: SocketAddr, key: Fingerprint) -> Result<(), String>;
-    /// Tells the node that a peer node's earlier traffic through home has all arrived. The peer [requests
-    /// this notice](Home::mark).
-    ///
-    /// The node may now deliver the direct messages from the peer that it delayed to keep them from
-    /// overtaking that traffic. `way` identifies the direct channel, and `mark` is the notice's sequence
-    /// number.
-    #[maybe]
-    fn mark(&self, way: u64, mark: u64);
     /// Lists the devices, such as GPUs, that the node offers to jobs. Any device file whose path is in
     /// `names` is listed too.
     #[at_least_once(timeout = "5s")]
@@ -364,30 +319,6 @@ pub trait Home {
     /// those opens from prefetched FUSE replies. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
-    /// Confirms that the node has switched the mailbox (message queue) connection `end` to direct delivery.
-    /// The guest's earlier messages have all been sent to home; later ones bypass home.
-    #[maybe]
-    fn lent(&self, end: u64);
-    /// Asks home to resume relaying the mailbox (message queue) connection `end`, whose messages currently
-    /// bypass home. The node asks when it can no longer deliver them directly, or when the guest needs a
-    /// feature that only home supports.
-    #[maybe]
-    fn give_up(&self, end: u64);
-    /// Tells home that the node no longer bypasses home for a mailbox (message queue) connection. `end`
-    /// identifies the connection. `state` is the connection's encoded state, which home needs to resume
-    /// relaying the messages.
-    #[maybe]
-    fn returned(&self, end: u64, state: Vec<u8>);
-    /// Asks home to relay an ordering barrier to another node.
-    ///
-    /// Messages sent directly between two nodes must not overtake earlier traffic through home. The barrier
-    /// follows that traffic, and the receiving node delays the direct messages until the barrier arrives.
-    /// `way` identifies the direct channel, and `mark` is the barrier's sequence number.
-    #[maybe]
-    fn mark(&self, way: u64, mark: u64);
-    /// Reports that the node-to-node channel `way` is disconnected.
-    #[maybe]
-    fn part(&self, way: u64);
 }
 
 /// Why a guest may need a different CPU model from its node's.
@@ -403,17 +334,6 @@ pub enum CpuNeed {
     /// The guest executed a program with a CPU-dependent option, such as `-march=native`. The string is that
     /// option.
     NativeFlag(String),
-}
-
-/// A guest's connection to one of afield's mailboxes (message queues).
-#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
-pub struct MailSocket {
-    /// The pid of the process that connected to the mailbox (message queue).
-    pub pid: u32,
-    /// The message queue's name and this connection's role, such as sender or receiver, as `NAME/ROLE`.
-    pub endpoint: String,
-    /// Lower bound on the number of messages written or read on this `afield mail` connection.
-    pub messages: u64,
 }
 
 /// Maximum number of inode IDs in one `opened` RPC. A node uses that RPC to report files that guests opened

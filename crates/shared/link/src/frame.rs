@@ -71,11 +71,6 @@ pub enum Kind {
     Streams = 13,
     /// Carries memory pages of a [migrating](crate::migration) process. The frame's `id` is the pid.
     Memory = 14,
-    /// Node to home: a report of mailbox (message queue) messages that bypassed home.
-    ///
-    /// The payload has one [`wire::DirectMessage`](crate::wire::DirectMessage) per message read by a guest.
-    /// The node sends the report before forwarding that guest's next request.
-    DirectMessages = 15,
     /// Another frame's header, followed by its payload compressed with zstd. The transport unpacks it.
     Compressed = 16,
     /// A ping for measuring the link's bandwidth. The request has an even frame id; the peer's transport
@@ -100,7 +95,6 @@ impl Kind {
             12 => Self::Prefetch,
             13 => Self::Streams,
             14 => Self::Memory,
-            15 => Self::DirectMessages,
             16 => Self::Compressed,
             17 => Self::Probe,
             _ => return None,

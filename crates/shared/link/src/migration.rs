@@ -5,7 +5,6 @@
 //! ([`Node::arrive`](crate::control::Node::arrive)). Memory follows in chunks, sent as separate frames
 //! ([`Kind::Memory`](crate::frame::Kind::Memory)) because marshalling would copy them several times.
 
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -89,20 +88,6 @@ pub const FRAME_BYTES_MAX: usize = CHUNK_BYTES_MAX + (16 << 10);
 /// Maximum number of chunks of a migrating guest's memory that may be in flight between home and a node.
 pub const CHUNKS_IN_FLIGHT_MAX: usize = 32;
 
-/// The state of a migrating guest's connection to one of afield's mailboxes (message queues).
-#[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
-pub struct MailConnection {
-    pub handle: u64,
-    /// The message queue's name and this connection's role, such as sender or receiver, as `NAME/ROLE`.
-    pub endpoint: String,
-    /// Number of messages that the guest has written to this `afield mail` connection.
-    pub written: u64,
-    pub read: u64,
-    /// Whether the guest's socket for this `afield mail` connection is in blocking mode.
-    pub is_blocking: bool,
-    pub receive_timeout: Option<Duration>,
-}
-
 /// A moving guest's complete state, except for its memory contents.
 #[derive(Debug, Clone, Serialize, Deserialize, PartialEq, Eq)]
 pub struct MovedGuest {
@@ -129,9 +114,6 @@ pub struct MovedGuest {
     pub sigchld_disposition: (bool, u32),
     /// Whether the guest might have set a parent-death signal (`PR_SET_PDEATHSIG`).
     pub death_signal: bool,
-    /// The guest's connections to afield's mailboxes (message queues). Messages on these connections can
-    /// bypass home.
-    pub mailboxes: Vec<MailConnection>,
     /// The checkpoint of the guest's threads and memory mappings, encoded by `afield-image`.
     #[serde(with = "serde_bytes")]
     pub image: Vec<u8>,

@@ -13,9 +13,6 @@ pub struct PiggybackFrames {
     pub changes: Vec<u8>,
     /// Socket and pipe state updates and read-ahead data, to send as a [`Streams`](Kind::Streams) frame.
     pub streams: Vec<u8>,
-    /// A report of messages that guests exchanged directly, bypassing home's mailboxes (message queues). It
-    /// is sent as a [`DirectMessages`](Kind::DirectMessages) frame.
-    pub passed: Vec<u8>,
 }
 
 impl PiggybackFrames {
@@ -23,7 +20,6 @@ impl PiggybackFrames {
     /// in sending order, and empty ones are skipped.
     pub(crate) fn frames(&self) -> impl Iterator<Item = (Kind, &[u8])> {
         [
-            (Kind::DirectMessages, &self.passed[..]),
             (Kind::Invalidate, &self.changes[..]),
             (Kind::Streams, &self.streams[..]),
         ]

@@ -573,16 +573,6 @@ pub struct HandleReply {
     pub poll_sequence: U32,
 }
 
-/// Tells home that a guest read an `afield mail` message that came directly from another guest.
-#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
-#[repr(C)]
-pub struct DirectMessage {
-    /// Identifies the `afield mail` socket from which the guest read the message.
-    pub end: U64,
-    /// Length in bytes of the `afield mail` message that the guest read.
-    pub bytes: U32,
-}
-
 /// Flags that accompany the result in a [`HandleReply`].
 pub mod reply_flags {
     /// Flag: the reply's `ready` field holds the current poll events of the deputy's file. If another

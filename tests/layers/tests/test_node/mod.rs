@@ -35,9 +35,6 @@ use link::{Reply, TestNode, answer_start};
 /// and as a hidden file's name.
 const SECRET: &str = "not-for-the-node";
 
-/// Home's RPCs for `afield mail`, which a node configured with `restrict = true` may not call.
-const FORBIDDEN_PROCEDURES: [&str; 5] = ["lent", "give_up", "returned", "mark", "part"];
-
 /// A test fixture in which a real home runs a job on a mock node. A restricted node may write `work` and read
 /// `home/shared`; `home/private` and `work/sub/key` are hidden from it.
 struct Scene {
@@ -426,11 +423,7 @@ fn call_every_procedure(s: &mut Scene) {
     let (home, own, pid) = (&s.node.home, s.node.pid, s.bystander.pid() as u32);
     let mut pending = Vec::<Box<dyn std::any::Any>>::new();
     for name in HOME_INTERFACE.operations.iter().map(|row| row.name) {
-        assert_ne!(
-            allows_procedure(name),
-            FORBIDDEN_PROCEDURES.contains(&name),
-            "may a restricted node call `{name}`?"
-        );
+        assert!(allows_procedure(name), "may a restricted node call `{name}`?");
         match name {
             "fork" => home
                 .begin_fork(pid, 9, true, true)
@@ -462,8 +455,8 @@ fn call_every_procedure(s: &mut Scene) {
                     target: DescriptorTarget::File(1),
                 }],
             ),
-            // These end the session.
-            _ if name == "farewell" || FORBIDDEN_PROCEDURES.contains(&name) => Ok(()),
+            // This ends the session.
+            "farewell" => Ok(()),
             _ => panic!("the test node does not call `{name}` yet"),
         }
         .unwrap();
@@ -491,23 +484,6 @@ fn no_kind_of_request_reaches_outside_the_grant() {
     assert!(!scene.has_received_secret());
     scene.node.home.farewell("done".to_owned()).unwrap();
     scene.finish(125);
-}
-
-#[test]
-fn requests_for_mailboxes_end_the_session() {
-    let requests: [fn(&TestNode); FORBIDDEN_PROCEDURES.len() + 1] = [
-        |node| node.home.give_up(1).unwrap(),
-        |node| node.home.returned(1, Vec::new()).unwrap(),
-        |node| node.home.mark(1, 1).unwrap(),
-        |node| node.home.part(1).unwrap(),
-        |node| node.home.lent(1).unwrap(),
-        |node| node.writer.write_frame(Kind::DirectMessages, 0, &[]).unwrap(),
-    ];
-    for request in requests {
-        let scene = Scene::new(true);
-        request(&scene.node);
-        assert!(scene.finish(125).contains("protocol violation"));
-    }
 }
 
 #[test]

@@ -37,7 +37,6 @@ fn arrives(scene: &mut Scene, image: &Image, file: Inherited) -> bool {
         locked: Vec::new(),
         sigchld_disposition: (false, 0),
         death_signal: false,
-        mailboxes: Vec::new(),
         image: image.encode().unwrap(),
     };
     let mover = scene

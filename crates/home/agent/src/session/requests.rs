@@ -9,12 +9,11 @@ use afield_abi::fuse::{Opcode, ReplyHeader, RequestHeader};
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_export::files::{FileService, is_record_lock};
 use afield_home_sys::thread::lock;
-use afield_hub::{CircuitEvent, CircuitMessage};
 use afield_link::control::dispatch_home;
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::shared_reader::Next;
-use afield_link::wire::{self, CallHeader, DirectMessage, HandleHeader, HandleOp, Usage, WireError};
+use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp, Usage};
 use afield_proto::messages::{ToDeputy, ToSupervisor};
 use afield_proto::trips::{Cause, Operation};
 use afield_streams::backlog::Disposition;
@@ -147,12 +146,8 @@ impl Session {
                 }
             }
             Kind::Memory => self.memory.push(frame.id, frame.payload)?,
-            Kind::DirectMessages if !self.confinement.view().is_restricted() => {
-                self.note_passed(&frame.payload)?
-            }
             Kind::Hello
             | Kind::Welcome
-            | Kind::DirectMessages
             | Kind::Compressed
             | Kind::Probe
             | Kind::CallReply
@@ -165,20 +160,6 @@ impl Session {
             }
         }
         Ok(None)
-    }
-
-    /// Queues an event log entry for each inter-process message listed in `payload`. The node reports these
-    /// messages because they reached its guests without passing through home.
-    fn note_passed(&self, payload: &[u8]) -> Result<(), SessionError> {
-        let messages = <[DirectMessage]>::ref_from_bytes(payload);
-        for message in messages.map_err(|_| WireError::Malformed("list of messages"))? {
-            self.journal.push_message(CircuitMessage {
-                session: self.number,
-                end: message.end.get(),
-                event: CircuitEvent::MessageRead(message.bytes.get()),
-            });
-        }
-        Ok(())
     }
 
     /// Adds a FUSE request to the round-trip statistics of the guest that made it, if that guest waits for

@@ -4,7 +4,6 @@
 use std::sync::Arc;
 
 use afield_home_sys::thread::lock;
-use afield_hub::{CircuitEvent, CircuitMessage};
 use afield_link::control::{
     ARGUMENTS_BYTES_MAX, CpuNeed, DESCRIPTORS_REPORTED_MAX, DescriptorChange, DescriptorTarget, Home,
     NAME_BYTES_MAX, OPENED_REPORTED_MAX, PROGRAM,
@@ -224,28 +223,6 @@ impl Home for Server<'_> {
         Ok(())
     }
 
-    fn lent(&self, end: u64) -> Result<(), SessionError> {
-        self.pass(end, CircuitEvent::Lent)
-    }
-
-    fn give_up(&self, end: u64) -> Result<(), SessionError> {
-        self.pass(end, CircuitEvent::RecallRequested)
-    }
-
-    fn returned(&self, end: u64, state: Vec<u8>) -> Result<(), SessionError> {
-        self.pass(end, CircuitEvent::Returned(state))
-    }
-
-    fn mark(&self, way: u64, mark: u64) -> Result<(), SessionError> {
-        // A guest that receives the messages sent before this mark must also see earlier child exits.
-        self.session.guests.exiting.settle();
-        self.pass(way, CircuitEvent::Mark(mark))
-    }
-
-    fn part(&self, way: u64) -> Result<(), SessionError> {
-        self.pass(way, CircuitEvent::PeerLost)
-    }
-
     fn ping(&self) -> Result<(), SessionError> {
         Ok(())
     }
@@ -276,18 +253,6 @@ impl Home for Server<'_> {
                 .send_message(&deputy, 0, &ToDeputy::Descriptors(changes), None),
             None => Ok(()),
         }
-    }
-}
-
-impl Server<'_> {
-    /// Forwards a node's `event` to the thread that serves mailboxes (message queues) at home. `end`
-    /// identifies the mailbox connection or node-to-node connection that the event concerns.
-    fn pass(&self, end: u64, event: CircuitEvent) -> Result<(), SessionError> {
-        let session = self.session.number;
-        self.session
-            .journal
-            .push_message(CircuitMessage { session, end, event });
-        Ok(())
     }
 }
 

@@ -9,8 +9,7 @@ use std::os::unix::net::UnixStream;
 
 use afield_export::mounts::MountSnapshot;
 use afield_link::control::{
-    GuestUsage, HOME_INTERFACE, HomeClient, Load, MailSocket, NODE_INTERFACE, Node as Asked, Statistics,
-    dispatch_node,
+    GuestUsage, HOME_INTERFACE, HomeClient, Load, NODE_INTERFACE, Node as Asked, Statistics, dispatch_node,
 };
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::migration::{MovedGuest, Refusal};
@@ -256,45 +255,6 @@ impl Asked for RecordedCalls {
 
     fn run(&self, pid: u32) -> Result<(), String> {
         self.add(RecordedCall::Other(format!("run {pid}")))
-    }
-
-    fn lend(&self, end: u64, _: MailSocket, _: u64) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("lend {end}")))
-    }
-
-    fn mark(&self, way: u64, mark: u64) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("mark {way} {mark}")))
-    }
-
-    fn introduce(&self, _: Answer<Result<Fingerprint, String>>) -> Result<(), String> {
-        self.add(RecordedCall::Other("introduce".to_owned()))
-    }
-
-    fn listen(
-        &self,
-        way: u64,
-        _: Fingerprint,
-        _: Answer<Result<(SocketAddr, Fingerprint), String>>,
-    ) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("listen {way}")))
-    }
-
-    fn reach(
-        &self,
-        way: u64,
-        _: SocketAddr,
-        _: Fingerprint,
-        _: Answer<Result<(), String>>,
-    ) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("reach {way}")))
-    }
-
-    fn recall(&self, end: u64) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("recall {end}")))
-    }
-
-    fn restore(&self, end: u64) -> Result<(), String> {
-        self.add(RecordedCall::Other(format!("restore {end}")))
     }
 }
 

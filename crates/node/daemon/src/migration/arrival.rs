@@ -10,7 +10,7 @@ use afield_guests::descriptors::{DescriptorKind, classify_link};
 use afield_guests::sys::credentials;
 use afield_guests::sys::inodes::fuse_inode;
 use afield_image::{Image, MappedFile};
-use afield_intercept::{SupervisorState, circuits};
+use afield_intercept::SupervisorState;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::Descriptor;
 use afield_rpc::Answer;
@@ -157,7 +157,6 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
         locked,
         sigchld_disposition: of_children,
         death_signal,
-        mailboxes,
         image,
     } = guest;
     let pid = spawn.pid;
@@ -186,7 +185,6 @@ fn begin(moves: &Moves, guest: MovedGuest) -> Result<afield_image::Restore, Refu
     sharing::note_writable(supervisor, pid, &writable);
     note(supervisor, pid, (of_children, death_signal));
     note_locks(supervisor, pid, &locked);
-    circuits::migration::arrive(supervisor, pid, mailboxes);
     supervisor
         .tracer
         .run(move |tracer| tracer.begin_restore(pid, image, (&files, &closed_on_execve)))?

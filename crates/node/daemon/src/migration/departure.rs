@@ -9,7 +9,7 @@ use afield_guests::status::limits_of;
 use afield_guests::sys::credentials;
 use afield_image::{Image, Pages, SleepSamples, Tracking};
 use afield_intercept::sockets::promotion::{QuiesceGuard, acquire_guard};
-use afield_intercept::{SupervisorState, circuits, waits};
+use afield_intercept::{SupervisorState, waits};
 use afield_link::frame::Kind;
 use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::wire::{DeviceNumbers, Spawn};
@@ -131,7 +131,6 @@ pub(super) fn send(
 pub(super) fn stay(moves: &Moves, pid: u32) {
     let supervisor = &moves.supervisor;
     supervisor.mount.guests.lock().set_departing(pid, false);
-    circuits::migration::abort_departure(supervisor, pid);
     if let Err(refusal) = supervisor.tracer.run(move |tracer| tracer.resume_captured(pid)) {
         debug!("{pid} stays: {refusal}");
     }
@@ -211,7 +210,6 @@ impl DepartingGuest {
             locked: Vec::new(),
             sigchld_disposition: self.of_children,
             death_signal: self.death_signal,
-            mailboxes: Vec::new(),
             image: image.encode().map_err(|error| Refusal::new(error.to_string()))?,
         })
     }
@@ -233,7 +231,6 @@ fn leave(
     if let Some(parent) = parent {
         waits::defer_to_home(supervisor, parent);
     }
-    circuits::migration::depart(supervisor, leader)?;
     common::promote_descriptors(supervisor, (pid, leader))?;
     // Exclude other operations that pause guests or replace descriptors until the capture is done.
     let turn = acquire_guard(supervisor, PAUSE_TIMEOUT)
@@ -253,7 +250,6 @@ fn leave(
         None => Pages::new(leader, &image)?,
     };
     let mut described = guest.describe(supervisor, &image, open)?;
-    described.mailboxes = circuits::migration::describe(supervisor, (pid, leader))?;
     described
         .sharers
         .extend(sharing::is_involved(supervisor, (pid, leader)).then_some(pid));

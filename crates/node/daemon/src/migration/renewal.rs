@@ -10,7 +10,6 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use afield_image::Restore;
-use afield_intercept::circuits;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::{Descriptor, Inherited, Spawn};
 use afield_trace::PrecopyState;
@@ -122,7 +121,6 @@ impl Precopy {
             locked,
             sigchld_disposition: of_children,
             death_signal,
-            mailboxes,
             image,
         } = guest;
         let pid = spawn.pid;
@@ -177,7 +175,6 @@ impl Precopy {
             .tracer
             .run(move |tracer| tracer.finish_precopy(pid, restore, image, &renewal))?;
         arrival::note_locks(supervisor, pid, &locked);
-        circuits::migration::arrive(supervisor, pid, mailboxes);
         renewed.map_err(Refusal::new)
     }
 

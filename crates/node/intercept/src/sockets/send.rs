@@ -23,11 +23,11 @@ use zerocopy::IntoBytes;
 use super::layout::{Layout, read_bytes, read_vector, write_bytes};
 use super::promotion::{self, LocalObject, Promoted, Refusal};
 use super::{CHUNK_BYTES, restart};
+use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::notify::{SyscallSupervisor, Verdict, later};
 use crate::paths::socket_name;
-use crate::{SupervisorState, circuits};
 
 /// The messages of a guest's `sendto`, `sendmsg` or `sendmmsg`, with their destination addresses, ancillary
 /// data and passed descriptors.
@@ -269,10 +269,6 @@ impl SyscallSupervisor {
         if let Some(handle) = self.home_handle(tid, number) {
             let streams = &self.supervisor.mount.files.handles.streams;
             streams.untrack(&self.supervisor.mount, handle);
-            // Until home serves a mailbox socket again, the receiver's messages could overtake the sender's.
-            if !circuits::return_permanently(&self.supervisor, &[handle]) {
-                return Err(libc::ENOBUFS);
-            }
             return Ok(PassedDescriptor::Handle(handle));
         }
         let link = std::fs::read_link(format!("/proc/{tid}/fd/{number}")).map_err(|error| errno(&error))?;

@@ -227,26 +227,6 @@ impl Hub {
         time
     }
 
-    /// Returns whether two clients of the message queue `mailbox` can start exchanging messages directly. The
-    /// queue must be empty, with `back` as its only waiting receiver. The sender `front` must have no pending
-    /// request. See [`circuits`](crate::circuits).
-    pub fn can_lend(&self, mailbox: &str, front: Connection, back: Connection) -> bool {
-        let open = |connection| self.peers.get(&connection).map(|peer| peer.open.len());
-        (open(front), open(back)) == (Some(0), Some(1)) && self.mailboxes.is_awaited(mailbox)
-    }
-
-    /// Logs a message that bypassed the mailbox (message queue) server. `from` and `to` are the pids of the
-    /// sender and receiver, and `bytes` is the message's length.
-    pub fn record_direct_message(&mut self, now: Now, mailbox: &str, (from, to): (u32, u32), bytes: u32) {
-        self.last_ticket += 1;
-        let number = self.last_ticket;
-        let sent = format!("message {number} to {mailbox}, {bytes} bytes");
-        self.log.record(now.wall_ms, Kind::Message, from, sent);
-        let received = format!("message {number} from {mailbox}");
-        self.log.record(now.wall_ms, Kind::Message, to, received);
-        self.flush_outcomes(now);
-    }
-
     /// Returns the time at which [`advance`](Self::advance) must next be called.
     pub fn deadline(&self) -> Option<Time> {
         let until = |ticket: &Ticket| match &self.pending.get(ticket)?.kind {

@@ -1,5 +1,4 @@
 mod agreement;
-mod circuits;
 mod conversations;
 mod mail;
 mod network;

@@ -191,7 +191,7 @@ impl Identity {
         })
     }
 
-    /// Generates a key that exists only in memory, for node-to-node channels, benchmarks and tests.
+    /// Generates a key that exists only in memory, for benchmarks and tests.
     pub fn ephemeral() -> Option<Self> {
         let secret = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).ok()?;
         Self::from_pem(&pem(secret.as_ref()))

@@ -92,7 +92,6 @@ impl Captured {
             .iter()
             .find(|disposition| i32::from(disposition.signal) == libc::SIGCHLD);
         let mut guest = MovedGuest {
-            mailboxes: Vec::new(),
             spawn: Spawn {
                 pid,
                 program: Vec::new(),

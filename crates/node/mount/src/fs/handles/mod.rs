@@ -393,10 +393,7 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }
             let known = files.handles.get(request.handle).unwrap_or_default();
-            if let Some(ready) = known
-                .ready
-                .filter(|_| known.watcher == pid && !known.served_locally)
-            {
+            if let Some(ready) = known.ready.filter(|_| known.watcher == pid) {
                 let events = poll_events(ready) & request.events;
                 return Ok(Outcome::Reply(poll_reply(unique, events)));
             }

@@ -83,9 +83,6 @@ impl Operation<'_> {
             area_offset: (place as u32).into(),
             area_length: (length as u32).into(),
         };
-        if shared.session.handle_locally(&header, self.data, id) {
-            return Ok(());
-        }
         if let (Some(lease), Some(leases)) = (self.lease, &shared.leases) {
             leases.keep(id, lease);
         }

@@ -76,9 +76,6 @@ pub(super) struct ObjectState {
     /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed
     /// one end to a process there.
     pub(super) pair: bool,
-    /// True while the node serves this message-queue socket itself instead of forwarding its operations. Poll
-    /// events reported by home are then ignored.
-    pub(super) served_locally: bool,
 }
 
 /// Maximum number of deputies whose last readiness notification is remembered for one file or socket.
@@ -421,14 +418,6 @@ impl Handles {
                 known.ready = None;
             }
         });
-    }
-
-    /// Records whether the node (`lent` is true) or home serves a guest's calls on the socket `handle`.
-    ///
-    /// Also discards the socket's cached poll events. After a switch to home, the caller must wake the
-    /// processes that wait on the socket, so that they poll again.
-    pub fn set_served_locally(&self, handle: u64, lent: bool) {
-        self.change(handle, |known| (known.served_locally, known.ready) = (lent, None));
     }
 
     /// Records that home keeps a duplicate descriptor for a file or socket. When one guest passes the file or

@@ -1,21 +1,20 @@
-//! Tests `afield mail` messages that travel directly between guests. Apart from latency, they must behave
-//! like messages routed through home.
+//! Tests the sockets of `afield mail` between guests, against the same programs at home.
 
 use std::time::Duration;
 
 use afield_e2e::{Arena, Job, Mode, Place, need, rounds};
 
 /// Source of the Python test program that sends and receives `afield mail` messages.
-const PROGRAM: &str = include_str!("../programs/circuits.py");
+const PROGRAM: &str = include_str!("../programs/mail_sockets.py");
 
 /// Source of a Go test program that uses `afield mail`. Go is tested because its runtime polls all sockets.
-const GO_PROGRAM: &str = include_str!("../programs/circuits.go");
+const GO_PROGRAM: &str = include_str!("../programs/mail_sockets.go");
 
 /// Script that tests `afield mail` in three situations: a server dies before replying, a receiver leaves
 /// unread messages for the next receiver, and a second sender runs at home. `$ON1` and `$ON2` are prefixes
 /// that run a command on a node.
 const EXCHANGES: &str = r#"
-    use="python3 circuits.py $($AFIELD mail open box)"
+    use="python3 mail_sockets.py $($AFIELD mail open box)"
     $ON1 $use serve $COUNT & server=$!
     $ON2 $use call $COUNT
     wait $server 2> /dev/null; echo "server: $?"
@@ -30,7 +29,7 @@ const EXCHANGES: &str = r#"
 fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
     let mode = Mode {
         place: Place::Tcp,
-        user: false,
+        user: true,
     };
     if !mode.is_wanted(test) || !need(test, "python3") {
         return None;
@@ -38,7 +37,7 @@ fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
     let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(more_nodes);
-    std::fs::write(arena.work().join("circuits.py"), PROGRAM).expect("the directory is ours");
+    std::fs::write(arena.work().join("mail_sockets.py"), PROGRAM).expect("the directory is ours");
     Some(arena)
 }
 
@@ -71,13 +70,9 @@ fn prints(arena: &Arena, variables: &[(&str, &str)], text: &str) -> String {
     outcome.output()
 }
 
-/// Shell command that prints how many times `afield mail` has switched to delivering messages directly
-/// between guests, according to afield's log.
-const COUNT_DIRECT: &str = "$AFIELD log | grep -c 'bypass home'";
-
 #[test]
-fn programs_on_one_node_exchange_messages_without_home() {
-    let Some(mut arena) = begin("programs_on_one_node_exchange_messages_without_home", 0) else {
+fn programs_on_one_node_exchange_messages() {
+    let Some(mut arena) = begin("programs_on_one_node_exchange_messages", 0) else {
         return;
     };
     let count = ("COUNT", "80");
@@ -85,8 +80,6 @@ fn programs_on_one_node_exchange_messages_without_home() {
     assert_eq!(at_home, "last: b''\nserver: 137\nall 40\nall 80\nlast\n");
     let places = [count, ("ON1", "$NODE1"), ("ON2", "$NODE1")];
     assert_eq!(prints(&arena, &places, EXCHANGES), at_home);
-    // On a busy machine, the exchanges above may finish before delivery becomes direct.
-    assert_eq!(prints(&arena, &places, UNTIL_DIRECT), "answered end\n");
     arena.expect_clean();
 }
 
@@ -98,12 +91,12 @@ const ORDER: &str = r#"
 /// Script that tests the ordering of file writes and `afield mail` messages. One process writes a file and
 /// then sends a message; the receiver must see the write.
 const SEEN: &str = r#"
-    use="python3 circuits.py $($AFIELD mail open seen)"
+    use="python3 mail_sockets.py $($AFIELD mail open seen)"
     $ON1 $use look $COUNT & $ON2 $use write $COUNT; wait"#;
 
 #[test]
-fn programs_on_two_nodes_exchange_messages_without_home() {
-    let Some(mut arena) = begin("programs_on_two_nodes_exchange_messages_without_home", 1) else {
+fn programs_on_two_nodes_exchange_messages() {
+    let Some(mut arena) = begin("programs_on_two_nodes_exchange_messages", 1) else {
         return;
     };
     let places = [
@@ -115,41 +108,14 @@ fn programs_on_two_nodes_exchange_messages_without_home() {
     let expected = "last: b''\nserver: 137\nall 40\nall 80\nlast\nseen 80\n";
     assert_eq!(printed, expected);
     assert_eq!(prints(&arena, &[], ORDER), "80\n");
-    // On a busy machine, the exchanges above may finish before delivery becomes direct.
-    assert_eq!(prints(&arena, &places, UNTIL_DIRECT), "answered end\n");
     arena.expect_clean();
 }
 
-/// Starts a home and `1 + more_nodes` nodes that can reach each other. The link from home to the first node
-/// has a 5 ms delay in each direction.
-fn begin_far(test: &str, more_nodes: u16) -> Option<Arena> {
-    let mut arena = begin(test, 0)?;
-    arena.start_delay(Duration::from_millis(5));
-    arena.start_more_nodes(more_nodes);
-    Some(arena)
-}
-
-/// Returns how many times `afield mail` has switched to delivering messages directly between guests,
-/// according to afield's log.
-fn direct_count(arena: &Arena) -> u32 {
-    let printed = prints(arena, &[], &format!("{COUNT_DIRECT}; true"));
-    printed.trim().parse().expect("a number")
-}
-
-/// Script in which two guests exchange `afield mail` messages until afield delivers them directly instead of
-/// through home.
-const UNTIL_DIRECT: &str = r#"
-    count() { $AFIELD log | grep -c 'bypass home'; }
-    before=$(count); rm -f enough; use="python3 circuits.py $($AFIELD mail open direct)"
-    $ON1 $use echo 0 & $ON2 $use ask 0 & until [ "$(count)" -gt "$before" ]; do sleep 0.05; done
-    touch enough; wait"#;
-
-/// `afield mail` messages travel directly between guests, bypassing home, even if the guests use an event
-/// loop, edge-triggered polling or socket timeouts.
+/// The guests use an event loop, edge-triggered polling or socket timeouts.
 #[test]
-fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
-    let test = "programs_that_do_not_wait_in_a_call_exchange_messages_without_home";
-    let Some(mut arena) = begin_far(test, 1) else {
+fn programs_that_do_not_wait_in_a_call_exchange_messages() {
+    let test = "programs_that_do_not_wait_in_a_call_exchange_messages";
+    let Some(mut arena) = begin(test, 1) else {
         return;
     };
     // The next test also covers timeouts.
@@ -164,13 +130,6 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
             ("ON2", "$AFIELD run --stay --on node2 --"),
         ];
         assert_eq!(prints(&arena, &places, &script), at_home, "{waiting}");
-        // On a busy machine, the exchanges above may finish before delivery becomes direct.
-        let printed = prints(
-            &arena,
-            &places,
-            &format!("export WAITING={waiting}; {UNTIL_DIRECT}"),
-        );
-        assert_eq!(printed, "answered end\n", "{waiting}");
     }
     arena.expect_clean();
 }
@@ -178,80 +137,67 @@ fn programs_that_do_not_wait_in_a_call_exchange_messages_without_home() {
 /// Script that tests reads from an `afield mail` socket that time out, do not block, peek, or truncate the
 /// message.
 const READS: &str = r#"
-    use="python3 circuits.py $($AFIELD mail open reads)"; rm -f waited
+    use="python3 mail_sockets.py $($AFIELD mail open reads)"; rm -f waited
     $ON1 $use watch 40 & $ON2 $use delay 40; wait"#;
 
 #[test]
-fn direct_and_relayed_reads_end_alike() {
-    let test = "direct_and_relayed_reads_end_alike";
-    let Some(mut arena) = begin_far(test, 1) else {
+fn reads_end_as_they_do_at_home() {
+    let test = "reads_end_as_they_do_at_home";
+    let Some(mut arena) = begin(test, 1) else {
         return;
     };
     for waiting in ["settimeout", "SO_RCVTIMEO"] {
         let script = format!("export WAITING={waiting} LIMIT=0.05; {READS}");
         let expected = "nothing\n15 b'0 an'\nb'0 and '\nb'1 and some more'\n";
         assert_eq!(prints(&arena, &[("ON1", ""), ("ON2", "")], &script), expected);
-        let before = direct_count(&arena);
         let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];
-        // On a busy machine, a run may finish before delivery becomes direct.
-        let is_direct = (0..10).any(|_| {
-            assert_eq!(prints(&arena, &places, &script), expected, "{waiting}");
-            direct_count(&arena) > before
-        });
-        assert!(is_direct, "{waiting}: messages pass home");
+        assert_eq!(prints(&arena, &places, &script), expected, "{waiting}");
     }
     arena.expect_clean();
 }
 
 #[test]
-fn programs_in_go_exchange_messages_without_home() {
-    let test = "programs_in_go_exchange_messages_without_home";
+fn programs_in_go_exchange_messages() {
+    let test = "programs_in_go_exchange_messages";
     if !need(test, "go") {
         return;
     }
-    let Some(mut arena) = begin_far(test, 1) else {
+    let Some(mut arena) = begin(test, 1) else {
         return;
     };
-    std::fs::write(arena.work().join("circuits.go"), GO_PROGRAM).expect("the directory is ours");
+    std::fs::write(arena.work().join("mail_sockets.go"), GO_PROGRAM).expect("the directory is ours");
     let script = r#"
-        use="./circuits $($AFIELD mail open go)"
+        use="./mail_sockets $($AFIELD mail open go)"
         $ON1 $use serve 200 & $ON2 $use call 200; wait"#;
-    let build = "GOCACHE=${SHARED%/*}/go CGO_ENABLED=0 go build circuits.go";
+    let build = "GOCACHE=${SHARED%/*}/go CGO_ENABLED=0 go build mail_sockets.go";
     let at_home = prints(&arena, &[("ON1", ""), ("ON2", "")], &format!("{build}; {script}"));
     assert_eq!(at_home, "all 200\n");
     let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];
     assert_eq!(prints(&arena, &places, script), at_home);
-    assert_ne!(direct_count(&arena), 0);
     arena.expect_clean();
 }
 
-/// `afield mail` messages bypass home again after their client or server has migrated. The test migrates both
-/// repeatedly; restoring direct delivery must not get slower each time.
+/// Calls get their own replies while the client and the server move.
 #[test]
-fn messages_do_not_pass_home_again_when_their_programs_have_moved() {
-    let test = "messages_do_not_pass_home_again_when_their_programs_have_moved";
-    let Some(mut arena) = begin_far(test, 2) else {
+fn calls_continue_while_their_programs_move() {
+    let test = "calls_continue_while_their_programs_move";
+    let Some(mut arena) = begin(test, 2) else {
         return;
     };
     let printed = prints(
         &arena,
         &[],
-        &format!(
-            r#"
-        use="python3 circuits.py $($AFIELD mail open moved)"
+        r#"
+        use="python3 mail_sockets.py $($AFIELD mail open moved)"
         $NODE1 $use echo 0 & server=$!
         WAITING=asyncio $AFIELD run --stay --on node2 -- $use ask 0 & caller=$!
-        await() {{ until [ "$({COUNT_DIRECT})" -ge $1 ]; do sleep 0.05; done; }}
-        go() {{ $AFIELD move $1 $2 > moved 2>&1 || cat moved; }}
-        await 1; go $caller node3; await 2; go $server node2; await 3; go $caller node2
-        await 4; go $server node3; await 5; go $caller node3; await 6; go $server node2; await 7
-        $AFIELD log | awk '
-            /through home again/ {{ count = 0 }} /message [0-9]+ from moved/ {{ count++ }} /bypass home/ {{ last = count }}
-            END {{ print last < 60 ? "soon" : last }}'
-        touch enough; wait"#
-        ),
+        count() { $AFIELD log | grep -c 'from moved'; }
+        progress() { before=$(count); until [ "$(count)" -gt "$before" ]; do sleep 0.05; done; }
+        go() { $AFIELD move $1 $2 > moved 2>&1 || cat moved; progress; }
+        progress; go $caller node3; go $server node2; go $caller node2
+        touch enough; wait"#,
     );
-    assert_eq!(printed, "soon\nanswered end\n");
+    assert_eq!(printed, "answered end\n");
     arena.expect_clean();
 }
 
@@ -267,10 +213,10 @@ fn messages_arrive_in_order_while_their_reader_moves() {
         &arena,
         &[],
         r#"
-        use="python3 circuits.py $($AFIELD mail open box)"
+        use="python3 mail_sockets.py $($AFIELD mail open box)"
         PAUSE=0.01 $AFIELD run --stay --on node2 -- $use send 600 &
         $NODE1 $use receive 600 0 & reader=$!
-        until $AFIELD log | grep -q 'bypass home'; do sleep 0.05; done
+        until $AFIELD log | grep -q 'from box'; do sleep 0.05; done
         for node in node2 node3; do $AFIELD move $reader $node > moved 2>&1 || cat moved; done
         wait"#,
     );
@@ -295,7 +241,7 @@ fn no_message_is_lost_with_its_readers_node() {
         &arena,
         &[("NODE", &node)],
         r#"
-        use="python3 circuits.py $($AFIELD mail open box)"
+        use="python3 mail_sockets.py $($AFIELD mail open box)"
         PAUSE=0.01 $NODE1 $use send 200 & sender=$!
         $AFIELD run --stay --on node2 -- $use receive 100 0 stay > read 2> /dev/null & reader=$!
         until grep -q 'all 100' read; do sleep 0.05; done
@@ -307,8 +253,7 @@ fn no_message_is_lost_with_its_readers_node() {
     let _ = arena.finish();
 }
 
-/// An `afield mail` client is notified when home loses contact with the server's node. The server counts as
-/// gone even though the client's node can still reach it.
+/// An `afield mail` client is notified when home loses contact with the server's node.
 #[test]
 #[ignore = "long run"]
 fn caller_is_notified_of_server_partition() {
@@ -318,7 +263,7 @@ fn caller_is_notified_of_server_partition() {
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
     let (job, caller) = (
-        "use=\"python3 circuits.py $($AFIELD mail open box)\"; $NODE1 $use serve 1000000 2> /dev/null & exec $AFIELD run --stay --on node2 -- $use until 40",
+        "use=\"python3 mail_sockets.py $($AFIELD mail open box)\"; $NODE1 $use serve 1000000 2> /dev/null & exec $AFIELD run --stay --on node2 -- $use until 40",
         "served\n",
     );
     let mut running = arena.start(&script(&arena, &[], job));

@@ -1,4 +1,4 @@
-// Uses a mailbox from two Go programs, whose runtime does only non-blocking socket I/O: circuits DIRECTORY
+// Uses a mailbox from two Go programs, whose runtime does only non-blocking socket I/O: mail_sockets DIRECTORY
 // WHAT COUNT.
 package main
 

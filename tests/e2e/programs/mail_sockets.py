@@ -1,4 +1,4 @@
-"""Uses a mailbox as two programs do that exchange a lot: circuits.py DIRECTORY WHAT COUNT. $WAITING says how it waits."""
+"""Uses a mailbox as two programs do that exchange a lot: mail_sockets.py DIRECTORY WHAT COUNT. $WAITING says how it waits."""
 import asyncio, os, select, signal, socket, struct, sys, time
 
 class OfLoop:
