@@ -153,10 +153,10 @@ a_job_gives_way_to_a_higher_priority() {
     start_node n1 cpus=1
     start low 1 --queue --on n1
     submit peer 1 --queue --on n1
-    await queued peer
+    await queued peer ' n1 '
     runs low
     start high 1 --priority 5 --on n1
-    queued low frozen; listed low frozen
+    queued low ' n1 +frozen'; listed low frozen
     stands_still low high
     fails_with 'given way' afield thaw ${pid[low]}
     finish high

@@ -44,6 +44,7 @@ fn object(job: &Queued) -> serde_json::Value {
         "pid": job.pid,
         "priority": job.priority,
         "needs_home": job.needs_home,
+        "machine": job.machine,
         "preempted": job.is_preempted,
         "command": job.command,
         "since_ms": job.since_ms,
@@ -51,9 +52,18 @@ fn object(job: &Queued) -> serde_json::Value {
 }
 
 fn table(queued: &[Queued]) -> String {
-    let mut text = format!("{:>7} {:>4} {:<4} {:>8} COMMAND\n", "PID", "PRIO", "FOR", "WAITS");
+    let machine = |job: &Queued| afield_text::printable(job.machine.as_deref().unwrap_or("any")).to_string();
+    let width = queued
+        .iter()
+        .map(|job| machine(job).chars().count())
+        .fold(4, usize::max);
+
+    let mut text = format!(
+        "{:>7} {:>4} {:<width$} {:>8} COMMAND\n",
+        "PID", "PRIO", "FOR", "WAITS"
+    );
     for job in queued {
-        let place = if job.needs_home { "home" } else { "any" };
+        let place = machine(job);
         let waits = if job.is_preempted {
             "frozen".to_owned()
         } else {
@@ -61,7 +71,7 @@ fn table(queued: &[Queued]) -> String {
         };
         let command = afield_text::printable(&job.command);
         text += &format!(
-            "{:>7} {:>4} {place:<4} {waits:>8} {command}\n",
+            "{:>7} {:>4} {place:<width$} {waits:>8} {command}\n",
             job.pid, job.priority
         );
     }
@@ -192,11 +202,12 @@ mod tests {
 
     #[test]
     fn jobs_that_need_home_are_marked() {
-        let job = |pid, needs_home| Queued {
+        let job = |pid, needs_home: bool| Queued {
             pid,
             priority: -3,
             is_preempted: false,
             needs_home,
+            machine: needs_home.then(|| "home".to_owned()),
             command: "make\n-j4".to_owned(),
             since_ms: u64::MAX,
         };

@@ -70,6 +70,8 @@ pub struct Queued {
     pub priority: i32,
     /// The job must run at home.
     pub needs_home: bool,
+    /// The name of the machine that the job waits for, if no other will do.
+    pub machine: Option<String>,
     /// Whether the job has started and is now frozen because another job preempted it.
     pub is_preempted: bool,
     /// The command with its arguments.

@@ -67,6 +67,24 @@ impl Job {
         }
     }
 
+    /// Returns the name of the only machine that can run the job. The instances of a node with a `count`
+    /// go by their common name.
+    pub(super) fn awaited_machine(&self) -> Option<&str> {
+        match (self.machine.get(), &self.nodes[..]) {
+            (Some(None), _) | (None, []) => Some("home"),
+            (Some(Some(started)), nodes) => nodes
+                .iter()
+                .find(|(place, _)| place == started)
+                .map(|(_, name)| &**name),
+            (None, _) if self.request.may_run_at_home => None,
+            (None, [(_, name)]) => Some(name),
+            (None, [(first, name), others @ ..]) => {
+                let is_instance = |(place, _): &(Place, String)| place.instance(1) == *first;
+                name.strip_suffix(".1").filter(|_| others.iter().all(is_instance))
+            }
+        }
+    }
+
     pub(super) fn priority(&self) -> i32 {
         self.priority.load(Ordering::SeqCst)
     }

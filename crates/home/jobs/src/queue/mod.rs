@@ -167,6 +167,7 @@ impl JobQueue {
             pid: job.pid,
             priority: job.priority(),
             needs_home: job.kind() == QueueKind::Home,
+            machine: job.awaited_machine().map(str::to_owned),
             is_preempted: job.machine.get().is_some(),
             command: (job.request.command.char_indices())
                 .map_while(|(at, character)| (at < bytes_max).then_some(character))
