@@ -214,6 +214,34 @@ fn copied(site: &Site) {
     assert!(!other.exists());
 }
 
+/// As after `podman stop`: the command ends, and fails from then on.
+#[test]
+fn a_waiting_job_shows_why_the_command_fails() {
+    let mut arena = Arena::new(Mode {
+        place: afield_e2e::Place::Embedded,
+        user: true,
+    });
+    let work = arena.work().display().to_string();
+    let shell = format!("cd {work}; ! cat stopped || exit; echo $$ > bridge; XDG_CACHE_HOME={work} exec sh");
+    let config = format!("[node.box]\ncommand = ['sh', '-c', '{shell}']\n");
+    fs::write(arena.work().join("config.toml"), config).unwrap();
+
+    let mut job = afield_e2e::Job::new(Duration::from_secs(60));
+    let script = r#"
+        $0 --config config.toml run --on box sh -c 'touch begun; exec sleep 100' 2> said & job=$!
+        until [ -e begun ]; do sleep 0.05; done
+        echo 'box is not running' > stopped; kill -KILL $(cat bridge)
+        until grep -q 'ends the job.*box is not running' said; do sleep 0.1; done
+        rm stopped
+        until grep -q 'in contact again' said; do sleep 0.1; done
+        kill $job; wait $job; $0 agent stop --force"#;
+    job.arguments = ["sh", "-c", script].map(Into::into).to_vec();
+    job.arguments.push(arena.afield(&[]).arguments.remove(0));
+
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
 /// afield can start one or more nodes through any configured command that provides a shell, not only through
 /// ssh.
 #[test]

@@ -80,7 +80,7 @@ pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
 
     if is_lost && status.silent >= LONG_SILENCE && !session.contact.is_long.swap(true, Ordering::Relaxed) {
         notify_jobs(session, |job| {
-            ToDeputy::Outage(unreachable_message(session, status.silent, job))
+            ToDeputy::Outage(unreachable_message(session, &status, job))
         })?;
     }
     if session.contact.is_lost.swap(is_lost, Ordering::Relaxed) == is_lost {
@@ -100,10 +100,10 @@ pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
     }
     let heard = now.checked_sub(status.silent).unwrap_or(now);
     *lock(&session.contact.last_received) = Some(heard);
-    let text = format!("node {}: no contact", session.name);
+    let text = format!("node {}: no contact{}", session.name, cause(&status));
     session.journal.record(Kind::Link, 0, text);
     notify_jobs(session, |job| {
-        ToDeputy::TerminalNotice(unreachable_message(session, status.silent, job))
+        ToDeputy::TerminalNotice(unreachable_message(session, &status, job))
     })?;
     let signals = std::mem::take(&mut *lock(&session.contact.signals));
     for (sent, deputy, signal) in signals {
@@ -114,17 +114,23 @@ pub(crate) fn check(session: &Session) -> Result<(), SessionError> {
     Ok(())
 }
 
-fn unreachable_message(session: &Session, silent: Duration, job: u32) -> String {
-    let (name, seconds) = (&session.name, silent.as_secs());
+/// Formats the cause of an outage, if it is known, for the end of a sentence.
+fn cause(status: &Status) -> String {
+    let cause = status.cause.as_deref().map(afield_link::wire::presentable);
+    cause.map(|cause| format!(" ({cause})")).unwrap_or_default()
+}
+
+fn unreachable_message(session: &Session, status: &Status, job: u32) -> String {
+    let (name, seconds, cause) = (&session.name, status.silent.as_secs(), cause(status));
     // Mention `kill` because programs such as editors read Ctrl-C as a character.
-    format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job")
+    format!("node {name}: no contact for {seconds} s; Ctrl-C or `kill {job}` ends the job{cause}")
 }
 
 /// Notifies a newly started job if its node is currently unreachable.
 pub(crate) fn notify_if_unreachable(session: &Session, deputy: &DeputyEntry) -> Result<(), SessionError> {
-    match silence(session) {
-        Some(silent) => {
-            let text = unreachable_message(session, silent, deputy.job);
+    match session.writer.status().filter(|_| session.contact.is_lost()) {
+        Some(status) => {
+            let text = unreachable_message(session, &status, deputy.job);
             let message = match session.contact.is_long.load(Ordering::Relaxed) {
                 true => ToDeputy::Outage(text),
                 false => ToDeputy::TerminalNotice(text),

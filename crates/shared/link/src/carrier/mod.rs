@@ -99,10 +99,12 @@ pub enum RedialError {
 pub type Dial = Box<dyn FnMut(SessionId, Instant) -> Result<Arc<dyn ByteStream>, RedialError> + Send>;
 
 /// Connection state and statistics of a link.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// Time since the connection was lost; `None` while connected.
     pub down: Option<Duration>,
+    /// Why the connection was lost, or why the last attempt to reconnect failed; `None` while connected.
+    pub cause: Option<String>,
     /// Time since data last arrived. A reachable peer sends at least once per [`Limits::ping_interval`].
     pub silent: Duration,
     /// Smoothed and minimum round-trip time.
@@ -328,11 +330,14 @@ impl Carrier {
     pub fn status(&self) -> Status {
         let now = self.shared.now();
         let inner = self.shared.lock();
+        let down = match inner.core.phase() {
+            Phase::Down(since) => Some(now.saturating_sub(since)),
+            Phase::Up | Phase::Closed | Phase::Dead => None,
+        };
+
         Status {
-            down: match inner.core.phase() {
-                Phase::Down(since) => Some(now.saturating_sub(since)),
-                Phase::Up | Phase::Closed | Phase::Dead => None,
-            },
+            down,
+            cause: down.map(|_| inner.disconnect_reason.clone()),
             silent: inner.core.silent(now),
             round_trip: inner.core.round_trip(),
             round_trip_count: inner.core.round_trip_count(),
