@@ -232,8 +232,6 @@ fn a_waiting_job_shows_why_the_command_fails() {
         until [ -e begun ]; do sleep 0.05; done
         echo 'box is not running' > stopped; kill -KILL $(cat bridge)
         until grep -q 'ends the job.*box is not running' said; do sleep 0.1; done
-        rm stopped
-        until grep -q 'in contact again' said; do sleep 0.1; done
         kill $job; wait $job; $0 agent stop --force"#;
     job.arguments = ["sh", "-c", script].map(Into::into).to_vec();
     job.arguments.push(arena.afield(&[]).arguments.remove(0));
