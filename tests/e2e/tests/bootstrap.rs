@@ -221,6 +221,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
         place: afield_e2e::Place::Embedded,
         user: true,
     });
+    arena.set_grace("60");
     let work = arena.work().display().to_string();
     let shell = format!("cd {work}; ! cat stopped || exit; echo $$ > bridge; XDG_CACHE_HOME={work} exec sh");
     let config = format!("[node.box]\ncommand = ['sh', '-c', '{shell}']\n");
@@ -232,6 +233,8 @@ fn a_waiting_job_shows_why_the_command_fails() {
         until [ -e begun ]; do sleep 0.05; done
         echo 'box is not running' > stopped; kill -KILL $(cat bridge)
         until grep -q 'ends the job.*box is not running' said; do sleep 0.1; done
+        rm stopped
+        until grep -q 'in contact again' said; do sleep 0.1; done
         kill $job; wait $job; $0 agent stop --force"#;
     job.arguments = ["sh", "-c", script].map(Into::into).to_vec();
     job.arguments.push(arena.afield(&[]).arguments.remove(0));
