@@ -276,6 +276,7 @@ fn output(text: &str) -> Result<(), Failure> {
 /// replacing the log filter.
 fn become_daemon(settings: &Settings) -> Result<reload::Handle<Targets, Registry>, Failure> {
     afield_home_sys::signals::ignore_broken_pipes();
+    afield_proto::panic::exit_on_panic_in_daemon();
     let filter = settings.log_filter().map_err(Failure::internal)?;
     let writer = tracing_subscriber::fmt::layer()
         .with_writer(io::stderr)

@@ -5,7 +5,6 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use super::check;
@@ -236,8 +235,7 @@ pub fn in_child(limit: Duration, probe: impl FnOnce() -> Result<String, String>)
     let Some(pid) = child else {
         drop(reader);
         begin_child();
-        let verdict =
-            catch_unwind(AssertUnwindSafe(probe)).unwrap_or_else(|_| Err("the check panicked".into()));
+        let verdict = probe();
         let (mark, text) = match &verdict {
             Ok(text) => (b'+', text),
             Err(text) => (b'-', text),

@@ -11,6 +11,7 @@ pub mod checkpoint;
 pub mod client;
 pub mod freeze;
 pub mod messages;
+pub mod panic;
 pub mod place;
 pub mod queue;
 pub mod reports;

@@ -11,7 +11,7 @@
 //!   server ([`SessionEnd::watch`]). The helper uses no file in the sandbox, so it cannot block on FUSE
 //!   itself.
 
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd, RawFd};
 
 use afield_abi::fuse::RequestHeader;
 use afield_guests::sys::process::close_all_but;
@@ -53,7 +53,7 @@ impl SessionEnd {
     }
 
     /// Waits until the sandbox's FUSE server begins to exit, then answers the remaining FUSE requests with
-    /// errors. `devices` holds the `/dev/fuse` descriptors.
+    /// errors. `devices` holds the `/dev/fuse` descriptors. The caller's others are closed, except `keep`.
     ///
     /// An unanswered request could block the server's cache invalidation thread forever, even after
     /// `SIGKILL`. This function returns once that thread has exited, or all FUSE connections are closed.
@@ -61,8 +61,12 @@ impl SessionEnd {
     /// # Errors
     ///
     /// Fails if a system call fails.
-    pub fn watch(&self, mut devices: Vec<OwnedFd>) -> Result<(), Errno> {
-        let own = [self.session_alive.as_raw_fd(), self.notifier_alive.as_raw_fd()];
+    pub fn watch(&self, mut devices: Vec<OwnedFd>, keep: RawFd) -> Result<(), Errno> {
+        let own = [
+            self.session_alive.as_raw_fd(),
+            self.notifier_alive.as_raw_fd(),
+            keep,
+        ];
         let kept = devices.iter().map(AsRawFd::as_raw_fd).chain(own);
         close_all_but(kept.collect());
         wait_for(&mut [PollFd::new(&self.session_alive, PollFlags::IN)])?;

@@ -40,11 +40,17 @@ pub(super) fn stage(
     session_end: SessionEnd,
 ) -> Result<(), SandboxError> {
     match enter(hello, loan, session, &channel) {
-        Ok(devices) => {
+        Ok((devices, mut errors)) => {
             drop(channel);
             // The name is only informational.
             let _ = rustix::thread::set_name(c"afield-stage");
-            let _ = session_end.watch(devices);
+            let _ = session_end.watch(devices, errors.as_raw_fd());
+
+            // A panic in the sandbox ends the session, so its report has arrived by now.
+            let mut report = [0; libc::PIPE_BUF];
+            if let Ok(count) = errors.read(&mut report) {
+                std::io::stderr().write_all(&report[..count]).step("logging")?;
+            }
             Ok(())
         }
         Err(error) => {
@@ -56,13 +62,13 @@ pub(super) fn stage(
 
 /// Forks the sandbox's init process into new namespaces. Beforehand, opens `/dev/fuse` for each FUSE
 /// connection and creates a time namespace with home's clocks. Returns the caller's copies of the FUSE
-/// descriptors that init will mount.
+/// descriptors that init will mount, and the other end of init's standard error.
 fn enter(
     hello: &Hello,
     loan: &Loan,
     session: u32,
     mut channel: &UnixStream,
-) -> Result<Vec<OwnedFd>, SandboxError> {
+) -> Result<(Vec<OwnedFd>, UnixStream), SandboxError> {
     // The session writes the id maps first.
     let mut go = [0; 1];
     channel.read_exact(&mut go).map_err(|_| SandboxError::Died)?;
@@ -88,17 +94,25 @@ fn enter(
     ChildClocks::open()
         .and_then(|mut clocks| clocks.align(at_home))
         .step("a new time namespace")?;
+
+    // Unlike the node's log, a socket cannot be reopened through `/proc` by a guest that is being created.
+    let (errors, stderr) = UnixStream::pair().step("socketpair")?;
+    for end in [&errors, &stderr] {
+        end.set_nonblocking(true).step("socketpair")?;
+    }
+
     let namespaces =
         libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET | libc::CLONE_NEWIPC | libc::CLONE_NEWUTS;
     let init = clone::fork_with((namespaces | libc::CLONE_PARENT) as u64, 0, None)
         .step("clone into mount, pid, net, ipc and uts namespaces")?;
     if init == 0 {
-        if let Err(error) = run_init(hello, loan, session, ids, devices, channel) {
+        let placed = process::place(&stderr, libc::STDERR_FILENO).step("dup2");
+        if let Err(error) = placed.and_then(|()| run_init(hello, loan, session, ids, devices, channel)) {
             write_failure(channel, &error);
         }
         exit_now(1);
     }
-    Ok(devices.into_iter().map(|device| device.mounted).collect())
+    Ok((devices.into_iter().map(|device| device.mounted).collect(), errors))
 }
 
 /// The main function of the sandbox's init process. Returns when the process that created the sandbox has

@@ -37,8 +37,7 @@ pub fn keep_only(descriptors: &[RawFd]) -> io::Result<Vec<OwnedFd>> {
             super::check(unsafe { libc::fcntl(*descriptor, libc::F_DUPFD_CLOEXEC, 3) }.into())? as RawFd,
         );
     }
-    let error = [libc::STDERR_FILENO];
-    super::process::close_all_but(kept.iter().copied().chain(error).collect());
+    super::process::close_all_but(kept.clone());
     // SAFETY: the descriptors were just created, and no other thread shares this table.
     Ok(kept
         .into_iter()

@@ -32,9 +32,10 @@ pub fn close_range(first: u32, last: u32) -> io::Result<()> {
     super::check(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) }).map(drop)
 }
 
-/// Closes all descriptors except `keep`. Values that own a closed descriptor must not be used or dropped
-/// afterwards.
+/// Closes all descriptors except `keep` and standard error, which a panic needs. Values that own a closed
+/// descriptor must not be used or dropped afterwards.
 pub fn close_all_but(mut keep: Vec<RawFd>) {
+    keep.push(libc::STDERR_FILENO);
     keep.sort_unstable();
     let mut first = 0;
     for number in keep.into_iter().map(|number| number as u32).chain([u32::MAX]) {
