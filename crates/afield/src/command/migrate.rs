@@ -5,6 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::MetadataExt;
 use std::time::{Duration, Instant};
 
+use afield_home_sys::proc::stat_field;
 use afield_proto::place::Place;
 use afield_proto::reports::{Process, Progress};
 use afield_proto::runtime::RuntimeDir;
@@ -180,14 +181,6 @@ fn parents(guests: &[Process]) -> Vec<(u32, u32)> {
 /// Returns the parent of a process or, for a guest, of its deputy.
 fn parent_of(pid: u32) -> Option<u32> {
     stat_field(pid, 4)?.parse().ok()
-}
-
-/// Returns a field of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 3: parsing starts
-/// after the command name, which may contain any character.
-fn stat_field(pid: u32, number: usize) -> Option<String> {
-    let stat = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
-    let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_ascii_whitespace().nth(number - 3).map(str::to_owned)
 }
 
 #[cfg(test)]

@@ -144,7 +144,7 @@ pub fn share_temporary<'a>(
                 error_text(&error)
             ))
         })?;
-        sys::process::set_variable("TMPDIR", &directory.to_string_lossy());
+        sys::process::set_variable("TMPDIR", directory);
     }
     Ok(())
 }
@@ -200,9 +200,6 @@ pub fn export_restrictions(options: &Options) {
         && let Ok(settings) = Settings::load(options)
         && !settings.restricted.is_empty()
     {
-        sys::process::set_variable(
-            "AFIELD_CONFIG",
-            &super::absolute(settings.file.0).to_string_lossy(),
-        );
+        sys::process::set_variable("AFIELD_CONFIG", super::absolute(settings.file.0));
     }
 }

@@ -527,14 +527,15 @@ fn id_ranges() -> Verdict {
         }
     }
     let uid = rustix::process::getuid().as_raw().to_string();
-    let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let read = |path: &str| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let passwd = read("/etc/passwd").unwrap_or_default();
     let user = passwd
         .lines()
         .map(|line| line.split(':').collect::<Vec<_>>())
         .find(|fields| fields.get(2) == Some(&uid.as_str()))
         .map(|fields| fields[0].to_owned());
     for file in ["/etc/subuid", "/etc/subgid"] {
-        let lines = fs::read_to_string(file).map_err(failed(file))?;
+        let lines = read(file).map_err(failed(file))?;
         let has_line = lines.lines().any(|line| {
             let owner = line.split(':').next();
             owner == Some(uid.as_str()) || (user.is_some() && owner == user.as_deref())

@@ -1,6 +1,6 @@
 //! Process primitives: exec, fork, signals, and running a function in a child process.
 
-use std::ffi::{CString, OsString};
+use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -181,14 +181,8 @@ pub fn set_title(title: &[u8]) -> io::Result<()> {
     }
     // Fields of proc(5)'s stat, counted from 1: start_code, end_code, start_data, end_data, start_brk, (brk),
     // startstack, arg_start, arg_end, env_start, env_end.
-    let stat = std::fs::read_to_string("/proc/self/stat")?;
-    let fields: Vec<u64> = stat
-        .rsplit_once(')')
-        .map_or("", |(_, fields)| fields)
-        .split_whitespace()
-        .map(|field| field.parse().unwrap_or(0))
-        .collect();
-    let field = |number: usize| fields.get(number - 3).copied().unwrap_or(0);
+    let stat = afield_home_sys::proc::Stat::of("self")?;
+    let field = |number| stat.field::<u64>(number).unwrap_or(0);
     // SAFETY: `sbrk(0)` only queries the program break.
     let end = unsafe { libc::sbrk(0) } as u64;
     let copy: &'static mut [u8] = Box::leak(title.to_vec().into_boxed_slice());
@@ -290,7 +284,7 @@ fn read_once(mut file: File, limit: Duration) -> io::Result<Vec<u8>> {
 }
 
 /// Sets an environment variable for a job. The process must still have only one thread.
-pub fn set_variable(name: &str, value: &str) {
+pub fn set_variable(name: &str, value: impl AsRef<OsStr>) {
     // SAFETY: `afield run` has one thread until it has started its job, so no other can read the environment.
     unsafe { std::env::set_var(name, value) }
 }

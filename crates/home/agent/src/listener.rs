@@ -226,7 +226,7 @@ impl Agent {
             } => {
                 let jail = jail.map(|(view, directory)| Jail {
                     view: *view,
-                    directory,
+                    directory: directory.into(),
                 });
                 self.spread(pid, (socket, incoming), &nodes, &environment, jail, verbose);
                 Ok(())

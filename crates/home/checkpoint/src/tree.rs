@@ -9,14 +9,7 @@ pub(crate) fn stat_number(pid: u32, field: usize) -> Option<u32> {
 
 /// Parses the numbers in the line of `/proc/PID/status` that starts with `name`.
 pub(crate) fn status_numbers(pid: u32, name: &str) -> Vec<u32> {
-    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix(name))
-        .unwrap_or_default();
-    line.split_whitespace()
-        .map_while(|word| word.parse().ok())
-        .collect()
+    proc::Status::of(pid).map_or(Vec::new(), |status| status.numbers(name.trim_end_matches(':')))
 }
 
 pub(crate) fn parent(pid: u32) -> Option<u32> {

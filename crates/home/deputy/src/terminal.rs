@@ -122,10 +122,7 @@ impl Deputy {
     fn await_children(&self) {
         let deadline = Instant::now() + CHILDREN_TIMEOUT;
         for child in self.children.pids() {
-            let stopped = afield_home_sys::proc::read(&format!("{child}/stat")).is_ok_and(|stat| {
-                stat.rsplit_once(") ")
-                    .is_some_and(|(_, rest)| rest.starts_with('T'))
-            });
+            let stopped = afield_home_sys::proc::Stat::of(child).is_ok_and(|stat| stat.is_in("T"));
             let process =
                 Pid::from_raw(child as i32).and_then(|child| pidfd_open(child, PidfdFlags::empty()).ok());
             let (Some(process), false) = (process, stopped) else {

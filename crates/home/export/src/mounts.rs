@@ -52,8 +52,11 @@ impl<'a> Mount<'a> {
         let point = unescape(fields.next()?);
         let options = std::str::from_utf8(fields.next()?).ok()?;
         let mut rest = fields.skip_while(|field| *field != b"-").skip(1);
-        let kind = std::str::from_utf8(rest.next()?).ok()?;
-        let all = rest.last().and_then(|options| std::str::from_utf8(options).ok());
+        let kind = rest.next()?.utf8_chunks().next()?.valid();
+        // The generic options precede those that contain paths, which need not be UTF-8.
+        let all = rest
+            .last()
+            .and_then(|options| Some(options.utf8_chunks().next()?.valid()));
         Some(Self {
             id,
             parent,

@@ -87,7 +87,7 @@ pub enum Request {
         /// The sandbox for the job's processes at home, needed if the job uses untrusted nodes. The first
         /// field holds the access rules. The second is the directory for the socket through which the
         /// sandboxed processes reach home's afield daemon.
-        jail: Option<(Box<View>, std::path::PathBuf)>,
+        jail: Option<(Box<View>, std::ffi::OsString)>,
         /// Whether the job was started with `--verbose`.
         verbose: bool,
     },

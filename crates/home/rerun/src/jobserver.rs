@@ -1,8 +1,10 @@
 //! Counts the tokens that a program has taken from the job server of make, cargo or ninja.
 
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, RawFd};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::Ordering::SeqCst;
 
 use afield_home_sys::process;
@@ -23,7 +25,7 @@ pub struct JobServer {
     pub id: FileId,
     /// A path that opens make's job server for writing: either its FIFO, or the `/proc` link to the inherited
     /// write end of its pipe.
-    path: String,
+    path: OsString,
 }
 
 impl JobServer {
@@ -31,7 +33,7 @@ impl JobServer {
     pub fn inherited() -> Option<Self> {
         let path = VARIABLES
             .iter()
-            .find_map(|name| path_in(&std::env::var_os(name)?.to_string_lossy()))?;
+            .find_map(|name| path_in(std::env::var_os(name)?.as_bytes()))?;
         let status = rustix::fs::stat(&path).ok()?;
         let id = (status.st_dev, status.st_ino);
         (FileType::from_raw_mode(status.st_mode) == FileType::Fifo).then_some(Self { id, path })
@@ -52,21 +54,21 @@ impl JobServer {
 }
 
 /// Parses a `MAKEFLAGS` value, and returns a path for opening make's job server.
-fn path_in(flags: &str) -> Option<String> {
-    let value = flags.rsplit(' ').find_map(|word| {
-        word.strip_prefix("--jobserver-auth=")
-            .or_else(|| word.strip_prefix("--jobserver-fds="))
+fn path_in(flags: &[u8]) -> Option<OsString> {
+    let value = flags.rsplit(|&byte| byte == b' ').find_map(|word| {
+        word.strip_prefix(b"--jobserver-auth=")
+            .or_else(|| word.strip_prefix(b"--jobserver-fds="))
     })?;
-    if let Some(path) = value.strip_prefix("fifo:") {
-        return Some(path.to_owned());
+    if let Some(path) = value.strip_prefix(b"fifo:") {
+        return Some(OsStr::from_bytes(path).to_owned());
     }
-    let (read, write) = value.split_once(',')?;
+    let (read, write) = str::from_utf8(value).ok()?.split_once(',')?;
     // make closes the descriptors for most recipes, and their numbers may have been reused.
     let id = |number: &str| {
         let number: RawFd = number.parse().ok().filter(|&number| process::is_open(number))?;
         file_id(process::borrow(number))
     };
-    (id(read)? == id(write)?).then(|| format!("/proc/self/fd/{write}"))
+    (id(read)? == id(write)?).then(|| format!("/proc/self/fd/{write}").into())
 }
 
 impl Journal {

@@ -36,7 +36,7 @@ impl Connection {
             jail: spread
                 .jail
                 .clone()
-                .map(|jail| (Box::new(jail.view), jail.directory)),
+                .map(|jail| (Box::new(jail.view), jail.directory.into())),
             environment: environment(),
         };
         Self::ask(spread, &request)

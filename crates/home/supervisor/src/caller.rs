@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use afield_abi::native_flags;
+use afield_home_sys::proc::{Stat, Status};
 use afield_sched::Program;
 
 use crate::commands;
@@ -221,32 +222,24 @@ pub fn parent(process: u32) -> Option<u32> {
 
 /// Returns a process's parent pid and resource usage. Also works for zombies.
 pub fn state(process: u32) -> Option<(u32, Usage)> {
-    let stat = afield_home_sys::proc::read(&format!("{process}/stat")).ok()?;
-    let mut fields = stat.get(stat.rfind(')')? + 2..)?.split_ascii_whitespace();
-    let is_ready = fields.next() == Some("R");
-    // Continue from field 4 of proc(5).
-    let mut fields = fields.map(|field| field.parse::<u64>().unwrap_or(0));
-    let parent = fields.next()?;
-    let (user, system) = (fields.nth(9)?, fields.next()?);
+    let stat = Stat::of(process).ok()?;
+    let (user, system): (u64, u64) = (stat.field(14)?, stat.field(15)?);
     // Cap system time at user time. The excess is typically file operations, which would be round trips on a
     // node.
     let ticks = user + system.min(user);
-    let pages = fields.nth(8)?;
+    let pages: u64 = stat.field(24)?;
     let rate = rustix::param::clock_ticks_per_second().max(1);
     let used = Usage {
         cpu: Duration::from_millis(ticks * 1000 / rate),
         memory: pages * rustix::param::page_size() as u64,
-        is_runnable: is_ready,
+        is_runnable: stat.is_in("R"),
     };
-    Some((parent as u32, used))
+    Some((stat.field(4)?, used))
 }
 
 /// Whether a process is stopped.
 pub fn is_stopped(process: u32) -> bool {
-    let stat = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
-    stat.rfind(')')
-        .and_then(|end| stat.get(end + 2..))
-        .is_some_and(|state| state.starts_with('T'))
+    Stat::of(process).is_ok_and(|stat| stat.is_in("T"))
 }
 
 /// Returns a runnable thread of `process`, which can be stopped without interrupting a blocking call.
@@ -262,16 +255,10 @@ pub fn runnable_thread(process: u32) -> Option<u32> {
 /// Returns whether a thread has a seccomp filter other than the one that afield installed to intercept
 /// `execve`.
 pub fn has_other_filter(thread: u32) -> bool {
-    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
-    let count = status
-        .lines()
-        .find_map(|line| line.strip_prefix("Seccomp_filters:"));
-    count.is_none_or(|count| count.trim() != "1")
+    !Status::of(thread).is_ok_and(|status| status.text("Seccomp_filters") == Some("1"))
 }
 
 /// Returns the pid of the process that `thread` belongs to.
 pub fn process_of(thread: u32) -> Option<u32> {
-    let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("Tgid:"))?;
-    line.trim().parse().ok()
+    Status::of(thread).ok()?.number("Tgid")
 }

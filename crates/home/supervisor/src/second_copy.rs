@@ -71,7 +71,7 @@ impl Invocation {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct CopyOrder {
     /// The copy-on-write directory that receives the file changes made by a backup run of a slow compiler.
-    store: PathBuf,
+    store: std::ffi::OsString,
     umask: u32,
 }
 
@@ -169,14 +169,12 @@ impl Supervisor {
             has_terminal: invocation.has_terminal,
             has_result: false,
         };
-        let status = proc::read(&format!("{pid}/status")).ok()?;
-        let umask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
         let embedded = (Place::Embedded, "embedded".to_owned());
         let node = plan.site.node_index();
         let order = Dispatch {
             copy: Some(CopyOrder {
-                store: race.directory.join("layer"),
-                umask: u32::from_str_radix(umask.trim(), 8).ok()?,
+                store: race.directory.join("layer").into(),
+                umask: proc::Status::of(pid).ok()?.umask()?,
             }),
             ..Dispatch::new(
                 &self.spread,
@@ -294,7 +292,7 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
     process::set_umask(order.umask);
     let scratch = Scratch {
         roots: vec!["/".into()],
-        store: order.store,
+        store: order.store.into(),
         writable: Vec::new(),
     };
     run::run(&Job {

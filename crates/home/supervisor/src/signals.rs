@@ -118,9 +118,7 @@ impl Signals {
     ///
     /// This function reads `/proc`, because on a busy machine the witness could be slow to answer a query.
     fn witness_pending(&self) -> Option<Set> {
-        let status = proc::read(&format!("{}/status", self.witness)).ok()?;
-        let mask = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"))?;
-        Set::from_str_radix(mask.trim(), 16).ok()
+        proc::Status::of(self.witness).ok()?.mask("ShdPnd")
     }
 
     /// Tells the helper process to discard one pending `signal`, and waits for confirmation. The helper

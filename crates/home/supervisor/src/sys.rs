@@ -376,10 +376,5 @@ pub const EVENT_STOP: i32 = 128;
 
 /// Returns whether a thread has `no_new_privs` set.
 pub fn is_without_new_privileges(thread: u32) -> bool {
-    afield_link::machine::read_proc(format!("/proc/{thread}/status")).is_ok_and(|status| {
-        status.lines().any(|line| {
-            line.strip_prefix("NoNewPrivs:")
-                .is_some_and(|value| value.trim() == "1")
-        })
-    })
+    afield_home_sys::proc::Status::of(thread).is_ok_and(|status| status.text("NoNewPrivs") == Some("1"))
 }

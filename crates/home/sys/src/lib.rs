@@ -6,10 +6,11 @@ pub mod daemon;
 pub mod interrupt;
 pub mod message;
 pub mod object;
-pub mod proc;
 pub mod process;
 pub mod ptrace_scope;
 pub mod queued;
 pub mod signals;
 pub mod stream;
 pub mod thread;
+
+pub use afield_linux::proc;

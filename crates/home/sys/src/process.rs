@@ -365,14 +365,8 @@ impl Title {
     /// Prepares to change this process's visible command line, by reading its memory layout from
     /// `/proc/self/stat`. Returns `None` if that file cannot be read or parsed.
     pub fn of_this_process() -> Option<Self> {
-        let text = crate::proc::read("self/stat").ok()?;
-        // Fields are counted from 1; the second, in parentheses, may contain anything.
-        let rest = &text[text.rfind(')')? + 2..];
-        let fields: Vec<u64> = rest
-            .split_ascii_whitespace()
-            .map(|field| field.parse().unwrap_or(0))
-            .collect();
-        let field = |number: usize| fields.get(number - 3).copied();
+        let stat = crate::proc::Stat::of("self").ok()?;
+        let field = |number| stat.field::<u64>(number);
         Some(Self {
             map: MemoryMap {
                 start_code: field(26)?,

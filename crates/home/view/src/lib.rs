@@ -6,6 +6,7 @@
 
 mod denial;
 mod guard;
+mod path_bytes;
 mod private_tmp;
 mod procfs;
 mod rules;
@@ -40,6 +41,7 @@ pub struct View {
     /// The directories that `--encrypt` stores encrypted at home.
     pub encrypt: Vec<Encrypted>,
     /// The log in which `--audit` lists the files that the job uses, as JSON lines.
+    #[serde(with = "crate::path_bytes")]
     pub audit: Option<PathBuf>,
     /// Gives the job its own temporary directories on the node.
     pub private_tmp: Option<PrivateTmp>,
@@ -59,17 +61,21 @@ pub struct View {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Scratch {
     /// The directory trees that are copy-on-write for the job. Changes to them go to `store`.
+    #[serde(with = "crate::path_bytes")]
     pub roots: Vec<PathBuf>,
     /// The directory at home that receives the job's file changes in place of the original files.
+    #[serde(with = "crate::path_bytes")]
     pub store: PathBuf,
     /// Directory trees in which a `--scratch` job may modify even other users' files. The changes go to the
     /// job's copy-on-write layer.
+    #[serde(with = "crate::path_bytes")]
     pub writable: Vec<PathBuf>,
 }
 
 /// A directory that `--encrypt` stores encrypted at home. The job sees its files decrypted.
 #[derive(Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Encrypted {
+    #[serde(with = "crate::path_bytes")]
     pub directory: PathBuf,
     /// The master encryption key of an `--encrypt` directory. The key must not be logged, stored or sent to a
     /// node.
@@ -94,6 +100,7 @@ pub struct Restriction {
     pub rules: Rules,
     /// Shared directories at home, such as `/tmp`, in which the node may create files but cannot see those of
     /// other programs.
+    #[serde(with = "crate::path_bytes")]
     pub temporary: Vec<PathBuf>,
     /// True if guests on this node may use home's network.
     pub network: bool,

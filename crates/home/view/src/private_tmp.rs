@@ -11,9 +11,11 @@ use serde::{Deserialize, Serialize};
 pub struct PrivateTmp {
     /// The path at which the job sees its private temporary directory. This is `/tmp`, or its target if
     /// `/tmp` is a symbolic link.
+    #[serde(with = "crate::path_bytes")]
     pub directory: PathBuf,
     /// The directory at home that stores the contents of the job's private `/tmp`. It is created for the job
     /// and removed when the job ends.
+    #[serde(with = "crate::path_bytes")]
     pub store: PathBuf,
     /// Names in home's real `/tmp` that remain visible in the job's private `/tmp`.
     pub shared: BTreeSet<OsString>,

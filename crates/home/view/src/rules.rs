@@ -20,7 +20,7 @@ pub enum Access {
 
 /// Access levels for directory trees. The rule with the longest matching path applies; other paths are hidden.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Rules(BTreeMap<PathBuf, Access>);
+pub struct Rules(#[serde(with = "crate::path_bytes")] BTreeMap<PathBuf, Access>);
 
 impl Rules {
     /// Creates rules that give every path the same access.

@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use afield_linux::proc::Stat;
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::FlockOperation;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
@@ -116,16 +117,9 @@ pub struct Process {
 impl Process {
     /// Identifies the live process with this pid, if any.
     pub fn of(pid: u32) -> Option<Self> {
-        let text = afield_link::machine::read_proc(format!("/proc/{pid}/stat")).ok()?;
-        // The command name, in parentheses, may contain any character.
-        let (_, fields) = text.rsplit_once(") ")?;
-        let mut fields = fields.split(' ');
-        if matches!(fields.next()?, "Z" | "X") {
-            return None;
-        }
-        // Field 22 in proc(5); the state just consumed was field 3.
-        let start = fields.nth(18)?.parse().ok()?;
-        Some(Self { pid, start })
+        let stat = Stat::of(pid).ok()?;
+        let start = stat.field(22)?;
+        (!stat.is_in("ZX")).then_some(Self { pid, start })
     }
 
     /// Opens a pidfd for the process if it is still alive.

@@ -8,6 +8,7 @@ use afield_guests::sys::process;
 use afield_link::control::{Availability, GuestUsage, Load};
 use afield_link::machine::{self, CpuTimes, Cpus};
 use afield_link::sharing::ReadMapping;
+use afield_linux::proc::Stat;
 use afield_rpc::Answer;
 use rustix::time::{ClockId, clock_gettime};
 use tracing::debug;
@@ -114,19 +115,9 @@ fn sample(guests: &Guests, init: u32) -> Option<CpuSample> {
 
 /// Returns the total CPU time of a process's reaped children.
 fn children_time(process: u32) -> Duration {
-    /// Index of `cutime` among the fields after the command name in `/proc/PID/stat`.
-    const CHILDREN_TIMES: usize = 13;
-    let text = afield_link::machine::read_proc(format!("/proc/{process}/stat")).unwrap_or_default();
-    let fields = text
-        .rsplit(')')
-        .next()
-        .unwrap_or_default()
-        .split_ascii_whitespace();
-    let ticks: u64 = fields
-        .skip(CHILDREN_TIMES)
-        .take(2)
-        .filter_map(|field| field.parse::<u64>().ok())
-        .sum();
+    let ticks = Stat::of(process).map_or(0, |stat| {
+        (16..=17).filter_map(|number| stat.field::<u64>(number)).sum()
+    });
     Duration::from_millis(ticks * 10)
 }
 

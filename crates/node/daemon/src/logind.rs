@@ -21,7 +21,7 @@ pub const USER: [&str; 3] = [
 /// Returns whether this process belongs to a systemd-logind session, such as an ssh login.
 pub fn is_in_login() -> bool {
     Path::new("/run/systemd/system").exists()
-        && std::fs::read_to_string("/proc/self/cgroup").is_ok_and(|groups| is_of_login(&groups))
+        && afield_linux::proc::read("self/cgroup").is_ok_and(|groups| is_of_login(&groups))
 }
 
 /// Returns whether `groups` names a login session's cgroup, such as `session-7.scope`. `groups` is the

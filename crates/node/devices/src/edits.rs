@@ -200,7 +200,7 @@ pub(crate) fn check_path(path: &Path) -> Result<(), String> {
 
 fn group_name(id: u32) -> String {
     let (groups, id) = (
-        fs::read_to_string("/etc/group").unwrap_or_default(),
+        String::from_utf8_lossy(&fs::read("/etc/group").unwrap_or_default()).into_owned(),
         id.to_string(),
     );
     let line = groups

@@ -8,6 +8,8 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use afield_linux::proc::Status;
+
 use crate::descriptors::Descriptor;
 
 /// A thread of a guest.
@@ -262,9 +264,7 @@ impl Guests {
     /// Returns true if the node is injecting system calls into the process of thread `tid`. The thread is
     /// still being created and is not yet registered, so its process is found through `/proc`.
     pub fn is_new_thread_injected(&self, tid: i32) -> bool {
-        let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).unwrap_or_default();
-        let leader = status.lines().find_map(|line| line.strip_prefix("Tgid:"));
-        let leader = leader.and_then(|leader| leader.trim().parse().ok());
+        let leader = Status::of(tid).ok().and_then(|status| status.number("Tgid"));
         let pid = leader.and_then(|leader| self.pid_of(leader));
         pid.is_some_and(|pid| self.is_injected(pid))
     }
@@ -316,9 +316,7 @@ impl Guests {
 
 /// A thread's id in its own pid namespace, from `/proc/TID/status`.
 pub fn read_inner(tid: i32) -> Option<u32> {
-    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-    line.split_whitespace().last()?.parse().ok()
+    Status::of(tid).ok()?.inner_id()
 }
 
 impl Registry {

@@ -30,12 +30,7 @@ pub fn digest(arguments: &[u8]) -> u64 {
 
 /// A thread's command name.
 pub fn name_of(tid: i32) -> Option<Vec<u8>> {
-    let mut name = std::fs::read(format!("/proc/{tid}/comm")).ok()?;
-    if name.last() == Some(&b'\n') {
-        name.pop();
-    }
-    name.truncate(15);
-    Some(name)
+    afield_linux::proc::name(tid).ok()
 }
 
 /// Returns the soft and hard limits of a process, indexed by `RLIMIT_*` (the order in which the kernel lists

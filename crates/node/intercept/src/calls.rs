@@ -9,6 +9,7 @@ use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::State;
 use afield_link::stream::LinkError;
 use afield_link::wire::{self, CallReply, HandleReply, WireError, reply_flags};
+use afield_linux::proc::Stat;
 use afield_mount::fs::handles::{self, readiness_of};
 use afield_trace::Order;
 use tracing::warn;
@@ -172,18 +173,10 @@ pub(super) fn write_outputs(call: &Call, data: &[u8]) -> Result<(), i32> {
 /// Writes the guest's own user and system CPU time into the `struct tms` that `times` returned at home. Home
 /// knows only the times of the guest's children.
 fn add_own_times(supervisor: &SupervisorState, call: &Call, times: &mut [u8]) {
-    let Ok(text) = afield_link::machine::read_proc(format!("/proc/{}/stat", call.tid)) else {
+    let Ok(stat) = Stat::of(call.tid) else {
         return;
     };
-    // The command name is in parentheses and may contain any character.
-    let Some((_, fields)) = text.rsplit_once(')') else {
-        return;
-    };
-    let own = fields
-        .split_whitespace()
-        .skip(11)
-        .take(2)
-        .filter_map(|ticks| ticks.parse::<i64>().ok());
+    let own = (14..=15).filter_map(|number| stat.field::<i64>(number));
     let earlier = supervisor.mount.guests.earlier_usage(call.tid).ticks();
     for ((slot, ticks), earlier) in times.chunks_exact_mut(8).zip(own).zip(earlier) {
         slot.copy_from_slice(&ticks.saturating_add_unsigned(earlier).to_ne_bytes());

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::{credentials, errno, memory};
+use afield_linux::proc;
 use afield_trace::{Order, Task, Tracer};
 
 use super::handlers::{EXECUTE, InterceptedCall};
@@ -134,7 +135,7 @@ fn uniform_id(tid: i32, kind: &str) -> Option<u32> {
 
 /// Reads a thread's `status` and its `uid_map` or `gid_map` from `/proc`.
 fn read(tid: i32, kind: &str) -> Option<(String, String)> {
-    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
+    let status = proc::read(&format!("{tid}/status")).ok()?;
     let map = fs::read_to_string(format!("/proc/{tid}/{kind}_map")).ok()?;
     Some((status, map))
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use afield_abi::syscalls::nr;
 use afield_guests::status::limits_of;
 use afield_guests::sys::credentials;
+use afield_linux::proc::Status;
 use tracing::debug;
 
 use super::calls;
@@ -45,16 +46,18 @@ fn exceeds_limit(call: &InterceptedCall) -> bool {
     let limit = limits
         .get(libc::RLIMIT_MEMLOCK as usize)
         .map_or(u64::MAX, |limit| limit.0);
-    let status = afield_link::machine::read_proc(format!("/proc/{}/status", call.tid)).unwrap_or_default();
-    let bytes = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-        kib.unwrap_or(0) << 10
+    let status = Status::of(call.tid).ok();
+    let bytes = |key| {
+        status
+            .as_ref()
+            .and_then(|status| status.number::<u64>(key))
+            .unwrap_or(0)
+            << 10
     };
     let wanted = match call.number {
         nr::MLOCKALL if call.arguments[0] as i32 & libc::MCL_FUTURE != 0 => u64::MAX - 1,
-        nr::MLOCKALL => bytes("VmSize:"),
-        _ => bytes("VmLck:").saturating_add(call.arguments[1]),
+        nr::MLOCKALL => bytes("VmSize"),
+        _ => bytes("VmLck").saturating_add(call.arguments[1]),
     };
     wanted > limit
 }

@@ -8,6 +8,7 @@ use std::os::fd::OwnedFd;
 
 use afield_abi::syscalls::nr;
 use afield_guests::sys::memory;
+use afield_linux::proc::Status;
 use rustix::fs::AtFlags;
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsmount, fsopen};
 
@@ -49,9 +50,9 @@ impl SyscallSupervisor {
         if credentials::file_id(call.tid, nr::SETFSUID)? == 0 {
             return Some(true);
         }
-        let status = afield_link::machine::read_proc(format!("/proc/{}/status", call.tid)).ok()?;
-        let [.., user] = credentials::ids_of(&status, "uid")?;
-        let [.., group] = credentials::ids_of(&status, "gid")?;
+        let status = Status::of(call.tid).ok()?;
+        let user: u32 = status.numbers("Uid").pop()?;
+        let group: u32 = status.numbers("Gid").pop()?;
         if call.number == nr::MQ_UNLINK {
             // The directory is sticky.
             return Some(user == queue.st_uid);

@@ -4,6 +4,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::SigchldDisposition;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
+use afield_linux::proc::Stat;
 use afield_trace::Order;
 
 use super::handlers::{EXECUTE, InterceptedCall};
@@ -36,12 +37,8 @@ impl SyscallSupervisor {
     pub(super) fn has_executed(&self, pid: u32) -> bool {
         const FORKED_WITHOUT_EXECUTING: u64 = 0x40;
         let leader = self.supervisor.mount.guests.leader_of(pid);
-        let stat =
-            leader.and_then(|leader| afield_link::machine::read_proc(format!("/proc/{leader}/stat")).ok());
-        // The command name is in parentheses and may contain any character.
-        stat.as_ref()
-            .and_then(|stat| stat.rsplit_once(')'))
-            .and_then(|(_, fields)| fields.split_whitespace().nth(6)?.parse::<u64>().ok())
+        leader
+            .and_then(|leader| Stat::of(leader).ok()?.field::<u64>(9))
             .is_some_and(|flags| flags & FORKED_WITHOUT_EXECUTING == 0)
     }
 

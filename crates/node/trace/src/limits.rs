@@ -18,6 +18,7 @@ use afield_guests::sys::credentials::{self, UNLIMITED};
 use afield_guests::sys::process;
 use afield_guests::sys::ptrace::{self, Registers};
 use afield_guests::sys::seccomp::Answer;
+use afield_linux::proc::Status;
 use tracing::debug;
 
 use super::quiesce::{leave_sequence, system_call_instruction};
@@ -238,13 +239,7 @@ fn has_begun((tid, before): (i32, Option<u64>)) -> bool {
 
 /// Returns true unless the guest has installed its own seccomp filters, which could forbid injected calls.
 pub(super) fn has_no_guest_filters(tid: i32, ours: usize) -> bool {
-    let filters = |thread: &str| {
-        let status = afield_link::machine::read_proc(format!("/proc/{thread}/status")).unwrap_or_default();
-        let line = status
-            .lines()
-            .find_map(|line| line.strip_prefix("Seccomp_filters:"))?;
-        line.trim().parse::<usize>().ok()
-    };
+    let filters = |thread: &str| Status::of(thread).ok()?.number::<usize>("Seccomp_filters");
     // Every guest inherits the session's own filters.
     let all = ours + filters("self").unwrap_or(0);
     filters(&tid.to_string()).is_none_or(|count| count <= all)

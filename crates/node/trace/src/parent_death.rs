@@ -8,6 +8,7 @@
 //! only after all other threads have exited.
 
 use afield_guests::sys::{ptrace, seccomp};
+use afield_linux::proc::Stat;
 use tracing::debug;
 
 use super::{CallAnswer, Process, Resume, Tracer, resume};
@@ -144,18 +145,10 @@ impl Tracer {
 /// Returns whether a thread is gone, is exiting or has `SIGKILL` pending. When one thread ends a process, the
 /// kernel makes `SIGKILL` pending for the others.
 fn ends(tid: i32) -> bool {
-    afield_link::machine::read_proc(format!("/proc/{tid}/stat"))
+    Stat::of(tid)
         .ok()
-        .and_then(|stat| parse_flags_and_pending(&stat))
+        .and_then(|stat| stat.field::<u64>(9).zip(stat.field::<u64>(31)))
         .is_none_or(|(flags, pending)| flags & EXITING != 0 || pending & 1 << (libc::SIGKILL - 1) != 0)
-}
-
-/// Parses a thread's flags and thread-directed pending signals from `/proc/TID/stat`.
-fn parse_flags_and_pending(stat: &str) -> Option<(u64, u64)> {
-    let (_, rest) = stat.rsplit_once(')')?;
-    let mut fields = rest.split_whitespace().skip(6);
-    let flags = fields.next()?.parse().ok()?;
-    Some((flags, fields.nth(21)?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -163,11 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parsing_tolerates_any_process_name() {
-        let stat =
-            "7 (a) b) S 1 7 7 0 -1 4194564 99 0 0 0 1 2 3 4 20 0 1 0 77 8 9 10 11 12 13 14 15 256 0 0 0";
-        assert_eq!(parse_flags_and_pending(stat), Some((4_194_564, 256)));
-        assert_eq!(parse_flags_and_pending("7 (a"), None);
+    fn only_a_live_thread_is_not_ending() {
         assert!(!ends(std::process::id() as i32) && ends(-1));
     }
 }

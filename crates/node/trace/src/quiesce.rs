@@ -15,6 +15,7 @@ use afield_abi::syscalls::{TAKE_DESCRIPTORS, is_interrupted_by_stop};
 use afield_guests::sys::ptrace::{self, Registers};
 use afield_guests::sys::signals::State;
 use afield_guests::sys::{memory, process};
+use afield_linux::proc::Maps;
 use tracing::{debug, warn};
 
 use super::limits::has_no_guest_filters;
@@ -469,15 +470,7 @@ pub(super) fn has_ended(tid: i32) -> bool {
 /// Returns the address of a `syscall` instruction in a process's vDSO.
 pub(super) fn system_call_instruction(tid: i32) -> io::Result<u64> {
     const INSTRUCTION: [u8; 2] = [0x0f, 0x05];
-    let maps = std::fs::read_to_string(format!("/proc/{tid}/maps"))?;
-    let range = maps.lines().find(|line| line.ends_with("[vdso]"));
-    let (start, end) = range
-        .and_then(|line| line.split(' ').next()?.split_once('-'))
-        .and_then(|(start, end)| {
-            let number = |text| u64::from_str_radix(text, 16).ok();
-            number(start).zip(number(end))
-        })
-        .ok_or(io::ErrorKind::NotFound)?;
+    let std::ops::Range { start, end } = Maps::of(tid)?.vdso().ok_or(io::ErrorKind::NotFound)?;
     let mut code = vec![0; end.saturating_sub(start).min(VDSO_BYTES_MAX) as usize];
     memory::read(tid, start, &mut code)?;
     let place = code.windows(2).position(|bytes| bytes == INSTRUCTION);

@@ -5,6 +5,7 @@ use std::io::{self, BufRead, BufReader};
 
 use afield_abi::state::descriptors::IO_URING;
 use afield_abi::state::memory as rows;
+use afield_linux::proc::{self, MapsEntry};
 use serde::{Deserialize, Serialize};
 
 use crate::error::{Error, Refusal, Step};
@@ -177,64 +178,6 @@ impl Mapping {
     }
 }
 
-/// The header line of an `smaps` entry.
-struct Head<'a> {
-    span: Span,
-    permissions: &'a str,
-    offset: u64,
-    device: (u32, u32),
-    inode: u64,
-    path: &'a [u8],
-}
-
-fn parse_head(line: &[u8]) -> Option<Head<'_>> {
-    // Five fields, then a path that may contain spaces and need not be UTF-8.
-    let mut rest = line;
-    let mut words = [""; 5];
-    for word in &mut words {
-        let end = rest.iter().position(|&byte| byte == b' ').unwrap_or(rest.len());
-        *word = std::str::from_utf8(&rest[..end]).ok()?;
-        rest = rest.get(end + 1..).unwrap_or_default();
-    }
-    let [span, permissions, offset, device, inode] = words;
-    let hexadecimal = |text| u64::from_str_radix(text, 16).ok();
-    let (start, end) = span.split_once('-')?;
-    let (major, minor) = device.split_once(':')?;
-    let blanks = rest.iter().take_while(|&&byte| byte == b' ').count();
-    Some(Head {
-        span: Span {
-            start: hexadecimal(start)?,
-            end: hexadecimal(end)?,
-        },
-        permissions,
-        offset: hexadecimal(offset)?,
-        device: (hexadecimal(major)? as u32, hexadecimal(minor)? as u32),
-        inode: inode.parse().ok()?,
-        path: &rest[blanks..],
-    })
-}
-
-/// Turns `\012` back into a newline in a path from `/proc/PID/maps`. The kernel escapes no other character
-/// there.
-fn unescape(path: &[u8]) -> Vec<u8> {
-    const ESCAPED: &[u8] = b"\\012";
-    let mut plain = Vec::with_capacity(path.len());
-    let mut rest = path;
-    while let Some((&first, others)) = rest.split_first() {
-        match rest.strip_prefix(ESCAPED) {
-            Some(others) => {
-                plain.push(b'\n');
-                rest = others;
-            }
-            None => {
-                plain.push(first);
-                rest = others;
-            }
-        }
-    }
-    plain
-}
-
 pub(crate) const DELETED: &[u8] = b" (deleted)";
 
 /// The memory or file that backs a mapping, according to the header line of its `smaps` entry.
@@ -244,14 +187,14 @@ enum Backing {
     File(MappedFile),
 }
 
-fn backing_of(head: &Head<'_>, shared: bool) -> Result<Backing, Refusal> {
-    let text = String::from_utf8_lossy(head.path);
+fn backing_of(head: &MapsEntry<'_>) -> Result<Backing, Refusal> {
+    let text = String::from_utf8_lossy(head.name);
     let refuse = |what| Err(Refusal::KernelMemory { what });
-    let bare = head.path.strip_suffix(DELETED).unwrap_or(head.path);
+    let bare = head.name.strip_suffix(DELETED).unwrap_or(head.name);
     let file = |memory| {
         Ok(Backing::File(MappedFile {
-            path: unescape(bare),
-            deleted: bare.len() != head.path.len(),
+            path: bare.to_vec(),
+            deleted: bare.len() != head.name.len(),
             device: head.device,
             inode: head.inode,
             writable: false,
@@ -260,7 +203,7 @@ fn backing_of(head: &Head<'_>, shared: bool) -> Result<Backing, Refusal> {
     };
     match &*text {
         "" | "[heap]" | "[stack]" => return Ok(Backing::Anonymous(None)),
-        "/anon_hugepage (deleted)" | "/dev/zero" if !shared => return Ok(Backing::Anonymous(None)),
+        "/anon_hugepage (deleted)" | "/dev/zero" if !head.is_shared => return Ok(Backing::Anonymous(None)),
         "/anon_hugepage (deleted)" | ZERO => return file(true),
         "/[aio] (deleted)" => return refuse("asynchronous I/O (io_setup)"),
         "/secretmem (deleted)" => return refuse("memfd_secret"),
@@ -284,24 +227,11 @@ fn backing_of(head: &Head<'_>, shared: bool) -> Result<Backing, Refusal> {
     if text.starts_with("/SYSV") {
         return Err(Refusal::SharedSegment { id: head.inode });
     }
-    file(bare.starts_with(b"/memfd:") && bare.len() != head.path.len())
+    file(bare.starts_with(b"/memfd:") && bare.len() != head.name.len())
 }
 
 /// The path that `maps` shows for shared anonymous memory.
 pub(crate) const ZERO: &str = "/dev/zero (deleted)";
-
-fn protection_of(permissions: &str) -> u32 {
-    let bits = [
-        (b'r', libc::PROT_READ),
-        (b'w', libc::PROT_WRITE),
-        (b'x', libc::PROT_EXEC),
-    ];
-    let letters = permissions.bytes().zip(bits);
-    letters.fold(0, |protection, (letter, (name, bit))| match letter == name {
-        true => protection | bit as u32,
-        false => protection,
-    })
-}
 
 /// A process's memory mappings and the files that back them.
 #[derive(Debug, Clone, Default)]
@@ -331,12 +261,13 @@ pub fn read(tid: i32) -> Result<Maps, Error> {
             return Ok(maps);
         }
         let text = line.strip_suffix(b"\n").unwrap_or(&line);
-        if let Some(head) = parse_head(text) {
-            if head.path == b"[vsyscall]" {
+        if let Some(head) = MapsEntry::parse(text) {
+            if head.name == b"[vsyscall]" {
                 // Always the last mapping, and at the same address on every machine.
                 return Ok(maps);
             }
-            maps.add(&head)?;
+            let name = &head.path(tid).step(STEP)?;
+            maps.add(&MapsEntry { name, ..head })?;
         } else if let Ok(text) = std::str::from_utf8(text) {
             if let Some(names) = text.strip_prefix("VmFlags:") {
                 maps.note_flags(names)?;
@@ -354,9 +285,9 @@ pub fn read(tid: i32) -> Result<Maps, Error> {
 }
 
 impl Maps {
-    fn add(&mut self, head: &Head<'_>) -> Result<(), Refusal> {
-        let shared = head.permissions.ends_with('s');
-        let content = match backing_of(head, shared)? {
+    fn add(&mut self, head: &MapsEntry<'_>) -> Result<(), Refusal> {
+        let shared = head.is_shared;
+        let content = match backing_of(head)? {
             Backing::Anonymous(name) => Content::Anonymous { name },
             Backing::Kernel(name) => Content::Kernel { name },
             Backing::File(file) => Content::File {
@@ -366,8 +297,11 @@ impl Maps {
             },
         };
         self.mappings.push(Mapping {
-            span: head.span,
-            protection: protection_of(head.permissions),
+            span: Span {
+                start: head.range.start,
+                end: head.range.end,
+            },
+            protection: head.protection,
             flags: 0,
             key: 0,
             memory_policy: None,
@@ -426,15 +360,10 @@ impl Maps {
 
 /// Returns the address range of a process's vDSO.
 pub(crate) fn vdso_of(tid: i32) -> io::Result<Option<Span>> {
-    let mut lines = BufReader::new(File::open(format!("/proc/{tid}/maps"))?);
-    let mut line = Vec::new();
-    while lines.read_until(b'\n', &mut line)? != 0 {
-        if line.ends_with(b"[vdso]\n") {
-            return Ok(parse_head(&line).map(|head| head.span));
-        }
-        line.clear();
-    }
-    Ok(None)
+    Ok(proc::Maps::of(tid)?.vdso().map(|range| Span {
+        start: range.start,
+        end: range.end,
+    }))
 }
 
 #[cfg(test)]
@@ -442,30 +371,30 @@ mod tests {
     use super::*;
 
     fn shown(line: &str) -> Result<Backing, Refusal> {
-        let head = parse_head(line.as_bytes()).expect("a head");
-        backing_of(&head, head.permissions.ends_with('s'))
+        let head = MapsEntry::parse(line.as_bytes()).expect("a head");
+        backing_of(&head)
     }
 
     #[test]
     fn header_lines_are_recognized() {
         for line in ["Size:                 16 kB", "VmFlags: rd mr", "Rss:  0 kB", ""] {
-            assert!(parse_head(line.as_bytes()).is_none(), "{line}");
+            assert!(MapsEntry::parse(line.as_bytes()).is_none(), "{line}");
         }
-        let line = b"7f71a6910000-7f71a6914000 r-xp 00001000 08:01 77   /a b\\012c (deleted)";
-        let head = parse_head(line).unwrap();
-        let numbers = (head.span.start, head.offset, head.device, head.inode);
+        let line = b"7f71a6910000-7f71a6914000 r-xp 00001000 08:01 77   /a b\xe9 (deleted)";
+        let head = MapsEntry::parse(line).unwrap();
+        let numbers = (head.range.start, head.offset, head.device, head.inode);
         assert_eq!(numbers, (0x7f71_a691_0000, 4096, (8, 1), 77));
-        let Ok(Backing::File(file)) = backing_of(&head, false) else {
+        let Ok(Backing::File(file)) = backing_of(&head) else {
             panic!("no file");
         };
         assert!(file.deleted && !file.memory);
-        assert_eq!(file.path, b"/a b\nc");
+        assert_eq!(file.path, b"/a b\xe9");
     }
 
     #[test]
     fn an_unknown_flag_is_refused_by_name() {
         let mut maps = Maps::default();
-        maps.add(&parse_head(b"1000-2000 rw-p 00000000 00:00 0").unwrap())
+        maps.add(&MapsEntry::parse(b"1000-2000 rw-p 00000000 00:00 0").unwrap())
             .unwrap();
         assert_eq!(maps.note_flags(" rd wr mr mw me ac lo lf"), Ok(()));
         let refusal = maps.note_flags(" rd wr zz").unwrap_err().to_string();

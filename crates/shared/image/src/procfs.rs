@@ -4,6 +4,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
+use afield_linux::proc::{self, Stat};
+
 use crate::error::{Error, Step};
 use crate::image::{Memory, Timer};
 
@@ -36,36 +38,25 @@ pub struct Status {
 
 /// Reads `/proc/TID/status`.
 pub fn status(tid: i32) -> Result<Status, Error> {
-    let text = status_text(tid)?;
-    let mut status = Status::default();
-    for line in text.lines() {
-        let Some((name, value)) = line.split_once(':') else {
-            continue;
-        };
-        let set = || u64::from_str_radix(value.trim(), 16).unwrap_or_default();
-        match name {
-            "State" => status.has_ended = value.trim().starts_with(['Z', 'X']),
-            "Tgid" => status.process = value.trim().parse().unwrap_or_default(),
-            "TracerPid" => status.tracer = value.trim().parse().unwrap_or_default(),
-            "NSpid" => {
-                let inner = value.split_ascii_whitespace().last();
-                status.inner_id = inner.and_then(|id| id.parse().ok()).unwrap_or_default();
-            }
-            "Seccomp" => status.is_strict = set() == 1,
-            "NoNewPrivs" => status.no_new_privileges = set() == 1,
-            "SigIgn" => status.ignored = set(),
-            "SigCgt" => status.caught = set(),
-            "Seccomp_filters" => status.filters = value.trim().parse().unwrap_or_default(),
-            _ => {}
-        }
-    }
-    Ok(status)
+    let status = proc::Status::of(tid).step("reading a thread's status")?;
+    Ok(Status {
+        process: status.number("Tgid").unwrap_or(0),
+        tracer: status.number("TracerPid").unwrap_or(0),
+        has_ended: status
+            .text("State")
+            .is_some_and(|state| state.starts_with(['Z', 'X'])),
+        inner_id: status.inner_id().unwrap_or(0),
+        ignored: status.mask("SigIgn").unwrap_or(0),
+        caught: status.mask("SigCgt").unwrap_or(0),
+        filters: status.number("Seccomp_filters").unwrap_or(0),
+        is_strict: status.text("Seccomp") == Some("1"),
+        no_new_privileges: status.text("NoNewPrivs") == Some("1"),
+    })
 }
 
 /// The text of `/proc/TID/status`. The thread's name in it need not be UTF-8.
 pub fn status_text(tid: i32) -> Result<String, Error> {
-    let bytes = fs::read(format!("/proc/{tid}/status")).step("reading a thread's status")?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    proc::read(&format!("{tid}/status")).step("reading a thread's status")
 }
 
 /// All visible processes.
@@ -87,28 +78,14 @@ pub fn threads(pid: i32) -> io::Result<Vec<i32>> {
 
 /// Reads a thread's name (`comm`).
 pub fn name(tid: i32) -> Result<Vec<u8>, Error> {
-    let mut name = fs::read(format!("/proc/{tid}/comm")).step("reading a thread's name")?;
-    name.pop();
-    name.truncate(15);
-    Ok(name)
+    proc::name(tid).step("reading a thread's name")
 }
 
 /// Reads the address space layout that the kernel records, except for `brk`.
 pub fn memory(pid: i32) -> Result<Memory, Error> {
     const STEP: &str = "reading the process's status";
-    let text = fs::read(format!("/proc/{pid}/stat")).step(STEP)?;
-    // The command name, in parentheses, may contain any character.
-    let after = text
-        .iter()
-        .rposition(|&byte| byte == b')')
-        .map(|end| &text[end + 1..]);
-    let after = after.and_then(|bytes| std::str::from_utf8(bytes).ok());
-    let fields: Vec<&str> = after.unwrap_or_default().split_ascii_whitespace().collect();
-    // Fields are numbered as in proc(5), where the state is field 3.
-    let field = |number: usize| {
-        let value = fields.get(number - 3).and_then(|field| field.parse::<u64>().ok());
-        value.ok_or_else(malformed).step(STEP)
-    };
+    let stat = Stat::of(pid).step(STEP)?;
+    let field = |number| stat.field::<u64>(number).ok_or_else(malformed).step(STEP);
     Ok(Memory {
         code: (field(26)?, field(27)?),
         start_stack: field(28)?,

@@ -10,6 +10,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
 use afield_abi::state::memory as rows;
+use afield_linux::proc::{Maps, MapsEntry, empty_if_gone};
 
 use crate::error::{Error, Refusal, Step};
 use crate::image::{Image, PAGE_BYTES};
@@ -50,14 +51,12 @@ fn is_removed(file: &MappedFile) -> bool {
     }
 }
 
-/// Whether any process on this machine has this deleted file open or mapped for writing.
+/// Whether any process on this machine may have this deleted file open or mapped for writing.
 fn has_writer(file: &MappedFile) -> bool {
     let shown = [&file.path, DELETED].concat();
     procfs::processes().any(|pid| {
-        let maps = fs::read(format!("/proc/{pid}/maps")).unwrap_or_default();
-        let stores = |line: &[u8]| {
-            line.ends_with(&shown)
-                && matches!(line.split(|&byte| byte == b' ').nth(1), Some([_, b'w', _, b's']))
+        let stores = |entry: MapsEntry<'_>| {
+            entry.is_shared && entry.is_writable() && (entry.device, entry.inode) == (file.device, file.inode)
         };
         let writes = |entry: fs::DirEntry| {
             fs::read_link(entry.path()).is_ok_and(|link| link.as_os_str().as_bytes() == shown)
@@ -66,7 +65,7 @@ fn has_writer(file: &MappedFile) -> bool {
                     .is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
         };
         let descriptors = fs::read_dir(format!("/proc/{pid}/fd"));
-        maps.split(|&byte| byte == b'\n').any(stores)
+        empty_if_gone(Maps::of(pid)).map_or(true, |maps| maps.iter().any(stores))
             || descriptors.into_iter().flatten().flatten().any(writes)
     })
 }

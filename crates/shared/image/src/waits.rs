@@ -11,9 +11,9 @@
 //! ends.
 
 use std::collections::HashMap;
-use std::fs;
 
 use afield_abi::syscalls::is_interrupted_by_stop;
+use afield_linux::proc::{self, Stat};
 use zerocopy::IntoBytes;
 
 use crate::arch::{self, Registers};
@@ -45,15 +45,14 @@ struct Activity {
 
 impl Activity {
     fn of(tid: i32) -> Option<Self> {
-        let text = fs::read_to_string(format!("/proc/{tid}/sched")).ok()?;
+        let text = proc::read(&format!("{tid}/sched")).ok()?;
         let value = |name: &str| {
-            let line = text.lines().find(|line| line.starts_with(name))?;
+            // The file starts with the command name, which may look like a key.
+            let line = text.lines().rfind(|line| line.starts_with(name))?;
             line.rsplit(' ').next()
         };
-        let stat = fs::read_to_string(format!("/proc/{tid}/stat")).ok()?;
-        let (_, after_name) = stat.rsplit_once(") ")?;
         Some(Self {
-            processor: after_name.split(' ').nth(36)?.parse().ok()?,
+            processor: Stat::of(tid).ok()?.field(39)?,
             last_run_ms: value("se.exec_start")?.parse().ok()?,
             waits: value("nr_voluntary_switches")?.parse().ok()?,
         })

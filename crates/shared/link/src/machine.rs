@@ -8,16 +8,6 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::cgroup::{Groups, Memory};
 
-/// Reads a `/proc` file as text, replacing invalid UTF-8. Thread names can be invalid, because the kernel
-/// truncates them at 15 bytes.
-///
-/// # Errors
-///
-/// If the file cannot be read.
-pub fn read_proc(path: impl AsRef<std::path::Path>) -> std::io::Result<String> {
-    Ok(String::from_utf8_lossy(&std::fs::read(path)?).into_owned())
-}
-
 /// Busy time since boot of the CPUs that this process may use.
 #[derive(Debug, Clone, Copy)]
 pub struct CpuTimes {

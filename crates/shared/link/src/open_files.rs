@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use afield_abi::state::{Row, descriptors as rows};
+use afield_linux::proc::Stat;
 use rustix::event::epoll::{self, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::time::{ClockId, Timespec, clock_gettime};
@@ -119,15 +120,8 @@ pub fn refuse_shared(row: Row, (tid, number): (i32, u32), (pid, other): Other) -
 
 /// Returns the time since a process started, rounded down to clock ticks.
 pub fn age_of(tid: i32) -> Option<Duration> {
-    const START_TIME: usize = 19;
-    let stat = crate::machine::read_proc(format!("/proc/{tid}/stat")).ok()?;
-    let start = stat
-        .rsplit_once(')')?
-        .1
-        .split_ascii_whitespace()
-        .nth(START_TIME)?;
-    let start =
-        Duration::from_secs(start.parse::<u64>().ok()? + 1) / rustix::param::clock_ticks_per_second() as u32;
+    let start: u64 = Stat::of(tid).ok()?.field(22)?;
+    let start = Duration::from_secs(start + 1) / rustix::param::clock_ticks_per_second() as u32;
     Some(
         Duration::try_from(clock_gettime(ClockId::Boottime))
             .ok()?

@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_link::sharing::ObjectId;
+use afield_linux::proc::{Maps, MapsEntry};
 use rustix::fs::{AtFlags, CWD, SealFlags, StatxFlags};
 
 const DELETED: &[u8] = b" (deleted)";
@@ -71,41 +72,34 @@ impl View {
         self.is_writable || self.object.is_ipc()
     }
 
-    /// Parses a line of `/proc/PID/maps`. `may_write` is called with the addresses of a read-only mapping.
-    fn parse(line: &[u8], may_write: impl Fn(Range<u64>) -> bool) -> Option<Self> {
-        let mut words = line.splitn(6, |&byte| byte == b' ');
-        let mut word = || std::str::from_utf8(words.next()?).ok();
-        let hex = |text| u64::from_str_radix(text, 16).ok();
-        let (start, end) = word()?.split_once('-')?;
-        let (start, end) = (hex(start)?, hex(end)?);
-        let access = word()?.strip_suffix('s')?;
-        let offset = hex(word()?)?;
-        let (major, minor) = word()?.split_once(':')?;
-        let id = ((hex(major)? as u32, hex(minor)? as u32), word()?.parse().ok()?);
-        let object = Object::new(id, words.next()?.trim_ascii_start());
+    /// Returns `None` for a mapping of thread `tid` that is private or not of a file or memory.
+    fn of(tid: i32, entry: &MapsEntry<'_>) -> Option<Self> {
+        if !entry.is_shared {
+            return None;
+        }
+        let object = Object::new((entry.device, entry.inode), &entry.path(tid).ok()?);
+        // The link's mode shows how the file was opened. `smaps` has this too, but walks all page tables.
+        let may_write = || {
+            fs::symlink_metadata(format!("/proc/{}", entry.link(tid)))
+                .is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
+        };
+
         // Devices, System V segments and kernel objects are judged when the process is captured.
         let is_special = [&b"/dev/"[..], b"/SYSV", b"/[aio]"].map(|start| object.path.starts_with(start));
         let is_file = object.path.starts_with(b"/") && !is_special.contains(&true);
         (is_file || object.is_ipc() || object.path.starts_with(b"/dev/hugepages/")).then_some(Self {
             object,
-            range: offset..offset.checked_add(end.checked_sub(start)?)?,
+            range: entry.offset..entry.offset.checked_add(entry.range.end - entry.range.start)?,
             // An inaccessible mapping is waiting for `mprotect`.
-            is_writable: access.contains('w') || access == "---" || may_write(start..end),
+            is_writable: entry.is_writable() || entry.protection == 0 || may_write(),
         })
     }
 }
 
 /// The shared mappings of a process; none if it has ended or is hidden from the caller.
 pub(crate) fn views(tid: i32) -> Vec<View> {
-    let maps = fs::read(format!("/proc/{tid}/maps")).unwrap_or_default();
-    // The link's mode shows how the file was opened. `smaps` has this too, but walks all page tables.
-    let may_write = |Range { start, end }| {
-        fs::symlink_metadata(format!("/proc/{tid}/map_files/{start:x}-{end:x}"))
-            .is_ok_and(|link| link.mode() & libc::S_IWUSR != 0)
-    };
-    maps.split(|&byte| byte == b'\n')
-        .filter_map(|line| View::parse(line, may_write))
-        .collect()
+    let maps = Maps::of(tid).unwrap_or_default();
+    maps.iter().filter_map(|entry| View::of(tid, &entry)).collect()
 }
 
 /// A descriptor of a file or memfd that some process maps with `MAP_SHARED`.
@@ -215,29 +209,10 @@ mod tests {
             ("rw-s", "/SYSV00000000 (deleted)", None),
         ] {
             let line = format!("7000-9000 {access} 00001000 00:1a 27     {path}");
-            let view = View::parse(line.as_bytes(), |_| false);
+            let view = View::of(0, &MapsEntry::parse(line.as_bytes()).unwrap());
             let kind = view.as_ref().map(|view| (view.object.is_memory, view.binds()));
             assert_eq!(kind, expected, "{line}");
             assert!(view.is_none_or(|view| (view.object.id, view.range) == (((0, 26), 27), 0x1000..0x3000)));
-        }
-    }
-
-    #[test]
-    fn damaged_lines_give_no_inverted_range() {
-        const BYTES: &[u8] = b"0f -:s/\xff";
-        let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut below = |bound: usize| {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            (state >> 33) as usize % bound
-        };
-        for _ in 0..10_000 {
-            let mut line = b"7000-9000 rw-s ffffffffffff1000 00:1a 27  /dev/shm/x (deleted)".to_vec();
-            for _ in 0..3 {
-                let at = below(line.len());
-                line[at] = BYTES[below(BYTES.len())];
-            }
-            line.truncate(below(2 * line.len()));
-            assert!(View::parse(&line, |_| false).is_none_or(|view| view.range.start <= view.range.end));
         }
     }
 }

@@ -5,7 +5,7 @@
 //! towards refusing the migration.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -28,13 +28,11 @@ struct Stat {
 
 impl Stat {
     fn of(pid: u32) -> Option<Self> {
-        let text = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        let text = String::from_utf8_lossy(&text);
-        let (name, rest) = text.split_once('(')?.1.rsplit_once(')')?;
-        let field = |number: usize| rest.split_ascii_whitespace().nth(number - 3)?.parse::<u64>().ok();
+        let stat = afield_linux::proc::Stat::of(pid).ok()?;
+        let field = |number| stat.field::<u64>(number);
         let start = field(22)? / rustix::param::clock_ticks_per_second();
         Some(Self {
-            name: name.to_owned(),
+            name: String::from_utf8_lossy(&stat.name).into_owned(),
             parent: field(4)? as u32,
             age_seconds: (clock_gettime(ClockId::Boottime).tv_sec as u64).saturating_sub(start),
         })

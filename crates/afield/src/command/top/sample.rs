@@ -3,8 +3,9 @@
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
+use afield_home_sys::proc::Stat;
 use afield_link::control::Load;
-use afield_link::machine::{self, CpuTimes, Cpus, read_proc};
+use afield_link::machine::{self, CpuTimes, Cpus};
 use afield_proto::activity::HOME;
 use afield_proto::agents;
 use afield_proto::client::{self, ClientError};
@@ -207,11 +208,8 @@ fn add_home_processes(mut roots: Vec<u32>, processes: &mut Vec<Process>) {
 
 /// Reads a process's state from `/proc`. Returns `None` if it has exited or is one of afield's helpers.
 fn home_process(pid: u32) -> Option<Process> {
-    let stat = read_proc(format!("/proc/{pid}/stat")).ok()?;
-    let (name, fields) = stat.rsplit_once(") ")?;
-    let fields: Vec<&str> = fields.split(' ').collect();
-    // Fields are numbered as in proc(5).
-    let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
+    let stat = Stat::of(pid).ok()?;
+    let field = |number| stat.field::<u64>(number);
     let time =
         |ticks: u64| Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second().max(1));
     let command = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?;
@@ -219,7 +217,7 @@ fn home_process(pid: u32) -> Option<Process> {
         .trim_end_matches('\0')
         .replace('\0', " ");
     let is_leaving = command.split(' ').nth(1) == Some(afield_supervisor::order::SUBCOMMAND);
-    if command.is_empty() || is_leaving || name.contains("(afield-") {
+    if command.is_empty() || is_leaving || stat.name.starts_with(b"afield-") {
         return None;
     }
     let uptime = Duration::try_from(clock_gettime(ClockId::Boottime)).ok()?;
@@ -227,7 +225,7 @@ fn home_process(pid: u32) -> Option<Process> {
         pid,
         parent: field(4)? as u32,
         machine: HOME.to_owned(),
-        condition: (fields[0] == "T").then_some("stop"),
+        condition: stat.is_in("T").then_some("stop"),
         cpu: Some(time(field(14)? + field(15)?)),
         memory: Some(field(24)? * rustix::param::page_size() as u64),
         trips: None,

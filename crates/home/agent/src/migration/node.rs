@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use afield_abi::arch::native::cpu::Cpu;
 use afield_abi::state::process::EXITED_DIRECTORY;
+use afield_home_sys::proc::Status;
 use afield_image::Privileges;
 use afield_link::migration::{MovedGuest, Refusal};
 use afield_link::wire::plain_error;
@@ -44,11 +45,9 @@ impl<'a> Node<'a> {
             .announce_mounts()
             .map_err(|error| error.to_string())?;
         let failed = |what: &'static str| move |error: std::io::Error| format!("{what}: {error}");
-        let status =
-            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(failed("its status"))?;
-        for (name, ids) in [("Uid:", 0..3), ("Gid:", 3..6)] {
-            let line = status.lines().find_map(|line| line.strip_prefix(name));
-            let words = line.unwrap_or_default().split_whitespace();
+        let status = Status::of(pid).map_err(failed("its status"))?;
+        for (name, ids) in [("Uid", 0..3), ("Gid", 3..6)] {
+            let words = status.text(name).unwrap_or_default().split_whitespace();
             for (id, word) in guest.spawn.ids[ids].iter_mut().zip(words) {
                 *id = word.parse().map_err(|_| "its ids cannot be read")?;
             }

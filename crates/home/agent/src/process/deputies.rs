@@ -447,16 +447,8 @@ impl DeputyEntry {
     pub fn read_state(&self) -> Option<(bool, i8)> {
         let mut bytes = [0u8; 512];
         let count = self.stat.as_ref()?.read_at(&mut bytes, 0).ok()?;
-        let text = &bytes[..count];
-        // The command name before the last `)` may contain any bytes.
-        let end = text.iter().rposition(|&byte| byte == b')')?;
-        let mut fields = str::from_utf8(text.get(end + 2..)?)
-            .ok()?
-            .split_ascii_whitespace();
-        let stopped = fields.next()? == "T";
-        // `nice` is field 19; the state was field 3.
-        let nice = fields.nth(15)?.parse().ok()?;
-        Some((stopped, nice))
+        let stat = afield_home_sys::proc::Stat::parse(&bytes[..count])?;
+        Some((stat.is_in("T"), stat.field(19)?))
     }
 }
 

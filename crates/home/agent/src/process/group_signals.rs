@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use afield_home_sys::proc::Status;
 use afield_home_sys::process;
 use afield_home_sys::thread::lock;
 
@@ -74,11 +75,9 @@ fn is_pending(pid: u32, signal: i32) -> bool {
 
 /// Returns the mask of signals pending for a process or its main thread, or `None` if it is stopped or gone.
 pub(crate) fn pending(pid: u32) -> Option<u64> {
-    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
-    let value = |name: &str| status.lines().find_map(|line| line.strip_prefix(name));
-    let signals = |name| u64::from_str_radix(value(name)?.trim(), 16).ok();
-    let runs = !value("State:")?.trim_start().starts_with(['T', 't', 'Z', 'X']);
-    runs.then_some(signals("ShdPnd:")? | signals("SigPnd:")?)
+    let status = Status::of(pid).ok()?;
+    let runs = !status.text("State")?.starts_with(['T', 't', 'Z', 'X']);
+    runs.then_some(status.mask("ShdPnd")? | status.mask("SigPnd")?)
 }
 
 #[cfg(test)]

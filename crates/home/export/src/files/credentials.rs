@@ -6,6 +6,7 @@
 
 use std::cell::{Cell, RefCell};
 
+use afield_linux::proc::Status;
 use rustix::io::Errno;
 
 use super::rights::{CapabilityOverrides, Rights};
@@ -179,19 +180,13 @@ fn groups_of(pid: u32, uid: u32) -> Vec<u32> {
     if pid == 0 {
         return Vec::new();
     }
-    let Ok(status) = afield_link::machine::read_proc(format!("/proc/{pid}/status")) else {
+    let Ok(status) = Status::of(pid) else {
         return Vec::new();
     };
-    let field = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        line.unwrap_or_default()
-            .split_whitespace()
-            .map_while(|word| word.parse().ok())
-            .collect::<Vec<u32>>()
-    };
+    let field = |key| status.numbers::<u32>(key);
     // Real, effective, saved and file-system user id.
-    if field("Uid:").get(3) == Some(&uid) {
-        field("Groups:")
+    if field("Uid").get(3) == Some(&uid) {
+        field("Groups")
     } else {
         Vec::new()
     }

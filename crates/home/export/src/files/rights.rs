@@ -11,6 +11,8 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{PoisonError, RwLock};
 
+use afield_linux::proc;
+
 use super::{Result, sys};
 
 /// A process's capability sets, and the user IDs that affect them on `execve`.
@@ -28,7 +30,7 @@ pub struct Rights {
 impl Rights {
     /// Reads a process's capabilities. Returns `None` if the process no longer exists.
     pub fn of(pid: u32) -> Option<Self> {
-        Self::parse(&afield_link::machine::read_proc(format!("/proc/{pid}/status")).ok()?)
+        Self::parse(&proc::read(&format!("{pid}/status")).ok()?)
     }
 
     fn parse(status: &str) -> Option<Self> {

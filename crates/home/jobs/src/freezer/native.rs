@@ -88,14 +88,10 @@ impl Native {
 /// Returns the set of a process's pending signals. The kernel also queues ignored signals for a tracee; those
 /// are left out.
 fn pending_signals(pid: u32) -> u64 {
-    let status = afield_link::machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default();
-    let set = |name: &str| {
-        let value = status.lines().find_map(|line| line.strip_prefix(name));
-        value
-            .and_then(|value| u64::from_str_radix(value.trim(), 16).ok())
-            .unwrap_or(0)
-    };
-    (set("ShdPnd:") | set("SigPnd:")) & !set("SigIgn:")
+    proc::Status::of(pid).map_or(0, |status| {
+        let set = |key| status.mask(key).unwrap_or(0);
+        (set("ShdPnd") | set("SigPnd")) & !set("SigIgn")
+    })
 }
 
 /// Returns whether a process is gone, or all of its threads have exited.

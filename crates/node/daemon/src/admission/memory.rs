@@ -15,6 +15,7 @@ use afield_guests::sys::signals;
 use afield_intercept::SupervisorState;
 use afield_link::machine;
 use afield_link::wire::presentable;
+use afield_linux::proc;
 use afield_sched::memory::reserve_bytes;
 use afield_trace::{Order, Pause, Task, Tracer};
 use tracing::{debug, warn};
@@ -265,14 +266,14 @@ const BOUND_FIELDS: [&str; 3] = ["RssAnon:", "RssShmem:", "VmSwap:"];
 /// full. This is cheaper than the proportional set size (PSS), which needs a page table walk.
 pub fn bytes_at_most(pid: i32) -> u64 {
     sum_fields(
-        &machine::read_proc(format!("/proc/{pid}/status")).unwrap_or_default(),
+        &proc::read(&format!("{pid}/status")).unwrap_or_default(),
         BOUND_FIELDS,
     )
 }
 
 /// Returns a process's proportional share (PSS) of anonymous and shared memory, resident or swapped.
 fn own_bytes(pid: i32) -> u64 {
-    let text = machine::read_proc(format!("/proc/{pid}/smaps_rollup")).unwrap_or_default();
+    let text = proc::read(&format!("{pid}/smaps_rollup")).unwrap_or_default();
     sum_fields(&text, ["Pss_Anon:", "Pss_Shmem:", "SwapPss:"])
 }
 

@@ -13,6 +13,7 @@ use afield_intercept::{SupervisorState, waits};
 use afield_link::frame::Kind;
 use afield_link::migration::{CHUNK_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::wire::{DeviceNumbers, Spawn};
+use afield_linux::proc::Status;
 use afield_mount::fs::{self, mapped};
 use afield_rpc::Answer;
 use afield_trace::CaptureError;
@@ -190,7 +191,7 @@ impl DepartingGuest {
                 arguments: Vec::new(),
                 environment: Vec::new(),
                 directory: Vec::new(),
-                umask: Status::of(self.leader)?.umask,
+                umask: Status::of(self.leader)?.umask().unwrap_or(0o022),
                 limits: limits_of(self.leader)?,
                 ignored: 0,
                 blocked: 0,
@@ -294,26 +295,5 @@ pub(super) fn capture(
             Err(CaptureError::Busy(_)) => std::thread::sleep(pause),
         }
         pause = (2 * pause).min(POLL_INTERVAL_MAX);
-    }
-}
-
-/// Settings of a migrating guest, such as its umask, that are read from `/proc/TID/status` because its
-/// checkpoint image lacks them.
-struct Status {
-    umask: u32,
-}
-
-impl Status {
-    fn of(leader: i32) -> Result<Self, Refusal> {
-        let text = afield_link::machine::read_proc(format!("/proc/{leader}/status"))?;
-        let value = |name: &str| {
-            text.lines()
-                .find_map(|line| line.strip_prefix(name))
-                .map(str::trim)
-        };
-        let umask = value("Umask:").and_then(|text| u32::from_str_radix(text, 8).ok());
-        Ok(Self {
-            umask: umask.unwrap_or(0o022),
-        })
     }
 }

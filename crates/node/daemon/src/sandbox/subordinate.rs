@@ -50,8 +50,10 @@ type Range = (u32, u32);
 /// Returns the largest ID range that `/etc/subuid` or `/etc/subgid`, as selected by `kind`, assigns to user
 /// `uid`. Returns `None` if no range has at least `IDS_MIN` IDs.
 pub fn range(kind: Kind, uid: u32) -> Option<Range> {
-    let text = fs::read_to_string(kind.file).ok()?;
-    let passwd = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    // Other users' names need not be UTF-8.
+    let read = |path| fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+    let text = read(kind.file).ok()?;
+    let passwd = read("/etc/passwd").unwrap_or_default();
     let range = range_in(&text, name_in(&passwd, uid).as_deref(), uid)?;
     (range.1 >= IDS_MIN).then_some(range)
 }

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use afield_linux::proc::Status;
+
 /// `SECBIT_NOROOT | SECBIT_NO_SETUID_FIXUP` and their lock bits. The node's kernel then gives uid 0 no
 /// privileges, and changing IDs does not affect capabilities. Home checks permissions.
 const SECURE_BITS: libc::c_ulong = 0b1111;
@@ -35,11 +37,12 @@ const GUEST_CAPABILITIES: u64 = 1 << CAP_CHOWN
 /// page, and FUSE rejects requests from IDs that are not mapped in the sandbox, such as those of a node
 /// daemon running as root.
 pub fn assume_fs_ids(guest: i32) -> io::Result<()> {
-    let status = afield_link::machine::read_proc(format!("/proc/{guest}/status"))?;
-    for (name, call) in [("Gid:", libc::SYS_setfsgid), ("Uid:", libc::SYS_setfsuid)] {
-        let line = status.lines().find_map(|line| line.strip_prefix(name));
-        let id = line.and_then(|line| line.split_whitespace().last()?.parse::<u32>().ok());
-        let id = id.ok_or(io::ErrorKind::InvalidData)?;
+    let status = Status::of(guest)?;
+    for (name, call) in [("Gid", libc::SYS_setfsgid), ("Uid", libc::SYS_setfsuid)] {
+        let id = status
+            .numbers::<u32>(name)
+            .pop()
+            .ok_or(io::ErrorKind::InvalidData)?;
         // SAFETY: integers only. The call returns the previous ID and affects only this thread.
         unsafe { libc::syscall(call, id) };
     }
@@ -73,12 +76,12 @@ fn capability_sets(sets: [u64; 3]) -> [u32; 8] {
 
 /// Effective, permitted and inheritable capabilities of a thread.
 fn capabilities_of(tid: i32) -> Option<[u64; 3]> {
-    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
-    let set = |name| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        u64::from_str_radix(line.trim(), 16).ok()
-    };
-    Some([set("CapEff:")?, set("CapPrm:")?, set("CapInh:")?])
+    let status = Status::of(tid).ok()?;
+    Some([
+        status.mask("CapEff")?,
+        status.mask("CapPrm")?,
+        status.mask("CapInh")?,
+    ])
 }
 
 /// Returns whether a thread has `CAP_IPC_OWNER`, which bypasses permission checks on the sandbox's System V

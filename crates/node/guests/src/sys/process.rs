@@ -4,6 +4,8 @@ use std::ffi::CString;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
+use afield_linux::proc::Status;
+
 /// Exits without running destructors or exit handlers inherited across `fork`.
 pub fn exit_now(code: i32) -> ! {
     // SAFETY: does not return.
@@ -207,16 +209,10 @@ pub fn has_program(tid: i32) -> bool {
 /// Returns a thread's state as `ps` shows it (`R`, `S`, `Z`, …), or `None` if it no longer exists. Avoids
 /// `/proc/TID/stat`, which blocks during an `execve` that may in turn be waiting for the caller.
 pub fn state(tid: i32) -> Option<u8> {
-    status(tid, "State:")?.bytes().next()
+    Status::of(tid).ok()?.text("State")?.bytes().next()
 }
 
 /// Returns a thread's number of voluntary context switches, or `None` if it no longer exists.
 pub fn voluntary_switches(tid: i32) -> Option<u64> {
-    status(tid, "voluntary_ctxt_switches:")?.parse().ok()
-}
-
-fn status(tid: i32, name: &str) -> Option<String> {
-    let status = afield_link::machine::read_proc(format!("/proc/{tid}/status")).ok()?;
-    let value = status.lines().find_map(|line| line.strip_prefix(name))?;
-    Some(value.trim().to_owned())
+    Status::of(tid).ok()?.number("voluntary_ctxt_switches")
 }

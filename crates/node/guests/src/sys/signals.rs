@@ -2,6 +2,8 @@
 
 use std::io;
 
+use afield_linux::proc::Status;
+
 /// Returns a signal's bit in a signal set: bit `n - 1` for signal `n`.
 pub const fn bit(signal: i32) -> u64 {
     1 << (signal - 1)
@@ -95,22 +97,14 @@ pub const STOPS: u64 = bit(libc::SIGSTOP) | bit(libc::SIGTSTP) | bit(libc::SIGTT
 impl State {
     /// Reads the signal state of a thread.
     pub fn of(tid: i32) -> io::Result<Self> {
-        let text = afield_link::machine::read_proc(format!("/proc/{tid}/status"))?;
-        let mut state = Self::default();
-        for line in text.lines() {
-            let Some((key, value)) = line.split_once(':') else {
-                continue;
-            };
-            let set = match key {
-                "SigPnd" | "ShdPnd" => &mut state.pending,
-                "SigBlk" => &mut state.blocked,
-                "SigIgn" => &mut state.ignored,
-                "SigCgt" => &mut state.caught,
-                _ => continue,
-            };
-            *set |= u64::from_str_radix(value.trim(), 16).unwrap_or(0);
-        }
-        Ok(state)
+        let status = Status::of(tid)?;
+        let set = |key| status.mask(key).unwrap_or(0);
+        Ok(Self {
+            pending: set("SigPnd") | set("ShdPnd"),
+            blocked: set("SigBlk"),
+            ignored: set("SigIgn"),
+            caught: set("SigCgt"),
+        })
     }
 
     /// Returns the signals in `set` that would interrupt a system call of the thread.

@@ -5,6 +5,8 @@
 //! limit file, home's FUSE reply identifies the file by a [code](LimitFile::code). The node then answers
 //! reads with its own values, in the format of home's cgroup version.
 
+use afield_linux::proc::Status;
+
 use super::{Memory, UNLIMITED_V1};
 
 /// The CPU quota period that guests read from `cpu.max` and `cpu.cfs_period_us`, in microseconds.
@@ -95,11 +97,11 @@ impl LimitFile {
             Value::Period => PERIOD_US.to_string(),
             Value::QuotaV2 => format!("{} {PERIOD_US}", or(quota, "max")),
             Value::CpuList => {
-                let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+                let status = Status::of("self").ok();
                 let list = status
-                    .lines()
-                    .find_map(|line| line.strip_prefix("Cpus_allowed_list:"));
-                list.unwrap_or_default().trim().to_owned()
+                    .as_ref()
+                    .and_then(|status| status.text("Cpus_allowed_list"));
+                list.unwrap_or_default().to_owned()
             }
             Value::LimitV1 => limit.unwrap_or(UNLIMITED_V1).to_string(),
             Value::LimitV2 => or(limit, "max"),

@@ -2,8 +2,12 @@
 
 mod files;
 
+use std::ffi::OsStr;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+
+use afield_abi::mountinfo::unescape;
 
 pub use files::LimitFile;
 
@@ -41,40 +45,56 @@ impl Memory {
 impl Groups {
     /// Finds the cgroup directories of `process` (a pid or `self`) in the caller's mounts.
     pub fn of(process: impl std::fmt::Display) -> Self {
-        let read = |path: &str| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        let read = |path: &str| fs::read(path).unwrap_or_default();
         Self::parse(
             &read(&format!("/proc/{process}/cgroup")),
             &read("/proc/self/mountinfo"),
         )
     }
 
-    fn parse(groups: &str, mounts: &str) -> Self {
+    fn parse(groups: &[u8], mounts: &[u8]) -> Self {
+        fn split(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
+            bytes.split(move |&byte| byte == separator)
+        }
+        let path = |bytes: &[u8]| PathBuf::from(OsStr::from_bytes(bytes));
+
         let mut directories = Vec::new();
-        for (mount, file_system) in mounts.lines().filter_map(|line| line.split_once(" - cgroup")) {
-            let mut paths = mount.split(' ').skip(3).map(|path| {
-                String::from_utf8_lossy(&afield_abi::mountinfo::unescape(path.as_bytes())).into_owned()
-            });
-            let (Some(root), Some(point)) = (paths.next(), paths.next()) else {
+        for mount in split(mounts, b'\n') {
+            let fields: Vec<&[u8]> = split(mount, b' ').collect();
+            let [
+                _,
+                _,
+                _,
+                root,
+                point,
+                ..,
+                b"-",
+                kind @ (b"cgroup" | b"cgroup2"),
+                _,
+                options,
+            ] = fields[..]
+            else {
                 continue;
             };
-            let group = groups.lines().find_map(|line| {
-                let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
-                let is_mounted = match controllers.split(',').next()? {
-                    "" => file_system.starts_with('2'),
-                    first => file_system
-                        .rsplit(' ')
-                        .next()?
-                        .split(',')
-                        .any(|option| option == first),
+            let [root, point] = [root, point].map(|field| path(&unescape(field)));
+
+            let group = split(groups, b'\n').find_map(|line| {
+                let mut fields = line.splitn(3, |&byte| byte == b':');
+                let is_mounted = match split(fields.nth(1)?, b',').next()? {
+                    b"" => kind == b"cgroup2",
+                    first => split(options, b',').any(|option| option == first),
                 };
                 // A container may have only its own subtree mounted.
-                Path::new(path).strip_prefix(&root).ok().filter(|_| is_mounted)
+                Path::new(OsStr::from_bytes(fields.next()?))
+                    .strip_prefix(&root)
+                    .ok()
+                    .filter(|_| is_mounted)
             });
             directories.extend(
                 group
                     .into_iter()
                     .flat_map(Path::ancestors)
-                    .map(|path| Path::new(&point).join(path)),
+                    .map(|path| point.join(path)),
             );
         }
         Self(directories)
@@ -146,8 +166,8 @@ fn field(group: &Path, file: &str, index: usize) -> Option<u64> {
 mod tests {
     use super::*;
 
-    const GROUPS: &str = "4:memory:/docker/x\n2:cpuset:/\n1:cpu,cpuacct:/job\n0::/pods/one\n";
-    const MOUNTS: &str = "1 0 0:1 / /c/cpu rw - cgroup cgroup rw,cpu,cpuacct\n\
+    const GROUPS: &[u8] = b"4:memory:/docker/x\n2:cpuset:/\n1:cpu,cpuacct:/job\n0::/pods/one\n";
+    const MOUNTS: &[u8] = b"1 0 0:1 / /c/cpu rw - cgroup cgroup rw,cpu,cpuacct\n\
                           2 0 0:2 /docker/x /c/memory rw shared:1 - cgroup none rw,memory\n\
                           3 0 0:3 / /c/v\\0402 rw - cgroup2 cgroup2 rw\n";
 
@@ -162,6 +182,9 @@ mod tests {
             "/c/v 2",
         ];
         assert_eq!(Groups::parse(GROUPS, MOUNTS).0, expected.map(PathBuf::from));
+
+        let latin1 = Groups::parse(b"0::/caf\xe9\n", MOUNTS);
+        assert_eq!(latin1.0[0].as_os_str().as_bytes(), b"/c/v 2/caf\xe9");
     }
 
     #[test]

@@ -6,7 +6,6 @@
 //! but without the memory contents.
 
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::Path;
 use std::time::Duration;
 
 use afield_home_sys::process;
@@ -113,10 +112,8 @@ impl DryRun {
             };
             let program = image.files.get(image.executable as usize);
             let path = program.map_or(&b""[..], |program| &program.path);
-            let path = Path::new(std::ffi::OsStr::new(
-                std::str::from_utf8(path).unwrap_or_default(),
-            ));
-            return Err(format!("{} cannot be executed at home: {why}", path.display()));
+            let path = String::from_utf8_lossy(path);
+            return Err(format!("{path} cannot be executed at home: {why}"));
         }
         let mut image = image.clone();
         // The pending signals belong to the guest and must not be delivered in the dry run.

@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use afield_deputy::run::LIMITS;
 use afield_deputy::run::descriptors::Inventory;
 use afield_export::files::rights::Rights;
+use afield_home_sys::proc::Status;
 use afield_home_sys::process::limit_of;
 use afield_image::Image;
 use afield_link::migration::MovedGuest;
@@ -54,11 +55,7 @@ impl Captured {
             ref inventory,
             ..
         } = *self;
-        let status =
-            afield_link::machine::read_proc(format!("/proc/{pid}/status")).map_err(|_| "it has ended")?;
-        let umask = status
-            .lines()
-            .find_map(|line| u32::from_str_radix(line.strip_prefix("Umask:")?.trim(), 8).ok());
+        let umask = Status::of(pid).map_err(|_| "it has ended")?.umask();
         let mut descriptors = inventory.descriptors().to_vec();
         for descriptor in &mut descriptors {
             if let Inherited::Handle { handle, .. } = &mut descriptor.object {

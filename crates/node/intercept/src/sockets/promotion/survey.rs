@@ -11,6 +11,7 @@ use afield_abi::syscalls::nr;
 use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit};
 use afield_link::open_files::{Info, links};
 use afield_link::sys::compare::{self, other_open_file, same_open_file};
+use afield_linux::proc::{Maps, MapsEntry, empty_if_gone};
 
 use super::Refusal;
 use super::cpu_snapshot::CpuSnapshot;
@@ -136,7 +137,7 @@ pub(super) fn find_references(
     // Check in-flight descriptors first: any that are received meanwhile show up in a table.
     if !things.is_empty() {
         for thread in guests.iter().flat_map(Guest::one_of_each_table) {
-            for (number, link) in descriptors(thread) {
+            for (number, link) in listed(links(thread))? {
                 if link.starts_with(b"socket:[") && has_queued_descriptors(thread, number) {
                     return Err(Refusal::InFlight);
                 }
@@ -166,8 +167,10 @@ pub(super) fn find_references(
     let mut mappings = Vec::new();
     if things.iter().any(|thing| matches!(thing, Object::Memory(_))) {
         for guest in &guests {
-            let text = std::fs::read_to_string(format!("/proc/{}/maps", guest.leader)).unwrap_or_default();
-            mappings.extend(mapped(&text, guest.pid, things));
+            // The main thread may have exited.
+            if let Some(&thread) = guest.threads.first() {
+                mappings.extend(mapped(&listed(Maps::of(thread))?, guest.pid, things));
+            }
         }
     }
     unclear.extend(asleep.ran_since());
@@ -240,7 +243,7 @@ fn scan_guest(
         if has && guest.shares || index > 0 && (has || watches) {
             return Err(Refusal::SharedTable);
         }
-        if has && has_asynchronous(thread) {
+        if has && has_asynchronous(thread)? {
             return Err(Refusal::Asynchronous);
         }
     }
@@ -267,7 +270,7 @@ fn scan_table(
     (found, epolls): (&mut Vec<DescriptorRef>, &mut Vec<(u32, i32, u32)>),
 ) -> Result<(), Refusal> {
     let limit = open_file_limit(leader).unwrap_or(u64::MAX);
-    for (number, link) in descriptors(leader) {
+    for (number, link) in listed(links(leader))? {
         if link == EPOLL {
             epolls.push((pid, leader, number));
             continue;
@@ -339,34 +342,24 @@ fn refers_to(thing: Object, sender: i32, descriptor: (i32, u32), link: &[u8]) ->
     }
 }
 
-/// Parses `/proc/PID/maps` for shared mappings of the memfds in `things`.
-fn mapped(maps: &str, pid: u32, things: &[Object]) -> Vec<Mapping> {
-    let mapping = |line: &str| {
-        let mut words = line.splitn(6, ' ');
-        let (range, rights, offset) = (words.next()?, words.next()?, words.next()?);
-        let inode = words.nth(1)?.parse().ok()?;
-        let name = words.next()?.trim_start();
-        let is_shared = rights.ends_with('s') && name.as_bytes().starts_with(MEMORY);
-        let is_it = |thing: &Object| is_shared && *thing == Object::Memory(inode);
-        let thing = things.iter().position(is_it)?;
-        let number = |text: &str| u64::from_str_radix(text, 16).ok();
-        let (start, end) = range.split_once('-')?;
-        let start = number(start)?;
-        let protections = [libc::PROT_READ, libc::PROT_WRITE, libc::PROT_EXEC];
-        let given = rights
-            .bytes()
-            .zip(protections)
-            .filter(|(right, _)| *right != b'-');
+/// Returns the shared mappings of the memfds in `things`.
+fn mapped(maps: &Maps, pid: u32, things: &[Object]) -> Vec<Mapping> {
+    let mapping = |entry: MapsEntry<'_>| {
         Some(Mapping {
             pid,
-            object: thing,
-            start,
-            length: number(end)?.checked_sub(start)?,
-            offset: number(offset)?,
-            protection: given.fold(0, |all, (_, one)| all | one as u32),
+            object: things
+                .iter()
+                .position(|thing| *thing == Object::Memory(entry.inode))?,
+            start: entry.range.start,
+            length: entry.range.end - entry.range.start,
+            offset: entry.offset,
+            protection: entry.protection,
         })
     };
-    maps.lines().filter_map(mapping).collect()
+    maps.iter()
+        .filter(|entry| entry.is_shared && entry.name.starts_with(MEMORY))
+        .filter_map(mapping)
+        .collect()
 }
 
 /// Returns the entries of the epoll instance at descriptor `number` of process `leader`. Each tuple holds the
@@ -442,16 +435,16 @@ fn watches(
     Ok((found.into_iter().map(|(watch, ..)| watch).collect(), pids))
 }
 
-/// Returns a process's descriptor numbers and their link targets.
-fn descriptors(leader: i32) -> Vec<(u32, Vec<u8>)> {
-    links(leader).unwrap_or_default()
+/// Refuses the replacement if a list from `/proc` could not be read, since it may contain a reference.
+fn listed<T: Default>(list: std::io::Result<T>) -> Result<T, Refusal> {
+    empty_if_gone(list).map_err(|error| Refusal::Failed(error.raw_os_error().unwrap_or(libc::EIO)))
 }
 
 /// Returns whether a process has an AIO context (`io_setup`), which may hold file references.
-fn has_asynchronous(leader: i32) -> bool {
-    let maps = std::fs::read_to_string(format!("/proc/{leader}/maps")).unwrap_or_default();
-    maps.lines()
-        .any(|line| line.ends_with("/[aio]") || line.contains("/[aio] "))
+fn has_asynchronous(leader: i32) -> Result<bool, Refusal> {
+    Ok(listed(Maps::of(leader))?
+        .iter()
+        .any(|entry| entry.name.starts_with(b"/[aio]")))
 }
 
 /// The system call that error messages blame when a descriptor cannot be passed to home.
@@ -500,7 +493,7 @@ mod tests {
                     7f0000005000-7f0000006000 r--s 00000000 00:01 78                         /memfd:a name (deleted)\n\
                     7f0000006000-7f0000007000 r--s 00000000 fe:00 77                         /file\n\
                     7f0000008000-7f0000009000 rw-p 00000000 00:00 0\n";
-        let found = mapped(maps, 5, &[Object::Pipe(77), Object::Memory(77)]);
+        let found = mapped(&Maps(maps.into()), 5, &[Object::Pipe(77), Object::Memory(77)]);
         let [
             Mapping {
                 start,

@@ -14,6 +14,7 @@ use afield_abi::fuse::{RequestHeader, WriteReply, WriteRequest};
 use afield_guests::sys::process;
 use afield_link::frame::FILE_ID;
 use afield_link::wire::HandleOp;
+use afield_linux::proc::Maps;
 use tracing::debug;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -254,10 +255,7 @@ fn maps(tid: i32, node: u64) -> bool {
     if !process::has_program(tid) {
         return false;
     }
-    let maps = std::fs::read_to_string(format!("/proc/{tid}/maps")).unwrap_or_default();
-    let inode = node.to_string();
-    maps.lines()
-        .any(|line| line.split_ascii_whitespace().nth(4) == Some(&inode))
+    Maps::of(tid).is_ok_and(|maps| maps.iter().any(|entry| entry.inode == node))
 }
 
 /// Handles home's reply to the writeback of mapped pages, and saves any error.

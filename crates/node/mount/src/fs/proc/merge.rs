@@ -61,7 +61,7 @@ impl Merged {
             Self::Limits => "limits",
             Self::Io => "io",
         };
-        let text = std::fs::read_to_string(format!("/proc/{leader}/{name}")).ok()?;
+        let text = afield_linux::proc::read(&format!("{leader}/{name}")).ok()?;
         match self {
             Self::Stat => add_usage(&text, &guests.earlier_usage(leader)),
             Self::Status | Self::Io => Some(match guests.earlier_statistics(leader) {
@@ -77,13 +77,21 @@ impl Merged {
     /// `own` is true if the guest is reading its own file. The guest is then shown as running, although it is
     /// blocked in that read.
     pub fn merge(self, own: bool, home: &[u8], node: &str) -> Option<Vec<u8>> {
-        let home = str::from_utf8(home).ok()?;
-        match self {
-            Self::Stat => stat(home, node, own),
-            Self::Status => Some(status(home, node, own)),
-            Self::Limits => Some(limits(home, node)),
-            Self::Io => Some(node.into()),
-        }
+        // The command name need not be UTF-8, so it is copied without being parsed.
+        let (name, rest) = home.split_at(match self {
+            Self::Stat => home.iter().rposition(|&byte| byte == b')')?,
+            Self::Status => home.iter().position(|&byte| byte == b'\n')?,
+            Self::Limits | Self::Io => 0,
+        });
+
+        let home = str::from_utf8(rest).ok()?;
+        let merged = match self {
+            Self::Stat => stat(home, node, own)?,
+            Self::Status => status(home, node, own),
+            Self::Limits => limits(home, node),
+            Self::Io => node.into(),
+        };
+        Some([name, &merged].concat())
     }
 }
 

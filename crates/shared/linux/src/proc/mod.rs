@@ -1,4 +1,14 @@
-//! Access to home's `/proc` that keeps working after a deputy calls `chroot`.
+//! Reads `/proc`.
+//!
+//! The names of commands, files, mounts and sockets in it are arbitrary bytes. Even a UTF-8 command name can be
+//! invalid, because the kernel truncates it. A file that contains a name must therefore be read here, and never
+//! with `read_to_string`. Access keeps working after a deputy calls `chroot` ([`save_dir`]).
+
+mod maps;
+mod stat;
+mod status;
+#[cfg(test)]
+mod tests;
 
 use std::ffi::CString;
 use std::io;
@@ -6,6 +16,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::OnceLock;
 
 use rustix::fs::{CWD, Mode, OFlags};
+
+pub use maps::{Maps, MapsEntry};
+pub use stat::Stat;
+pub use status::Status;
 
 /// A descriptor of `/proc`, opened before the first `chroot` and inherited by children.
 static PROC_DIR: OnceLock<OwnedFd> = OnceLock::new();
@@ -48,7 +62,7 @@ pub fn open(entry: &str, flags: OFlags) -> io::Result<std::fs::File> {
     Ok(rustix::fs::openat(directory, path, flags | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
-/// Reads `/proc/{entry}` as text.
+/// Reads `/proc/{entry}` as text, replacing invalid UTF-8. Names in the result are fit only for display.
 pub fn read(entry: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&bytes(entry)?).into_owned())
 }
@@ -64,19 +78,32 @@ pub fn bytes(entry: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
+/// Treats a process that has ended or is hidden from the caller as having nothing to list. Other failures, such
+/// as a lack of descriptors, say nothing about the process and remain errors.
+pub fn empty_if_gone<T: Default>(result: io::Result<T>) -> io::Result<T> {
+    result.or_else(|error| match error.raw_os_error() {
+        Some(libc::ENOENT | libc::ESRCH | libc::EACCES | libc::EPERM) => Ok(T::default()),
+        _ => Err(error),
+    })
+}
+
+/// Reads a thread's command name. Unlike most of `/proc/PID`, it is readable during an `execve`.
+pub fn name(tid: i32) -> io::Result<Vec<u8>> {
+    let mut name = bytes(&format!("{tid}/comm"))?;
+    name.pop();
+    name.truncate(15);
+    Ok(name)
+}
+
 /// Reads the calling process's umask from `/proc`, without changing the mask.
 pub fn umask() -> Option<u32> {
-    let status = read("self/status").ok()?;
-    let mask = status.lines().find_map(|line| line.strip_prefix("Umask:"))?;
-    u32::from_str_radix(mask.trim(), 8).ok()
+    Status::of("self").ok()?.umask()
 }
 
 /// Returns a field of `/proc/PID/stat`, numbered as in proc(5). `number` must be at least 3: parsing starts
 /// after the command name, which may contain any character.
 pub fn stat_field(pid: u32, number: usize) -> Option<String> {
-    let stat = read(&format!("{pid}/stat")).ok()?;
-    let (_, fields) = stat.rsplit_once(')')?;
-    fields.split_ascii_whitespace().nth(number - 3).map(str::to_owned)
+    Stat::of(pid).ok()?.field(number)
 }
 
 /// Returns a process's start time in clock ticks, or `None` if it does not exist. Together with the pid it
@@ -97,9 +124,7 @@ pub fn outer_pids(member: u32) -> std::collections::HashMap<u32, u32> {
             .parse()
             .ok()
             .filter(|pid| namespace(*pid) == theirs)?;
-        let status = read(&format!("{outer}/status")).ok()?;
-        let pids = status.lines().find_map(|line| line.strip_prefix("NSpid:"))?;
-        Some((pids.split_whitespace().next_back()?.parse().ok()?, outer))
+        Some((Status::of(outer).ok()?.inner_id()?, outer))
     };
     theirs
         .iter()
@@ -120,15 +145,7 @@ pub fn variable(pid: u32, name: &str) -> Option<Vec<u8>> {
 /// Returns true if process `pid` has more seccomp filters than the calling process. For example, `afield run
 /// --spread` adds a filter to its job's processes.
 pub fn has_added_filter(pid: u32) -> bool {
-    let count = |pid: u32| {
-        let status = read(&format!("{pid}/status")).ok()?;
-        status
-            .lines()
-            .find_map(|line| line.strip_prefix("Seccomp_filters:"))?
-            .trim()
-            .parse::<u32>()
-            .ok()
-    };
+    let count = |pid: u32| Status::of(pid).ok()?.number::<u32>("Seccomp_filters");
     count(pid) > count(std::process::id())
 }
 

@@ -1,0 +1,3 @@
+//! Interfaces to the Linux kernel that both home and nodes use.
+
+pub mod proc;
