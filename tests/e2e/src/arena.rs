@@ -3,16 +3,17 @@
 use std::ffi::OsString;
 use std::fs;
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, chown};
+use std::os::unix::fs::{DirBuilderExt as _, FileTypeExt as _, PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::accounts::{Accounts, PRIVATE_TMPFS, User};
 use crate::case::Stdin;
 use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, is_listening};
 use crate::process::{Backoff, MARKER, Process, Watch, list};
@@ -20,14 +21,12 @@ use crate::run::{Outcome, Running};
 use crate::sys::ChildSetup;
 use crate::terminal::Terminal;
 use crate::tree::Tree;
-use crate::{Mode, Place, product, programs, tools};
+use crate::{Mode, Place, panics, product, tools};
 
 const NODE_PORT: u16 = 7700;
 const RELAY_PORT: u16 = 7701;
 /// Default number of seconds that home and the node wait for a broken link to reconnect.
 const LINK_GRACE: &str = "2";
-/// Uid of the unprivileged test user, which needs no entry in `/etc/passwd`.
-const USER: u32 = 64123;
 /// Timeout for starting or stopping an afield daemon, at home or on a node.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -38,6 +37,8 @@ pub struct Job {
     pub environment: Vec<(OsString, OsString)>,
     pub stdin: Stdin,
     pub timeout: Duration,
+    /// Whether the command runs as the node's user instead of home's.
+    pub as_node: bool,
 }
 
 impl Job {
@@ -47,6 +48,7 @@ impl Job {
             environment: Vec::new(),
             stdin: Stdin::Null,
             timeout,
+            as_node: false,
         }
     }
 }
@@ -55,6 +57,9 @@ impl Job {
 pub struct Arena {
     base: PathBuf,
     mode: Mode,
+    accounts: Accounts,
+    /// Whether the test provokes panics on purpose.
+    expects_panics: AtomicBool,
     network: Option<Network>,
     node: Option<Running>,
     /// Additional node daemons, which home knows as `node2` and so on.
@@ -70,20 +75,28 @@ pub struct Arena {
 
 impl Arena {
     pub fn new(mode: Mode) -> Self {
-        let mode = Mode {
-            user: mode.user && rustix::process::getuid().is_root(),
-            ..mode
-        };
+        Self::below(&std::env::temp_dir(), mode, Accounts::enter(mode.account))
+    }
+
+    /// Creates an arena on a tmpfs that only this test program sees. Neither a busy disk nor changes to `/tmp`
+    /// add round trips there. Needs root.
+    pub fn undisturbed(mode: Mode) -> Self {
+        Self::below(Path::new(PRIVATE_TMPFS), mode, Accounts::enter(mode.account))
+    }
+
+    fn below(parent: &Path, mode: Mode, accounts: Accounts) -> Self {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         // The fixed width keeps one test's path from being a prefix of another's.
-        let base = std::env::temp_dir().join(format!("afield-e2e-{}-{number:04}", std::process::id()));
+        let base = parent.join(format!("afield-e2e-{}-{number:04}", std::process::id()));
         let _ = fs::remove_dir_all(&base);
         let network = (mode.place == Place::Tcp).then(Network::new);
         let watch = Watch::new(base.to_str().expect("a temporary directory with a plain name"));
         let arena = Self {
             base,
             mode,
+            accounts,
+            expects_panics: AtomicBool::new(false),
             network,
             node: None,
             more_nodes: Vec::new(),
@@ -92,20 +105,18 @@ impl Arena {
             grace: LINK_GRACE,
             watch,
         };
-        for folder in [
-            "",
-            "bin",
-            "run",
-            "node-run",
-            "config",
-            "node-config",
-            "node-cache",
-            "home",
-            "tmp",
-            "work",
-        ] {
+
+        for folder in ["", "bin", "run", "config", "home", "tmp", "work"] {
             arena.make_folder(&arena.base.join(folder));
         }
+        for folder in ["node-run", "node-config", "node-cache"] {
+            make_folder(&arena.base.join(folder), accounts.node);
+        }
+        let panics = fs::File::create(arena.panic_log()).expect("the directory is ours");
+        panics
+            .set_permissions(fs::Permissions::from_mode(0o666))
+            .expect("the file is ours");
+
         if mode.place != Place::Native {
             product::install(product::binary(), arena.bin(), "afield");
         }
@@ -114,15 +125,23 @@ impl Arena {
 
     /// Creates a directory owned by home's user.
     pub fn make_folder(&self, path: &Path) {
-        let private = path.ends_with("run") || path.ends_with("node-run");
-        let mode = if private { 0o700 } else { 0o755 };
-        fs::DirBuilder::new()
-            .mode(mode)
-            .create(path)
-            .expect("the temporary directory is writable");
-        if self.mode.user {
-            chown(path, Some(USER), Some(USER)).expect("root may");
-        }
+        make_folder(path, self.accounts.home);
+    }
+
+    fn panic_log(&self) -> PathBuf {
+        self.base.join("panics.log")
+    }
+
+    /// Returns the panics of afield's processes so far. Panics no longer fail the test after this call.
+    pub fn take_panics(&self) -> Vec<String> {
+        self.expects_panics.store(true, Ordering::Relaxed);
+
+        let mut found = self.watch.panics();
+        // The deepest logs are those of nodes started over ssh, in a cache below the working directory.
+        found.extend(panics::in_logs(&self.base, 5));
+        found.sort();
+        found.dedup();
+        found
     }
 
     pub fn bin(&self) -> &'static Path {
@@ -157,12 +176,18 @@ impl Arena {
 
     /// Writes the node's `config.toml`. Affects only nodes started afterwards.
     pub fn configure_node(&self, text: &str) {
-        self.put(&self.node_config().join("afield"), "config.toml", text);
+        put(
+            self.accounts.node,
+            &self.node_config().join("afield"),
+            "config.toml",
+            text,
+        );
     }
 
-    /// Builds a job that runs `afield` with the node's configuration and directories.
+    /// Builds a job that runs `afield` as the node's user, with its configuration and directories.
     pub fn afield_at_node(&self, arguments: &[&str]) -> Job {
         let mut job = self.afield(arguments);
+        job.as_node = true;
         job.environment = vec![
             ("XDG_CONFIG_HOME".into(), self.node_config().into()),
             ("XDG_CACHE_HOME".into(), self.base.join("node-cache").into()),
@@ -192,7 +217,8 @@ impl Arena {
 
     /// Rewrites home's `trusted_nodes` to list only the node at `address`, with the fingerprint `key`.
     pub fn trust(&self, address: &str, key: &str) {
-        self.put(
+        put(
+            self.accounts.home,
             &self.config().join("afield"),
             "trusted_nodes",
             &format!("node {address} {key}\n"),
@@ -201,17 +227,12 @@ impl Arena {
 
     /// Replaces the node's `authorized_homes` with `lines`.
     pub fn admit(&self, lines: &str) {
-        self.put(&self.node_config().join("afield"), "authorized_homes", lines);
-    }
-
-    /// Writes a file atomically.
-    fn put(&self, folder: &Path, name: &str, text: &str) {
-        if !folder.exists() {
-            self.make_folder(folder);
-        }
-        let beside = folder.join("new");
-        fs::write(&beside, text).expect("the folder is ours");
-        fs::rename(&beside, folder.join(name)).expect("both are in it");
+        put(
+            self.accounts.node,
+            &self.node_config().join("afield"),
+            "authorized_homes",
+            lines,
+        );
     }
 
     pub fn watch(&self) -> &Watch {
@@ -310,12 +331,12 @@ impl Arena {
     /// Installs a program from `programs/` in [`Arena::bin`].
     pub fn install_program(&self, name: &'static str) {
         crate::programs::install(name, false, self.bin());
-        if self.mode.user {
+        if let Some(User { id, .. }) = self.accounts.home {
             // Make the user own it, as after compiling it: another user's new file is treated as likely to
             // change.
             let (program, own) = (self.bin().join(name), self.bin().join("own"));
             let status = Command::new("install")
-                .args([format!("--owner={USER}"), format!("--group={USER}")])
+                .args([format!("--owner={id}"), format!("--group={id}")])
                 .args([&program, &own])
                 .status()
                 .expect("install runs");
@@ -340,15 +361,26 @@ impl Arena {
         job
     }
 
-    /// Returns the user and namespaces with which the test starts processes at home.
-    fn at_home(&self) -> ChildSetup {
+    fn user_of(&self, job: &Job) -> Option<User> {
+        if job.as_node {
+            self.accounts.node
+        } else {
+            self.accounts.home
+        }
+    }
+
+    fn home_namespaces(&self) -> Vec<(i32, Arc<OwnedFd>)> {
+        self.network
+            .as_ref()
+            .map(|network| network.home.clone())
+            .unwrap_or_default()
+    }
+
+    /// Returns the user of `job`, and home's namespaces.
+    fn setup(&self, job: &Job) -> ChildSetup {
         ChildSetup {
-            user: self.mode.user.then_some(USER),
-            namespaces: self
-                .network
-                .as_ref()
-                .map(|network| network.home.clone())
-                .unwrap_or_default(),
+            user: self.user_of(job).map(|user| user.id),
+            namespaces: self.home_namespaces(),
             ..ChildSetup::default()
         }
     }
@@ -372,11 +404,13 @@ impl Arena {
             // more files.
             .env("LC_CTYPE", "C.UTF-8")
             .env("SCALE", crate::rounds("1", "10"))
-            .env("SHARED", programs::cache());
+            .env("SHARED", self.accounts.shared())
+            .env("RUST", self.accounts.rust())
+            .env("AS_NODE", self.accounts.as_node());
         command
             .env("TZ", "UTC")
             .env("TMPDIR", self.base.join("tmp"))
-            .env("USER", "afield");
+            .env("USER", self.user_of(job).map_or("afield", |user| user.name));
         command
             .env("XDG_CONFIG_HOME", self.config())
             .env("AFIELD_RUNTIME_DIR", self.runtime())
@@ -390,7 +424,9 @@ impl Arena {
         if let Some(log) = std::env::var_os("AFIELD_LOG") {
             command.env("AFIELD_LOG", log);
         }
-        command.env(MARKER, &self.base);
+        command
+            .env(MARKER, &self.base)
+            .env("AFIELD_E2E_PANICS", self.panic_log());
         command.envs(
             self.masked_features
                 .map(|(at_home, _)| ("AFIELD_CPU_WITHOUT", at_home)),
@@ -404,7 +440,7 @@ impl Arena {
         Running::start(
             self.command(job),
             &job.stdin,
-            &self.at_home(),
+            &self.setup(job),
             &self.watch,
             job.timeout,
         )
@@ -416,7 +452,7 @@ impl Arena {
         command.current_dir(folder);
         let surroundings = ChildSetup {
             terminal: true,
-            ..self.at_home()
+            ..self.setup(job)
         };
         Terminal::start(command, &surroundings, &self.watch, size)
     }
@@ -494,9 +530,10 @@ impl Arena {
         for number in 2..2 + count {
             let folder = self.base.join(format!("node{number}"));
             for part in ["", "config", "run", "cache"] {
-                self.make_folder(&folder.join(part));
+                make_folder(&folder.join(part), self.accounts.node);
             }
-            self.put(
+            put(
+                self.accounts.node,
                 &folder.join("config/afield"),
                 "authorized_homes",
                 &format!("priority=normal {home}\n"),
@@ -504,6 +541,7 @@ impl Arena {
             let port = NODE_PORT + number;
             let address = format!("{NODE_ADDRESS}:{port}");
             let with_its_own = |mut job: Job| {
+                job.as_node = true;
                 job.environment = vec![
                     ("XDG_CONFIG_HOME".into(), folder.join("config").into()),
                     ("XDG_CACHE_HOME".into(), folder.join("cache").into()),
@@ -519,7 +557,7 @@ impl Arena {
             job.timeout = Duration::from_secs(3600);
             let surroundings = ChildSetup {
                 namespaces: namespaces.clone(),
-                ..self.at_home()
+                ..self.setup(&job)
             };
             let node = Running::start(
                 self.command(&job),
@@ -548,7 +586,7 @@ impl Arena {
 
     /// Starts a node daemon at `address` in home's network namespace.
     pub fn start_node_at(&mut self, address: &str) {
-        self.start_node_in(self.at_home().namespaces, address);
+        self.start_node_in(self.home_namespaces(), address);
     }
 
     fn start_node_in(&mut self, namespaces: Vec<(i32, Arc<OwnedFd>)>, address: &str) {
@@ -561,7 +599,7 @@ impl Arena {
         job.timeout = Duration::from_secs(3600);
         let surroundings = ChildSetup {
             namespaces,
-            ..self.at_home()
+            ..self.setup(&job)
         };
         let node = Running::start(
             self.command(&job),
@@ -696,7 +734,7 @@ impl Arena {
     /// Lists mounts, sockets and temporary files that should not exist once everything has stopped.
     pub fn leftovers(&self) -> Vec<String> {
         let mut report = Vec::new();
-        let mounts = fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted");
+        let mounts = fs::read_to_string("/proc/thread-self/mountinfo").expect("/proc is mounted");
         let base = self.base.to_str().unwrap();
         report.extend(
             mounts
@@ -743,24 +781,60 @@ impl Arena {
         }
         text
     }
-
-    /// If `AFIELD_E2E_KEEP` is set, exempts the test's directories from cleanup and returns a message with
-    /// their path. Otherwise returns an empty string.
-    pub(crate) fn keep_if_wanted(&mut self) -> String {
-        if std::env::var_os("AFIELD_E2E_KEEP").is_none() {
-            return String::new();
-        }
-        let place = format!("kept in {}", self.base.display());
-        self.base = PathBuf::new();
-        place
-    }
 }
 
 impl Drop for Arena {
     fn drop(&mut self) {
         self.watch.kill_all();
-        if !self.base.as_os_str().is_empty() {
+
+        let is_expected = self.expects_panics.load(Ordering::Relaxed);
+        let panics = if is_expected {
+            Vec::new()
+        } else {
+            self.take_panics()
+        };
+        for panic in &panics {
+            eprintln!("an afield process {panic}");
+        }
+
+        let has_failed = std::thread::panicking() || !panics.is_empty();
+        if has_failed && std::env::var_os("AFIELD_E2E_KEEP").is_some() {
+            eprintln!("kept in {}", self.base.display());
+        } else {
             let _ = fs::remove_dir_all(&self.base);
         }
+        assert!(
+            std::thread::panicking() || panics.is_empty(),
+            "an afield process {}",
+            panics[0]
+        );
+    }
+}
+
+fn make_folder(path: &Path, owner: Option<User>) {
+    let private = path.ends_with("run") || path.ends_with("node-run");
+    let mode = if private { 0o700 } else { 0o755 };
+    fs::DirBuilder::new()
+        .mode(mode)
+        .create(path)
+        .expect("the temporary directory is writable");
+    give(path, owner);
+}
+
+/// Writes a file atomically.
+fn put(owner: Option<User>, folder: &Path, name: &str, text: &str) {
+    if !folder.exists() {
+        make_folder(folder, owner);
+    }
+
+    let beside = folder.join("new");
+    fs::write(&beside, text).expect("the folder is ours");
+    give(&beside, owner);
+    fs::rename(&beside, folder.join(name)).expect("both are in it");
+}
+
+fn give(path: &Path, owner: Option<User>) {
+    if let Some(User { id, .. }) = owner {
+        chown(path, Some(id), Some(id)).expect("root may");
     }
 }

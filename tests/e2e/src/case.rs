@@ -1,10 +1,12 @@
 //! Differential test cases: the command to run, and how its native and afield runs are compared.
 
+use std::path::Path;
 use std::time::Duration;
 
 use crate::arena::{Arena, Job};
+use crate::intent::Intent;
 use crate::run::{Ended, Outcome};
-use crate::{Mode, Place, compare, programs, tools};
+use crate::{Mode, Place, compare, product, programs, tools};
 
 /// The standard input of a job.
 #[derive(Clone, Debug)]
@@ -42,12 +44,14 @@ pub struct Case {
     pub(crate) paths: Vec<String>,
     /// Programs from `programs/` that the script calls as `$BIN/name`.
     pub(crate) programs: Vec<&'static str>,
+    pub(crate) executables: Vec<&'static Path>,
     pub(crate) timeout: Duration,
     /// Normalization applied to both outputs before they are compared.
     pub(crate) mask: Option<Mask>,
     /// Files whose contents vary between runs. The native and afield runs need to agree only on their
     /// presence, type and mode.
     pub(crate) volatile: Vec<&'static str>,
+    pub(crate) intent: Intent,
 }
 
 impl Case {
@@ -59,9 +63,11 @@ impl Case {
             tools: Vec::new(),
             paths: Vec::new(),
             programs: Vec::new(),
+            executables: Vec::new(),
             timeout: Duration::from_secs(60),
             mask: None,
             volatile: Vec::new(),
+            intent: Intent::default(),
         }
     }
 
@@ -151,6 +157,12 @@ impl Case {
         self
     }
 
+    /// Makes an executable available in `$BIN`. Home's user may be unable to read the target directory.
+    pub fn with_executable(mut self, path: &'static str) -> Self {
+        self.executables.push(Path::new(path));
+        self
+    }
+
     pub fn seconds(mut self, seconds: u64) -> Self {
         self.timeout = Duration::from_secs(seconds);
         self
@@ -158,6 +170,36 @@ impl Case {
 
     pub fn mask(mut self, mask: Mask) -> Self {
         self.mask = Some(mask);
+        self
+    }
+
+    /// Expects the native run to exit with this status instead of 0.
+    pub fn exits(mut self, status: i32) -> Self {
+        self.intent.ended = Some(Ended::Exit(status));
+        self
+    }
+
+    /// Expects a signal to kill the native run.
+    pub fn killed_by(mut self, number: i32) -> Self {
+        self.intent.ended = Some(Ended::Signal { number, core: false });
+        self
+    }
+
+    /// Permits the native run to write to standard error, provided that the output contains `text`.
+    pub fn stderr(mut self, text: &'static str) -> Self {
+        self.intent.stderr = Some(text);
+        self
+    }
+
+    /// Does not require the agent's event log to show a program on a node.
+    pub fn no_guest(mut self) -> Self {
+        self.intent.no_guest = true;
+        self
+    }
+
+    /// Permits processes to move home.
+    pub fn comes_home(mut self) -> Self {
+        self.intent.comes_home = true;
         self
     }
 
@@ -209,9 +251,14 @@ pub fn check_with(
     if !compiled.is_empty() && !tools::need(name, "cc") {
         return;
     }
+
+    let mode = mode.for_comparison();
     let mut arena = Arena::new(mode);
     for program in compiled {
         programs::install(program, is_static, arena.bin());
+    }
+    for path in &case.executables {
+        product::install(path, arena.bin(), path.file_name().expect("a file"));
     }
 
     let first = outcome(&mut arena, case, false);
@@ -232,6 +279,11 @@ pub fn check_with(
         );
     }
     let mut report = compare::differences(case, &first, &second);
+    let mut unintended = case.intent.check_native(&first);
+    if mode.place != Place::Native {
+        unintended.extend(case.intent.check_placement(&arena));
+    }
+    println!("unintended: {unintended:?}");
     report.extend(inspect(&arena));
     let left = arena.finish();
     // A run that hung was killed and could not clean up.
@@ -240,9 +292,8 @@ pub fn check_with(
     }
     if !report.is_empty() {
         let logs = arena.logs();
-        let place = arena.keep_if_wanted();
         panic!(
-            "case {name}, {mode:?}: natively (-) and then (+)\n{}\n{logs}{place}",
+            "case {name}, {mode:?}: natively (-) and then (+)\n{}\n{logs}",
             report.join("\n")
         );
     }

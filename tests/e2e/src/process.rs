@@ -219,9 +219,38 @@ impl Process {
         threads.map(table).max_by_key(Vec::len).unwrap_or_default()
     }
 
+    /// Stops the process, and waits until none of its threads runs.
+    pub fn stop(&self) {
+        self.signal(Signal::STOP);
+
+        let runs = |thread: fs::DirEntry| {
+            let status = fs::read_to_string(thread.path().join("status")).unwrap_or_default();
+            status.contains("State:\tR") || status.contains("State:\tS")
+        };
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while fs::read_dir(format!("/proc/{}/task", self.pid))
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(runs)
+        {
+            assert!(Instant::now() < deadline, "{self:?} does not stop");
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+
+    pub fn resume(&self) {
+        self.signal(Signal::CONT);
+    }
+
     pub fn kill(&self) {
+        self.signal(Signal::KILL);
+    }
+
+    /// Sends a signal, unless the process has ended.
+    fn signal(&self, signal: Signal) {
         if let Some(pid) = Pid::from_raw(self.pid) {
-            let _ = kill_process(pid, Signal::KILL);
+            let _ = kill_process(pid, signal);
         }
     }
 
@@ -291,12 +320,16 @@ impl Owner {
     }
 }
 
+pub(crate) type Output = Arc<Mutex<Vec<u8>>>;
+
 /// Finds all processes that belong to one test.
 #[derive(Clone, Debug)]
 pub struct Watch {
     marker: Vec<u8>,
     /// The POSIX session IDs of the jobs that the test has not yet waited for.
     sessions: Arc<Mutex<Vec<i32>>>,
+    /// All that the test's processes have written to their standard output and error.
+    outputs: Arc<Mutex<Vec<Output>>>,
 }
 
 impl Watch {
@@ -304,7 +337,24 @@ impl Watch {
         Self {
             marker: format!("{MARKER}={value}").into_bytes(),
             sessions: Arc::default(),
+            outputs: Arc::default(),
         }
+    }
+
+    /// Returns a new buffer for a process's output, which [`Watch::panics`] searches.
+    pub(crate) fn add_output(&self) -> Output {
+        let output = Output::default();
+        self.outputs.lock().unwrap().push(Arc::clone(&output));
+        output
+    }
+
+    /// Returns the panics in the output so far.
+    pub(crate) fn panics(&self) -> Vec<String> {
+        let outputs = self.outputs.lock().unwrap();
+        outputs
+            .iter()
+            .flat_map(|output| crate::panics::in_output(&output.lock().unwrap()))
+            .collect()
     }
 
     pub(crate) fn add_session(&self, session: i32) {

@@ -54,7 +54,7 @@ fn build() -> PathBuf {
 ///
 /// Copying is left to `cp`. If this process opened the copy for writing, a concurrent fork could inherit the
 /// descriptor, and executing the copy would fail with `ETXTBSY`.
-pub(crate) fn install(file: &Path, folder: &Path, name: &str) {
+pub(crate) fn install(file: &Path, folder: &Path, name: impl AsRef<Path>) {
     let to = folder.join(name);
     if std::fs::hard_link(file, &to).is_err() {
         let status = Command::new("cp").arg(file).arg(&to).status().expect("cp runs");

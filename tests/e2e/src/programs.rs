@@ -41,7 +41,7 @@ fn last_change(source: &Path) -> Option<SystemTime> {
         .max()
 }
 
-/// Returns the cache directory for compiled programs, next to the test binary. Jobs see it as `$SHARED`.
+/// Returns the cache directory for compiled programs, next to the test binary.
 pub(crate) fn cache() -> PathBuf {
     let test = std::env::current_exe().expect("a test knows its own path");
     let family = test.file_name().expect("a name").to_owned();

@@ -110,8 +110,8 @@ struct Collector {
 }
 
 impl Collector {
-    fn new(mut from: impl Read + Send + 'static) -> Self {
-        let bytes = Arc::new(Mutex::new(Vec::new()));
+    fn new(mut from: impl Read + Send + 'static, watch: &Watch) -> Self {
+        let bytes = watch.add_output();
         let to = Arc::clone(&bytes);
         let thread = std::thread::spawn(move || {
             let mut buffer = [0; 1 << 16];
@@ -174,8 +174,8 @@ impl Running {
             });
         }
         Self {
-            stdout: Collector::new(child.stdout.take().unwrap()),
-            stderr: Collector::new(child.stderr.take().unwrap()),
+            stdout: Collector::new(child.stdout.take().unwrap(), watch),
+            stderr: Collector::new(child.stderr.take().unwrap(), watch),
             watch: watch.clone(),
             child,
             started,

@@ -56,6 +56,12 @@ pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
     unsafe { command.pre_exec(enter) };
 }
 
+/// Gives the calling thread its own root and working directory (`CLONE_FS`) or mounts (`CLONE_NEWNS`).
+pub(crate) fn unshare_in_thread(flag: i32) -> io::Result<()> {
+    assert!([libc::CLONE_FS, libc::CLONE_NEWNS].contains(&flag));
+    check(calls::unshare(flag))
+}
+
 fn check(result: i64) -> io::Result<()> {
     if result < 0 {
         Err(io::Error::last_os_error())
@@ -141,7 +147,7 @@ mod calls {
     }
 
     pub fn unshare(flags: i32) -> i64 {
-        // SAFETY: the child has one thread and shares nothing that the suite relies on.
+        // SAFETY: no caller passes `CLONE_FILES`, so all descriptors stay valid.
         i64::from(unsafe { libc::unshare(flags) })
     }
 

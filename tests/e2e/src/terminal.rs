@@ -87,7 +87,8 @@ impl Terminal {
         let to = Arc::clone(&screen);
         let pipe = rustix::pipe::pipe_with(rustix::pipe::PipeFlags::CLOEXEC);
         let (end, reading) = pipe.expect("descriptors are left");
-        let reader = std::thread::spawn(move || read(from, &end, &to));
+        let output = watch.add_output();
+        let reader = std::thread::spawn(move || read(from, &end, &to, &output));
         Self {
             master,
             screen,
@@ -235,7 +236,7 @@ fn size(rows: u16, columns: u16) -> Winsize {
 
 /// Copies output from the pseudo-terminal master `from` to the screen emulator `to`. Stops when the
 /// terminal's slave side is closed, or when the test closes the pipe behind `end`.
-fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>) {
+fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>, output: &Mutex<Vec<u8>>) {
     let mut buffer = [0; 4096];
     loop {
         let mut polls = [
@@ -251,6 +252,7 @@ fn read(mut from: fs::File, end: &OwnedFd, to: &Mutex<vt100::Parser>) {
         let Ok(count @ 1..) = from.read(&mut buffer) else {
             return;
         };
+        output.lock().unwrap().extend_from_slice(&buffer[..count]);
         let mut parser = to.lock().unwrap_or_else(PoisonError::into_inner);
         parser.process(&buffer[..count]);
     }
@@ -380,6 +382,7 @@ impl Pair {
         if !session.programs.is_empty() && !tools::need(test, "cc") {
             return None;
         }
+        let mode = mode.for_comparison();
         let mut arena = Arena::new(mode);
         for program in &session.programs {
             programs::install(program, false, arena.bin());
@@ -594,26 +597,4 @@ impl Pair {
     pub fn folders(&self) -> &[PathBuf; 2] {
         &self.folders
     }
-}
-
-/// Generates three tests for each listed function, which must take a [`Mode`].
-///
-/// One test uses a node over TCP, and gets any attributes written before the function's name. The other two
-/// use a local node, one of them as an unprivileged user. Those two tests run only with `--include-ignored`.
-#[macro_export]
-macro_rules! sessions {
-    ($($(#[$attribute:meta])* $name:ident;)*) => { $(
-        mod $name {
-            $crate::sessions!(@ $name embedded Embedded false #[ignore = "long run"]);
-            $crate::sessions!(@ $name tcp Tcp false $(#[$attribute])*);
-            $crate::sessions!(@ $name embedded_user Embedded true #[ignore = "long run"]);
-        }
-    )* };
-    (@ $function:ident $name:ident $place:ident $user:literal $(#[$attribute:meta])*) => {
-        #[test]
-        $(#[$attribute])*
-        fn $name() {
-            super::$function($crate::Mode::of_case($crate::Place::$place, $user));
-        }
-    };
 }

@@ -4,15 +4,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Mode, Place, need, skip};
+use afield_e2e::{Arena, Mode, need, skip};
 use serde_json::Value;
 
 /// Runs `afield bench files` with `options` and checks that it also measures native and sshfs access.
 fn compares(name: &str, options: &[&str]) {
-    let mode = Mode {
-        place: Place::Embedded,
-        user: false,
-    };
+    let mode = Mode::EMBEDDED_ROOT;
     let tools = [
         "git",
         "fusermount3",
@@ -25,8 +22,8 @@ fn compares(name: &str, options: &[&str]) {
     if !mode.is_wanted(name) || !tools.iter().all(|tool| need(name, tool)) {
         return;
     }
-    if !Path::new("/dev/fuse").exists() || !rustix::process::getuid().is_root() {
-        return skip(name, "needs root and /dev/fuse");
+    if !Path::new("/dev/fuse").exists() {
+        return skip(name, "needs /dev/fuse");
     }
     let mut arena = Arena::new(mode);
     let mut job = arena.afield(&["bench", "--json", "--runs", "1"]);

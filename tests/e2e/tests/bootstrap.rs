@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, need, rounds};
+use afield_e2e::{Arena, Ended, Mode, Outcome, Running, free_address, modes, need, rounds};
 
 /// A test fixture with an OpenSSH server.
 struct Site {
@@ -13,60 +13,38 @@ struct Site {
     url: String,
 }
 
-/// Generates tests as root and, if the suite runs as root, as an unprivileged user.
-macro_rules! by_ssh {
-    ($($function:ident in $name:ident;)*) => { $(
-        mod $name {
-            by_ssh!(@ $function root false #[ignore = "long run"]);
-            by_ssh!(@ $function user true);
-        }
-    )* };
-    (@ $function:ident $name:ident $user:literal $(#[$attribute:meta])*) => {
-        #[test]
-        $(#[$attribute])*
-        fn $name() {
-            let mode = afield_e2e::Mode { place: afield_e2e::Place::Embedded, user: $user };
-            if let Some(site) = super::Site::open(stringify!($function), mode) {
-                super::$function(&site);
-                site.close();
-            }
-        }
-    };
+modes! {
+    copied_once [local]: |mode| by_ssh(mode, copied);
+    several_at_once [local]: |mode| by_ssh(mode, together);
+    bootstrap_failures_are_explained [local]: |mode| by_ssh(mode, bootstrap_errors);
+    questions_on_a_terminal [local]: |mode| by_ssh(mode, asked);
+    connection_cut [local]: |mode| by_ssh(mode, cut);
+    node_killed [local]: |mode| by_ssh(mode, killed);
 }
 
-by_ssh! {
-    copied in copied_once;
-    together in several_at_once;
-    bootstrap_errors in bootstrap_failures_are_explained;
-    asked in questions_on_a_terminal;
-    cut in connection_cut;
-    killed in node_killed;
+fn by_ssh(mode: Mode, test: fn(&Site)) {
+    if let Some(site) = Site::open(mode, None) {
+        test(&site);
+        site.close();
+    }
 }
 
 /// Script that configures an sshd for key logins by its own user, and a matching `ssh` wrapper.
 const SERVER: &str = "ssh-keygen -q -t ed25519 -N '' -f host; ssh-keygen -q -t ed25519 -N '' -f key; mkdir cache tools
-printf \"Port $PORT\\nListenAddress $HOST\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile none\\nSetEnv PATH=$PWD/tools:/usr/bin:/bin XDG_CACHE_HOME=$PWD/cache AFIELD_E2E=$AFIELD_E2E\\n\" > sshd_config
+printf \"Port $PORT\\nListenAddress $HOST\\nHostKey $PWD/host\\nAuthorizedKeysFile $PWD/key.pub\\nStrictModes no\\nUsePAM no\\nPidFile none\\nSetEnv PATH=$PWD/tools:/usr/bin:/bin XDG_CACHE_HOME=$PWD/cache AFIELD_E2E=$AFIELD_E2E AFIELD_E2E_PANICS=$AFIELD_E2E_PANICS HOME=$PWD\\n\" > sshd_config
 printf \"IdentityFile $PWD/key\\nIdentitiesOnly yes\\nUserKnownHostsFile $PWD/known\\nGlobalKnownHostsFile none\\nLogLevel ERROR\\nKexAlgorithms curve25519-sha256\\n\" > config
 printf \"[$HOST]:$PORT $(cut -d ' ' -f 1-2 host.pub)\\n\" > known
 printf '#!/bin/sh\\nexec /usr/bin/ssh -F %s/config \"$@\"\\n' $PWD > ssh; chmod 755 ssh";
 
 impl Site {
-    fn open(name: &str, mode: Mode) -> Option<Self> {
-        Self::open_in(name, mode, None)
-    }
-
     /// Starts the test's sshd. If a `setup` script is given, sshd runs in new namespaces that this script
     /// prepares.
-    fn open_in(name: &str, mode: Mode, setup: Option<&str>) -> Option<Self> {
-        let server = "/usr/sbin/sshd";
+    fn open(mode: Mode, setup: Option<&str>) -> Option<Self> {
+        let (name, server) = ("bootstrap", "/usr/sbin/sshd");
         if !mode.is_wanted(name) || !need(name, "ssh") || !need(name, "ssh-keygen") || !need(name, server) {
             return None;
         }
-        let by_root = !mode.user && rustix::process::getuid().is_root();
-        // ssh needs a passwd entry, which only root is sure to have.
-        if mode.user && !need(name, "/usr/lib/x86_64-linux-gnu/libnss_wrapper.so") {
-            return None;
-        }
+        let by_root = mode.is_root();
         if by_root {
             // sshd requires this directory, which its package normally creates.
             let _ = fs::create_dir("/run/sshd");
@@ -76,13 +54,7 @@ impl Site {
         arena.set_grace("30");
         let address = free_address();
         let (host, port) = address.split_once(':').unwrap();
-        let named = match mode.user {
-            true => {
-                "printf \"afield:x:$(id -u):$(id -g)::$PWD:/bin/sh\\n\" > passwd; printf \"afield:x:$(id -g):\\n\" > group; export LD_PRELOAD=/usr/lib/x86_64-linux-gnu/libnss_wrapper.so NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group\n"
-            }
-            false => "",
-        };
-        arena.prepare(&format!("HOST={host} PORT={port}\n{named}{SERVER}"));
+        arena.prepare(&format!("HOST={host} PORT={port}\n{SERVER}"));
         let mut job = arena.afield(&[]);
         job.arguments = match setup {
             None => [server, "-D", "-e", "-f", "sshd_config"].map(Into::into).to_vec(),
@@ -103,16 +75,14 @@ impl Site {
             }
         };
         job.timeout = Duration::from_secs(600);
-        job.environment = nss_wrapper_environment(&arena, mode.user);
         let server = arena.start(&job);
         let until = Instant::now() + Duration::from_secs(20);
         while TcpStream::connect(&address).is_err() {
             assert!(Instant::now() < until, "the server does not listen");
             std::thread::sleep(Duration::from_millis(5));
         }
-        let user = if mode.user { "afield@" } else { "" };
         Some(Self {
-            url: format!("ssh://{user}{address}"),
+            url: format!("ssh://{address}"),
             arena,
             server,
         })
@@ -122,8 +92,6 @@ impl Site {
         let mut words = vec!["run", "--on", self.url.as_str(), "--"];
         words.extend(command);
         let mut job = self.arena.afield(&words);
-        let user = self.url.contains("afield@");
-        job.environment = nss_wrapper_environment(&self.arena, user);
         let path = format!("{}:/usr/bin:/bin:/usr/sbin:/sbin", self.arena.work().display());
         job.environment.push(("PATH".into(), path.into()));
         job
@@ -151,21 +119,6 @@ impl Site {
         self.server.wait();
         self.arena.expect_clean();
     }
-}
-
-/// Returns the nss_wrapper environment that gives the unprivileged user a passwd entry.
-fn nss_wrapper_environment(arena: &Arena, user: bool) -> Vec<(std::ffi::OsString, std::ffi::OsString)> {
-    if !user {
-        return Vec::new();
-    }
-    vec![
-        (
-            "LD_PRELOAD".into(),
-            "/usr/lib/x86_64-linux-gnu/libnss_wrapper.so".into(),
-        ),
-        ("NSS_WRAPPER_PASSWD".into(), arena.work().join("passwd").into()),
-        ("NSS_WRAPPER_GROUP".into(), arena.work().join("group").into()),
-    ]
 }
 
 fn copies(site: &Site) -> Vec<(String, u64)> {
@@ -217,10 +170,7 @@ fn copied(site: &Site) {
 /// As after `podman stop`: the command ends, and fails from then on.
 #[test]
 fn a_waiting_job_shows_why_the_command_fails() {
-    let mut arena = Arena::new(Mode {
-        place: afield_e2e::Place::Embedded,
-        user: true,
-    });
+    let mut arena = Arena::new(Mode::EMBEDDED);
     arena.set_grace("60");
     let work = arena.work().display().to_string();
     let shell = format!("cd {work}; ! cat stopped || exit; echo $$ > bridge; XDG_CACHE_HOME={work} exec sh");
@@ -247,10 +197,7 @@ fn a_waiting_job_shows_why_the_command_fails() {
 /// ssh.
 #[test]
 fn commands_that_give_a_shell() {
-    let mode = Mode {
-        place: afield_e2e::Place::Embedded,
-        user: rustix::process::getuid().is_root(),
-    };
+    let mode = Mode::EMBEDDED;
     if !mode.is_wanted("commands_that_give_a_shell") {
         return;
     }
@@ -424,10 +371,7 @@ fn asked(site: &Site) {
 /// job that is not interrupted resumes when the node returns.
 #[test]
 fn unreachable_node_is_reported() {
-    let mode = Mode {
-        place: afield_e2e::Place::Embedded,
-        user: rustix::process::getuid().is_root(),
-    };
+    let mode = Mode::EMBEDDED;
     if !mode.is_wanted("unreachable_node_is_reported") {
         return;
     }
@@ -532,59 +476,30 @@ fn killed(site: &Site) {
     site.run("exit 4").expect_exit(4);
 }
 
-/// Generates tests for ssh hosts that cannot run a node. Each takes a script that breaks a prerequisite in
-/// the ssh server's namespaces, and the expected error text.
-macro_rules! poor_machines {
-    ($($(#[$meta:meta])* $name:ident: $setup:literal, $words:expr;)*) => { $(
-        $(#[$meta])*
-        mod $name {
-            poor_machines!(@ $name root false $setup, $words, #[ignore = "long run"]);
-            poor_machines!(@ $name user true $setup, $words);
-        }
-    )* };
-    (@ $name:ident $who:ident $user:literal $setup:literal, $words:expr $(, #[$attribute:meta])?) => {
-        #[test]
-        $(#[$attribute])?
-        fn $who() {
-            let mode = afield_e2e::Mode { place: afield_e2e::Place::Embedded, user: $user };
-            super::check_deficient_machine(stringify!($name), mode, $setup, &$words);
-        }
-    };
-}
-
-poor_machines! {
-    other_device_there: "mount --bind /dev/null /dev/fuse", ["/dev/fuse", "FUSE"];
-    no_device_there: "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", ["/dev/fuse", "load the fuse module"];
-    noexec_there: "mount -t tmpfs -o noexec,mode=700 none cache", ["noexec", "XDG_CACHE_HOME"];
-    remote_disk_full: "mount -t tmpfs -o size=1m,mode=700 none cache", ["no space", "XDG_CACHE_HOME"];
+modes! {
+    other_device_there [local]: |mode| check_deficient_machine(mode, "mount --bind /dev/null /dev/fuse", &["/dev/fuse", "FUSE"]);
+    no_device_there [local]: |mode| check_deficient_machine(mode, "mkdir dev; for name in null zero random urandom tty ptmx; do : > dev/$name; mount --bind /dev/$name dev/$name; done; mkdir dev/pts; mount --bind /dev/pts dev/pts && mount --rbind dev /dev", &["/dev/fuse", "load the fuse module"]);
+    noexec_there [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o noexec,mode=700 none cache", &["noexec", "XDG_CACHE_HOME"]);
+    remote_disk_full [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o size=1m,mode=700 none cache", &["no space", "XDG_CACHE_HOME"]);
     /// Starting a node reports "No space left" if the ssh host runs out of inodes just after afield is
     /// installed there.
-    no_files_there: "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", ["it failed to start there", "No space left"];
-    no_log_there: "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", ["it failed to start there", "No space left"];
-    no_session_there: "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", ["No space left"];
-    read_only_there: "mount -t tmpfs -o ro none cache", ["cannot be created or written", "XDG_CACHE_HOME"];
+    no_files_there [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o nr_inodes=4,mode=700 none cache", &["it failed to start there", "No space left"]);
+    no_log_there [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o nr_inodes=8,mode=700 none cache", &["it failed to start there", "No space left"]);
+    no_session_there [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o nr_inodes=12,mode=700 none cache", &["No space left"]);
+    read_only_there [local]: |mode| check_deficient_machine(mode, "mount -t tmpfs -o ro none cache", &["cannot be created or written", "XDG_CACHE_HOME"]);
 }
 
 /// Starting a node over ssh gives a clear error if the host has user namespaces disabled. The test runs
 /// unprivileged, because disabling user namespaces for root would affect the whole machine.
 #[test]
 fn no_user_namespaces_there() {
-    let user = rustix::process::getuid().is_root();
-    let mode = Mode {
-        place: afield_e2e::Place::Embedded,
-        user,
-    };
+    let mode = Mode::EMBEDDED;
     let setup = "echo 0 > /proc/sys/user/max_user_namespaces";
-    check_deficient_machine(
-        "no_user_namespaces_there",
-        mode,
-        setup,
-        &["user namespace", "max_user_namespaces"],
-    );
+    check_deficient_machine(mode, setup, &["user namespace", "max_user_namespaces"]);
 }
 
-fn check_deficient_machine(name: &str, mode: Mode, setup: &str, words: &[&str]) {
-    let Some(site) = Site::open_in(name, mode, Some(setup)) else {
+fn check_deficient_machine(mode: Mode, setup: &str, words: &[&str]) {
+    let Some(site) = Site::open(mode, Some(setup)) else {
         return;
     };
     let outcome = site.run("true");

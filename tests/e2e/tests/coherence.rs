@@ -1,6 +1,6 @@
 //! File cache coherence: a process that learns of a change, by any means, must see it.
 
-use afield_e2e::{Case, user_cases};
+use afield_e2e::{Case, cases};
 
 /// Setup script that creates test files and two shell scripts, `guest` and `home`.
 ///
@@ -264,7 +264,7 @@ fn home_changes(changes: &str) -> Case {
     .setup(GUEST)
 }
 
-user_cases! {
+cases! {
     contents: home_changes("echo three, longer >> f;; : > f;; echo two > f;; printf x | dd of=f bs=1 seek=2 conv=notrunc status=none;; truncate -s 3 f;; truncate -s 5000 f;; truncate -s 0 f;; python3 -c 'import mmap,os; f=open(\"f\",\"r+b\"); f.write(b\"a\"*9000); f.flush(); m=mmap.mmap(f.fileno(),0); m[4]=66; m.flush(); m[8000]=67; m.close(); f.close()'");
     names: home_changes("echo new > n; mv n f;; rm f;; mkdir f;; rmdir f; echo back > f;; ln f g;; echo both >> g;; rm g;; ln -sfn d/g l;; echo target >> d/g;; rm l;; echo file > l;; mv d moved;; echo x >> moved/g;; mkdir d; echo other > d/g;; rm -r moved;; mv d/g d/new;; ln -s new d/g; echo via >> d/new;; python3 -c 'import os; os.link(\"f\",\"d/hard\")';; echo by the other name >> d/hard");
     attributes: home_changes("chmod 640 f;; chmod +x f;; touch -d '2001-02-03 04:05:06 UTC' f;; touch -h -d '2002-02-03 04:05:06.5 UTC' f;; chmod 700 d;; chmod 755 d; chmod g-r d/g;; ln f g; rm g;; setfattr -n user.a -v b f 2>/dev/null").mask(without_directory_sizes);

@@ -2,7 +2,7 @@
 //! a file, and `pjdfstest`, which checks POSIX semantics. `tests/install --long` builds both, and
 //! `--include-ignored` runs them.
 
-use afield_e2e::{Case, Mode, Place, check};
+use afield_e2e::{Case, Mode, check};
 
 /// Returns the directory in which `fsx` and `pjdfstest` are installed.
 fn folder() -> String {
@@ -10,29 +10,25 @@ fn folder() -> String {
 }
 
 /// These tests use a node over TCP.
-const MODE: Mode = Mode {
-    place: Place::Tcp,
-    user: false,
-};
 
 #[test]
 #[ignore = "long run"]
 fn files_changed_at_random() {
     for seed in [1, 3] {
-        check("fsx", &fsx(seed), MODE);
+        check("fsx", &fsx(seed), Mode::TCP_ROOT);
     }
 }
 
 #[test]
 #[ignore = "long run"]
 fn posix_conformance() {
-    check("posix", &posix(""), MODE);
+    check("posix", &posix(""), Mode::TCP_ROOT);
 }
 
 #[test]
 #[ignore = "long run"]
 fn posix_conformance_with_scratch() {
-    check("posix", &posix("--scratch"), MODE);
+    check("posix", &posix("--scratch"), Mode::TCP_ROOT);
 }
 
 /// The file system tester `fsx` passes under `--scratch` and under `--encrypt`. The `--scratch` run uses an
@@ -50,7 +46,7 @@ fn files_changed_at_random_with_layers() {
     check(
         "fsx",
         &Case::home_bash(&script).needs(&program).seconds(240),
-        MODE,
+        Mode::TCP_ROOT,
     );
 }
 

@@ -6,11 +6,21 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use afield_e2e::{Arena, Job, Mode, Place, need, skip, tcp_tests};
+use afield_e2e::{Arena, Job, Mode, modes, need, skip};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-tcp_tests! { with_file: ahead warm system tampered other_home bounded none full changed }
+modes! {
+    ahead [remote]: |mode| with_file(mode, ahead);
+    warm [remote]: |mode| with_file(mode, warm);
+    system [remote]: |mode| with_file(mode, system);
+    tampered [remote]: |mode| with_file(mode, tampered);
+    other_home [remote]: |mode| with_file(mode, other_home);
+    bounded [remote]: |mode| with_file(mode, bounded);
+    none [remote]: |mode| with_file(mode, none);
+    full [remote]: |mode| with_file(mode, full);
+    changed [remote]: |mode| with_file(mode, changed);
+}
 
 /// Size of the test file.
 const FILE_BYTES: u64 = 3_000_000;
@@ -18,14 +28,7 @@ const FILE_BYTES: u64 = 3_000_000;
 /// Upper bound on the bytes that a job transfers when the node already has the test file's contents.
 const REST_BYTES: u64 = 400_000;
 
-fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
-    if !mode.is_wanted(test) {
-        return;
-    }
+fn with_file(mode: Mode, run: fn(&mut Arena, &str)) {
     let mut arena = Arena::new(mode);
     // Hashes are cached only on file systems where writes through a mapping are detectable.
     let kind = Command::new("stat")
@@ -34,7 +37,7 @@ fn with_file(test: &str, user: bool, run: fn(&mut Arena, &str)) {
         .output();
     let kind = String::from_utf8(kind.expect("stat runs").stdout).expect("a number");
     if !["ef53", "58465342", "9123683e", "f2f52010", "ca451a4e"].contains(&kind.trim()) {
-        return skip(test, "the temporary directory's file system");
+        return skip("contents", "the temporary directory's file system");
     }
     arena.prepare(&format!(
         "head -c {FILE_BYTES} /dev/urandom > data; md5sum < data > sum"
@@ -251,7 +254,7 @@ fn none(arena: &mut Arena, sum: &str) {
 fn full(arena: &mut Arena, sum: &str) {
     let folder = arena.node_cache();
     fs::create_dir_all(&folder).expect("the test may");
-    let owner = fs::metadata(arena.work()).map(|status| std::os::unix::fs::MetadataExt::uid(&status));
+    let owner = fs::metadata(arena.node_config()).map(|status| std::os::unix::fs::MetadataExt::uid(&status));
     let options = format!("size=1M,mode=700,uid={}", owner.expect("it is there"));
     // Mount in a private namespace: a visible mount change would invalidate other tests' caches.
     let mut holder = Command::new("unshare")

@@ -42,10 +42,7 @@ const SHARED: &str = r#"
 
 #[test]
 fn homes_share_a_lock_of_several_nodes() {
-    let mut arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: false,
-    });
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let printed = prints(&arena, &format!("mkfifo go; {HOMES}{SHARED}"));
     assert_eq!(
         printed,
@@ -72,10 +69,7 @@ const TRAVELLING: &str = r#"
 #[test]
 #[ignore = "long run"]
 fn tokens_and_names_go_between_homes() {
-    let mut arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: false,
-    });
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let printed = prints(&arena, &format!("mkfifo go; {HOMES}{TRAVELLING}"));
     assert_eq!(printed, "6\nhere\n");
     arena.expect_clean();
@@ -85,10 +79,7 @@ fn tokens_and_names_go_between_homes() {
 /// reconnection.
 #[test]
 fn a_cut_off_holder_loses_its_lock() {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted("a_cut_off_holder_loses_its_lock") {
         return;
     }
@@ -110,10 +101,7 @@ fn a_cut_off_holder_loses_its_lock() {
 
 /// Starts a home with three TCP nodes. Returns `None` if the test is skipped.
 fn three_nodes(test: &str) -> Option<Arena> {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted(test) {
         return None;
     }

@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Case, Mode, Outcome, Place, Random, cases, free_address, user_cases};
+use afield_e2e::{Arena, Case, Mode, Outcome, Random, cases, free_address};
 use afield_link::carrier::Carrier;
 use afield_link::frame::{Kind, encode_head};
 use afield_link::preamble::{Answer, PREAMBLE_BYTES, SessionId};
@@ -14,12 +14,7 @@ use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Socket};
 use afield_link::wire::{self, Welcome};
 
-const EMBEDDED: Mode = Mode {
-    place: Place::Embedded,
-    user: false,
-};
-
-user_cases! {
+cases! {
     /// For an unprivileged user, an execute-only program fails with status 126 and a hint. It runs natively,
     /// but afield cannot read it to send it to the node.
     execute_only: Case::home("cp /bin/true e; chmod 111 e; if [ -z \"$AF\" ] && [ $(id -u) != 0 ]; then echo 126; echo 126; echo told; else $AF ./e 2> 1; echo $?; $AF sh -c ./e 2> 2; echo $?; [ $(id -u) = 0 ] || { grep -q 'e may be executed but not read.*afield run --on home' 1 && grep -q 'e may be executed but not read' 2 && echo told; }; fi; rm -f 1 2; chmod 755 e");
@@ -68,7 +63,7 @@ fn refused(arena: &Arena, arguments: &[&str], words: &[&str]) -> Outcome {
 
 #[test]
 fn unknown_node() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     refused(&arena, &["run", "--on", "nowhere", "true"], &["nowhere"]);
     refused(&arena, &["run", "--on", "", "true"], &[]);
     arena.expect_clean();
@@ -76,7 +71,7 @@ fn unknown_node() {
 
 #[test]
 fn unreachable_node() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let address = free_address();
     arena.trust(&address, KEY);
     refused(&arena, &["run", "--on", &address, "true"], &[&address]);
@@ -93,10 +88,7 @@ fn unreachable_node() {
 
 #[test]
 fn unreachable_node_over_the_cable() {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted("unreachable_node_over_the_cable") {
         return;
     }
@@ -123,7 +115,7 @@ fn peer(serve: impl FnOnce(TcpStream) + Send + 'static) {
 /// Runs a job against a mock node that handles one connection with `serve`, and expects a clean error. Home
 /// trusts `key` for that node.
 fn peer_with_key(key: &str, serve: impl FnOnce(TcpStream) + Send + 'static) {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     let thread = std::thread::spawn(move || serve(listener.accept().expect("the agent connects").0));
@@ -170,7 +162,7 @@ fn peer_of_another_version() {
 /// close rather than a timeout.
 #[test]
 fn agent_that_ends_meanwhile() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let identity = Identity::ephemeral().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -235,7 +227,7 @@ fn silent_peer_times_out() {
 /// A node survives garbage connections and then serves a real home.
 #[test]
 fn garbage_for_a_node() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let address = free_address();
     arena.start_node_at(&address);
     let mut random = Random::seeded("garbage_for_a_node");
@@ -262,7 +254,7 @@ fn garbage_for_a_node() {
 
 #[test]
 fn node_at_no_address_of_its_machine() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     refused(&arena, &["node", "--listen", "nonsense"], &["nonsense"]);
     refused(&arena, &["node", "--listen", "192.0.2.1:7070"], &["192.0.2.1"]);
     arena.expect_clean();
@@ -270,7 +262,7 @@ fn node_at_no_address_of_its_machine() {
 
 #[test]
 fn address_in_use() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     refused(&arena, &["node", "--listen", &address], &[&address]);
@@ -280,15 +272,9 @@ fn address_in_use() {
 /// Without `/dev/fuse` no job can run, and the error names the cause.
 #[test]
 fn no_fuse_device() {
-    let mut arena = Arena::new(EMBEDDED);
-    let user = if rustix::process::getuid().is_root() {
-        ""
-    } else {
-        "-r"
-    };
-    let script = format!(
-        "exec unshare {user} -m sh -c 'mount --bind /dev/null /dev/fuse && exec \"$0\" run true' \"$0\""
-    );
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let script =
+        format!("exec unshare -rm sh -c 'mount --bind /dev/null /dev/fuse && exec \"$0\" run true' \"$0\"");
     let mut job = arena.afield(&[]);
     let binary = job.arguments.remove(0);
     job.arguments = vec!["sh".into(), "-c".into(), script.into(), binary];
@@ -300,7 +286,7 @@ fn no_fuse_device() {
 
 #[test]
 fn runtime_directory_of_others() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let path = arena.work().join("open");
     std::fs::create_dir(&path).unwrap();
     std::fs::set_permissions(&path, std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();

@@ -1,6 +1,6 @@
 //! The boundaries between home's file systems, as guests see them.
 
-use afield_e2e::{Case, cases, user_cases};
+use afield_e2e::{Case, cases};
 
 /// Creates scripts in which a guest inspects mounts made at home: nested mounts, bind mounts of directories
 /// and files, and a read-only mount.
@@ -74,7 +74,7 @@ for p in m n n/in o; do [ -d $p ] && echo $p $([ $(stat -c %d .) = $(stat -c %d 
 [ $(stat -c %d m) = $(stat -c %d n) ] && echo same; [ $(stat -c %d m) = $(stat -c %d o) ] && echo same
 END"#;
 
-user_cases! {
+cases! {
     numbers: Case::guest("here=$(stat -c %d .); for p in / . /proc /sys /dev /dev/shm /dev/pts /proc/sys; do for q in / /proc /sys /dev /dev/shm /dev/pts; do [ $(stat -c %d $p) = $(stat -c %d $q) ] && echo $p $q; done; done; stat -c '%n %i' /proc /sys /dev /dev/shm /dev/pts; find / -xdev -maxdepth 1 | LC_ALL=C sort | head -n 5; find /dev -xdev | LC_ALL=C sort; mountpoint /dev/shm; mountpoint /; ln /dev/null x 2>&1; cat /dev/null; ls -d /proc/self/cwd/.");
 }
 

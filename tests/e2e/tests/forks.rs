@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Outcome, Place, check_with, far_modes, need};
+use afield_e2e::{Arena, Case, Job, Mode, Outcome, check_with, modes, need};
 use serde_json::Value;
 
-far_modes! {
-    shells in shells_far_away;
-    inheritance in state_inherited_by_children;
-    waits in waiting_for_children;
-    groups in signals_for_groups;
-    counts in asynchronous_forks;
+modes! {
+    shells in shells_far_away [remote];
+    inheritance in state_inherited_by_children [remote];
+    waits in waiting_for_children [remote];
+    groups in signals_for_groups [remote];
+    counts in asynchronous_forks [remote];
 }
 
 /// Job timeout, generous enough for slow machines.
@@ -238,7 +238,7 @@ for _ in range(20): print(os.wait()[1]) if os.fork() else os._exit(os.getpgrp() 
     check_with(
         "group_outside_the_pid_namespace",
         &Case::home(script).tools(&["unshare", "python3"]),
-        Mode::of_case(Place::Tcp, false),
+        Mode::TCP,
         |arena| arena.start_delay(Duration::from_millis(3)),
         |_| Vec::new(),
     );

@@ -1,6 +1,9 @@
 //! Process identity: how a guest sees itself and others, and how it appears at home.
 
-use afield_e2e::{Case, cases, mask, user_cases};
+use std::fs;
+use std::os::unix::fs::{MetadataExt as _, chown};
+
+use afield_e2e::{Account, Arena, Case, Mode, Place, Process, cases, mask, modes};
 
 /// Shell prelude for testing how tools at home, such as `lsof`, see a guest's files. It starts a Python guest
 /// with pid `$S`, and defines these functions:
@@ -180,9 +183,9 @@ sh -c 'echo $$ > parent; $AF python3 orphan.py > said & until [ -e seen ]; do sl
 : > gone; until [ -e done ]; do sleep 0.02; done; cat said; rm -f orphan.py parent seen gone done said
 "#;
 
-user_cases! {
-    names: Case::guest("uname -a; hostname; cat /proc/sys/kernel/hostname /proc/sys/kernel/osrelease /proc/version; id; id -G; groups; whoami; tty; umask");
-    own_entry: Case::guest("cd /usr/bin; cat /proc/$$/comm; tr '\\0' ' ' < /proc/$$/cmdline; readlink /proc/$$/exe /proc/$$/cwd /proc/$$/root /proc/self /proc/self/exe; cut -d' ' -f1,3 /proc/self/stat; cut -d' ' -f2,4-8,19,20,38 /proc/$$/stat; \
+cases! {
+    names [everywhere]: Case::guest("uname -a; hostname; cat /proc/sys/kernel/hostname /proc/sys/kernel/osrelease /proc/version; id; id -G; groups; whoami; tty; umask");
+    own_entry [everywhere]: Case::guest("cd /usr/bin; cat /proc/$$/comm; tr '\\0' ' ' < /proc/$$/cmdline; readlink /proc/$$/exe /proc/$$/cwd /proc/$$/root /proc/self /proc/self/exe; cut -d' ' -f1,3 /proc/self/stat; cut -d' ' -f2,4-8,19,20,38 /proc/$$/stat; \
         read p rest < /proc/self/stat; echo $((p == $$)); grep -E '^(Name|Umask|Tgid|Pid|PPid|TracerPid|Uid|Gid|Groups|Threads|CapEff|NoNewPrivs|Seccomp):' /proc/$$/status; grep -E '^(State|SigP|SigB|SigI|SigC|Cap|Threads|NoNew|Seccomp:)' /proc/self/status").mask(mask::numbers);
     entry_of_a_child: Case::guest(&format!("{CHILD} cd /; ls /proc/$S; tr '\\0' ' ' < /proc/$S/cmdline; readlink /proc/$S/exe /proc/$S/cwd /proc/$S/root /proc/$S/fd/0 /proc/$S/fd/1; tr '\\0' '\\n' < /proc/$S/environ | grep ^PATH; \
         cut -d' ' -f2-8,19,20,38 /proc/$S/stat; grep -E '^(Name|State|Tgid|Pid|PPid|TracerPid|Uid|Gid|Groups|Threads|SigPnd|SigBlk|SigIgn|SigCgt|CapEff|NoNewPrivs|Seccomp):' /proc/$S/status; \
@@ -190,7 +193,7 @@ user_cases! {
     /// Opening entries of `/proc/self` with `O_NOFOLLOW` works as it does natively.
     opened_without_links: Case::guest(OPENED_WITHOUT_LINKS).tools(&["python3"]);
     pieces: Case::guest("cat /proc/self/stat | wc -w; dd if=/proc/$$/stat bs=7 2>/dev/null | cut -d' ' -f1,2,4-8; tail -c 5 /proc/$$/status | wc -c; cat /proc/$$/status | wc -l; dd if=/proc/$$/status bs=1 2>/dev/null | head -n 2").mask(mask::numbers);
-    mounts: Case::guest("cat /proc/mounts | sort; cut -d' ' -f3- /proc/self/mountinfo | sort; df -P . | tail -n 1 | cut -d' ' -f1; cat /proc/self/cgroup; head -n 1 /proc/net/route; cat /proc/self/uid_map /proc/self/gid_map /proc/self/setgroups");
+    mounts [everywhere]: Case::guest("cat /proc/mounts | sort; cut -d' ' -f3- /proc/self/mountinfo | sort; df -P . | tail -n 1 | cut -d' ' -f1; cat /proc/self/cgroup; head -n 1 /proc/net/route; cat /proc/self/uid_map /proc/self/gid_map /proc/self/setgroups");
     limits: Case::guest(&format!("{CHILD} prlimit -p $S --nofile=100:200; prlimit -p $S --nofile --noheadings; grep open /proc/$S/limits; prlimit -p $$ --core=0; ulimit -c; ulimit -n 50; sh -c 'ulimit -n'; prlimit -p 1 --nofile --noheadings > /dev/null; echo $?; prlimit -p $S --nofile=300; echo $?; kill $S; wait")).tools(&["prlimit"]).mask(mask::numbers);
     priorities: Case::guest("nice; nice -n 5 nice; nice -n 5 sh -c 'nice; nice -n 3 cut -d\" \" -f18,19 /proc/self/stat; renice -n 9 $$ > /dev/null; nice; cut -d\" \" -f18,19 /proc/self/stat'; (sleep 100 & renice -n 4 $! > /dev/null; cut -d' ' -f18,19 /proc/$!/stat; kill $!); renice -n -5 $$ > /dev/null 2>&1; echo $?; nice; ionice; ionice -c 3 ionice; chrt -b 0 chrt -p 0 | cut -d\"'\" -f2").tools(&["renice", "ionice", "chrt"]);
     changed_by_guests: Case::guest(&format!("cat > show.py <<'END'\n{CHANGED_BY_GUESTS}END\npython3 show.py; rm show.py")).tools(&["python3"]);
@@ -199,7 +202,7 @@ user_cases! {
 }
 
 cases! {
-    links_to_descriptors: Case::home_bash(LINKS_TO_DESCRIPTORS).tools(&["python3"]);
+    links_to_descriptors [everywhere]: Case::home_bash(LINKS_TO_DESCRIPTORS).tools(&["python3"]);
     closed_by_executing: Case::home(CLOSED_BY_EXECUTING).tools(&["python3"]);
     processors: Case::guest("nproc; getconf _NPROCESSORS_ONLN; grep -c ^processor /proc/cpuinfo; taskset -c 0 nproc; taskset -p $$ | cut -d: -f2; ls -d /sys/devices/system/cpu/cpu[0-9]*");
     /// `ps`, `pgrep` and `pidof` at home show a guest as its program. The deputy wakes up for the calls that
@@ -210,9 +213,6 @@ cases! {
     /// When a guest overwrites its `argv`, `/proc/PID/cmdline` at home shows the change within a second or
     /// two.
     renamed: Case::home_bash("$AF perl -e '$| = 1; $0 = \"another name\"; print \"ready\\n\"; sleep 100' > out & S=$!; until grep -qs ready out; do sleep 0.01; done; cat /proc/$S/comm; for i in $(seq 100); do [ \"$(tr -d '\\0' < /proc/$S/cmdline)\" = 'another name' ] && echo renamed && break; sleep 0.1; done; kill $S; wait $S; echo $?").tools(&["perl"]);
-    /// A guest of an unprivileged user who has subordinate IDs sees files' real owners. The test grants those
-    /// IDs in a private `/etc/subuid`, and also checks that the node's user namespace maps more than one ID.
-    subordinate_ids: Case::home_bash("[ $(id -u) = 0 ] || exit 0; cp -a /etc etc; echo subject:x:64200:64200::/:/bin/sh >> etc/passwd; echo subject:300000:65536 | tee etc/subuid > etc/subgid; mkdir -m 777 d; echo x > d/zero; echo y > d/high; chown 5:70000 d/high; chmod 666 d/high; unshare -m bash -c 'mount --bind etc /etc; exec setpriv --reuid=64200 --regid=64200 --clear-groups env HOME=$PWD/d XDG_CONFIG_HOME=$PWD/d/config AFIELD_RUNTIME_DIR=$PWD/d/run bash subject'; rm -rf etc d").setup("cat > subject <<'END'\ncd d; AF=${AF:+${AF%% run*} run}\n$AF sh -c 'id; echo z >> high; cat high; : > own; stat -c %n:%u:%g:%U:%G zero own . /etc/passwd; ls -ln own | cut -d\" \" -f 3,4; chown 64200 own && echo mine; chown 0 own; chgrp 5 own'\n$AF sleep 1000.$$ & for i in $(seq 200); do pgrep -f \"^sleep 1000.$$\" > /dev/null && break; sleep 0.05; done\nmapped=$(for i in $(pgrep -f \"^sleep 1000.$$\"); do grep -c . /proc/$i/uid_map; done | sort -n | tail -n 1)\n[ $mapped -gt 1 -o -z \"$AF\" ] && echo mapped; kill %1; wait; ${AF:+${AF%% run*} agent stop}\nEND\n").tools(&["newuidmap", "setpriv", "unshare"]);
     held_files: held("run 'a = open(\"f\"); os.open(\"d\", os.O_RDONLY); w = open(\"w\", \"w\"); n = open(\"/dev/null\"); os.dup2(a.fileno(), 20); os.dup2(1, 21); os.dup2(0, 22); os.open(\"f\", os.O_PATH)'; settled; listed; seen f; seen d; seen w; lsof -t f | grep -cx $S; \
         run 'os.chdir(\"d\")'; fuser d | tr -s ' ' '\\n' | grep -cx $S; lsof -a -p $S -d cwd -F n | grep ^n; run 'os.close(20); a.close(); w.close(); os.dup2(1, 20)'; settled; listed; seen w; end w");
     held_objects: held("run 's = socket.create_server((\"127.0.0.1\", 0)); c = socket.create_connection(s.getsockname()); p, _ = s.accept(); u = socket.socket(socket.AF_UNIX); u.bind(\"u\"); u.listen(); t, v = os.openpty(); os.dup2(p.fileno(), 30); w = open(\"w\", \"w\")'; settled; listed; P=$(lsof -nP -p $S -a -d 3 -F n | sed -n 's/^n127.*://p'); fuser $P/tcp | tr -s ' ' '\\n' | grep -cx $S; \
@@ -233,4 +233,49 @@ cases! {
     /// `fuser -k` kills exactly the guests that have the file open.
     held_and_ended: held("$AF sleep 1000 & T=$!; $AF true; run 'a = open(\"f\")'; settled; fuser -k f 2> /dev/null | tr -s ' ' '\\n' | grep -c .; wait $S; echo $?; kill -0 $T && kill $T; wait $T; echo $?; hides f; end");
     held_and_killed: held("run 'a = open(\"f\")'; settled; fuser f | tr -s ' ' '\\n' | grep -x $S | xargs kill -KILL; wait $S; echo $?; hides f; end");
+}
+
+modes! {
+    owners [everywhere];
+}
+
+/// A guest sees the real owners of files, whichever ids the node can map. Also checks that each mode gives the
+/// node the account that it promises.
+fn owners(mode: Mode) {
+    // Only root can create the files of other users.
+    if !Mode::TCP_ROOT.is_wanted("owners") {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena.prepare("touch zero high; chmod 666 high; mkfifo go");
+    chown(arena.work().join("zero"), Some(0), Some(0)).unwrap();
+    chown(arena.work().join("high"), Some(5), Some(70000)).unwrap();
+
+    let script = "exec 2>&1; id; echo z > high; cat high; : > own; stat -c %n:%u:%g:%U:%G zero own . /etc/passwd; \
+        chown $(id -u) own && echo mine; chown 0 own; chgrp 5 own; rm own";
+    let native = crate::limits::output(&arena, script);
+    let mut job = arena.start(&arena.afield_script(&format!("{script}; echo end; read x < go")));
+    job.until_output("end\n");
+
+    let guest = arena
+        .watch()
+        .all()
+        .into_iter()
+        .find(Process::is_guest)
+        .expect("the shell waits");
+    let map = fs::read_to_string(format!("/proc/{}/uid_map", guest.pid)).unwrap();
+    assert_eq!(map.lines().count() > 1, mode.account == Account::User, "{map}");
+    let on_node = fs::metadata(format!("/proc/{}", guest.pid)).unwrap().uid();
+    let at_home = fs::metadata(arena.work()).unwrap().uid();
+    assert_eq!(
+        on_node == at_home,
+        mode.place == Place::Embedded && !mode.is_root()
+    );
+
+    arena.prepare("echo > go");
+    let outcome = job.wait();
+    outcome.expect_exit(0);
+    assert_eq!(outcome.output(), native + "end\n");
+    arena.expect_clean();
 }

@@ -31,15 +31,15 @@ fn moved(command: &str, places: &str) -> Case {
 cases! {
     /// Migrates a shell from home to a node. The shell has a signal handler, and starts children both before
     /// and after the move.
-    shell: moved("bash shell.sh", "node");
+    shell [everywhere]: moved("bash shell.sh", "node");
     /// A shell moves home while its child stays on the node.
     shell_comes_home: moved("$AF bash shell.sh", "home");
     /// Migrates a process from home to a node and back. Its threads communicate through pipes, sockets and
     /// `epoll`, and it has open files and a timed wait.
-    threads: moved("python3 threads.py", "node home").tools(&["python3"]);
+    threads [everywhere]: moved("python3 threads.py", "node home").tools(&["python3"]);
     /// A partly read directory and `dir_fd`-relative calls survive a move to the node and back.
     directories: moved("python3 directories.py", "node").tools(&["python3"]);
-    directories_come_back: moved("python3 directories.py", "node home").tools(&["python3"]);
+    directories_come_back [everywhere]: moved("python3 directories.py", "node home").tools(&["python3"]);
     /// A guest that mounts a file system migrates home instead of failing.
     mounting: Case::guest("[ $(id -u) = 0 ] || r=-Ur; mkdir t; unshare $r -m sh -c 'mount -t tmpfs none t && echo inside > t/f; cat t/f'; echo $?; ls t").tools(&["unshare"]);
 }

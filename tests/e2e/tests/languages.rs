@@ -1,6 +1,6 @@
 //! Programs in several languages, which exercise the kernel features that their runtimes use.
 
-use afield_e2e::{Case, cases, user_cases};
+use afield_e2e::{Case, cases};
 
 /// Builds a case that runs a Python script on the node.
 fn python(script: &str) -> Case {
@@ -205,7 +205,7 @@ func main() {
 }
 "#;
 
-user_cases! {
+cases! {
     python_subprocess: python(PYTHON_SUBPROCESS);
 }
 
@@ -220,7 +220,7 @@ cases! {
     node: Case::guest("node main.js; echo $?").tools(&["node"]).seconds(120)
         .setup(&format!("cat > main.js <<'END'\n{NODE}\nEND\necho \"process.on('message', m => process.send({{ got: m, connected: process.connected }}))\" > child.js"));
     go: Case::guest("./program; echo $?").tools(&["go"]).seconds(120)
-        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=${{SHARED%/*}}/go GO111MODULE=off GOFLAGS=-trimpath; flock ${{SHARED%/*}}/go.lock go build -o program main.go"));
+        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=$SHARED/go GO111MODULE=off GOFLAGS=-trimpath; flock $SHARED/go.lock go build -o program main.go"));
     awk_sed_bc: Case::guest("seq 1 1000 | awk '{s+=$1} END {print s}'; echo 'a b c' | sed 's/\\(.\\) \\(.\\)/\\2 \\1/'; seq 1 10 | paste -sd+ | { read x; echo $(($x)); }; printf '%s\\n' b a | sort | join - /dev/null; comm -12 /etc/passwd /etc/passwd | head -n 1");
     busybox: Case::guest("busybox sh -c 'busybox seq 1 5 | busybox tac | busybox head -n 2; busybox ls; echo $?; busybox sha1sum /etc/passwd'").tools(&["busybox"]);
     dynamic_loading: Case::guest("printf 'int f(int x) { return x + 1; }' > f.c; cc -shared -fPIC -o libf.so f.c; printf '#include <dlfcn.h>\\n#include <stdio.h>\\nint main() { int (*f)(int) = dlsym(dlopen(\"./libf.so\", 2), \"f\"); printf(\"%%d\\\\n\", f(4)); }' > m.c; cc -o m m.c; ./m; LD_PRELOAD=./libf.so ./m; ldd ./m | wc -l").tools(&["cc"]);

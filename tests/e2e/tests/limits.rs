@@ -5,13 +5,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need, report_skip};
+use afield_e2e::{Arena, Job, Mode, need, report_skip};
 
-fn arena(user: bool) -> Option<Arena> {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
+/// Tests that create time namespaces, pid namespaces or control groups need [`Mode::TCP_ROOT`].
+fn arena(mode: Mode) -> Option<Arena> {
     mode.is_wanted("limits").then(|| {
         let mut arena = Arena::new(mode);
         arena.start_node();
@@ -33,7 +30,7 @@ pub fn output(arena: &Arena, script: &str) -> String {
 /// Runs `programs/suspended.c`, which simulates home having been suspended, and migrates it to each machine
 /// in `route`. Returns any migration errors and the program's output.
 fn after_suspension(arguments: &str, route: &str) -> Option<String> {
-    let mut arena = arena(false)?;
+    let mut arena = arena(Mode::TCP_ROOT)?;
     arena.install_program("suspended");
     let script = format!(
         "unshare -T --monotonic 100000 --boottime 100000 suspended {arguments} > out & p=$!
@@ -75,7 +72,9 @@ fn a_long_pause_is_refused() {
 
 #[test]
 fn a_pause_does_not_hold_up_a_drain() {
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
+        return;
+    };
     arena.install_program("suspended");
     let script = format!(
         "set -e; for i in 1 2; do
@@ -92,7 +91,9 @@ fn a_pause_does_not_hold_up_a_drain() {
 
 #[test]
 fn each_job_starts_with_homes_current_clock() {
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
+        return;
+    };
     let script = "afield run --on node true
         for offset in 5000 0 9000; do
             unshare -Tf --boottime $offset sh -c 'cat /proc/uptime; afield run --on node cat /proc/uptime; cat /proc/uptime' |
@@ -104,7 +105,7 @@ fn each_job_starts_with_homes_current_clock() {
 
 #[test]
 fn taskset_limits_the_number_of_cpus_across_moves() {
-    let Some(mut arena) = arena(true).filter(|_| need("taskset", "taskset")) else {
+    let Some(mut arena) = arena(Mode::TCP).filter(|_| need("taskset", "taskset")) else {
         return;
     };
     let script = r#"cpu=$(taskset -cp $$ | grep -o '[0-9]*$'); mkfifo ask answer
@@ -180,7 +181,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
     let (Some(cpu), Some(memory)) = (Limit::cpu("small", 100), Limit::memory("small", MEMORY)) else {
         return report_skip("limits", "control groups cannot be created");
     };
-    let Some(mut arena) = arena(false).filter(|_| need("limits", "java")) else {
+    let Some(mut arena) = arena(Mode::TCP_ROOT).filter(|_| need("limits", "java")) else {
         return;
     };
     arena.start_more_nodes(1);
@@ -218,7 +219,7 @@ fn programs_see_the_limits_of_the_machine_that_they_compute_on() {
 /// but may not call `setgroups`.
 #[test]
 fn a_guest_drops_capabilities_in_a_rootless_home() {
-    let Some(mut arena) = arena(true) else { return };
+    let Some(mut arena) = arena(Mode::TCP) else { return };
     let script =
         "echo contents > file; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Ur sh -c '
         afield run --stay --on node setpriv --bounding-set -sys_time cat file; afield agent stop'";
@@ -231,7 +232,9 @@ fn a_guest_leaves_a_node_whose_memory_is_nearly_full() {
     let Some(memory) = Limit::memory("full", 600 << 20) else {
         return report_skip("limits", "control groups cannot be created");
     };
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
+        return;
+    };
     arena.install_program("holder");
     fs::write(memory.processes(), arena.node_pids()[0].to_string()).unwrap();
     let script = "afield run --on node holder big 545 &
@@ -247,7 +250,9 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
     if !std::path::Path::new("/proc/self/numa_maps").exists() {
         return afield_e2e::skip("limits", "the kernel lacks NUMA support");
     }
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena(Mode::TCP) else {
+        return;
+    };
     let script = r#"mkfifo ready moved
         /usr/bin/python3 -c 'if True:
             import ctypes
@@ -264,7 +269,9 @@ fn a_numa_policy_that_was_reset_on_a_node_stays_reset() {
 /// In a new pid namespace, the inherited process group has the ID 0. Forwarding a signal must not change it.
 #[test]
 fn spreading_works_in_a_process_group_from_another_pid_namespace() {
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena(Mode::TCP_ROOT) else {
+        return;
+    };
     let script = r#"cat > job <<'END'
         trap 'cut -d" " -f5 /proc/$PPID/stat; exit 7' USR1
         kill -USR1 $PPID; while :; do sleep 0.02; done

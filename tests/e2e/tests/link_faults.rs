@@ -7,51 +7,23 @@
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Case, Ended, Mode, Pair, Place, Process, Session, check_with, need};
+use afield_e2e::{Arena, Case, Ended, Mode, Pair, Process, Session, check_with, modes};
 
 const CUTS: &[&str] = &["cut"];
 const DAMAGED: &[&str] = &["damage"];
 const ALL: &[&str] = &["cut", "stall", "hole"];
 
-/// Generates link fault tests that run each function as root and as an unprivileged user. For just one test
-/// per function, put `link alone:` before the function names.
-macro_rules! over_a_bad_link {
-    (link alone: $($name:ident)*) => { $(
-        mod $name {
-            #[test]
-            fn tcp() {
-                super::with_tools(stringify!($name), false, super::$name);
-            }
-        }
-    )* };
-    ($($(#[$attribute:meta])* $name:ident)*) => { $(
-        mod $name {
-            #[test]
-            #[ignore = "long run"]
-            fn tcp() {
-                super::with_tools(stringify!($name), false, super::$name);
-            }
-            #[test]
-            $(#[$attribute])*
-            fn tcp_user() {
-                super::with_tools(stringify!($name), true, super::$name);
-            }
-        }
-    )* };
-}
-
-over_a_bad_link! { build_stalled sqlite session transfer tampered frozen grace_over refused_after }
-over_a_bad_link! { #[ignore = "long run"] build }
-over_a_bad_link! { link alone: half_open }
-
-fn with_tools(test: &str, user: bool, run: fn(Mode)) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
-    if mode.is_wanted(test) && need(test, "python3") {
-        run(mode);
-    }
+modes! {
+    build [long_remote];
+    build_stalled [remote];
+    sqlite [remote];
+    session [remote];
+    transfer [remote];
+    tampered [remote];
+    half_open [remote];
+    frozen [remote];
+    grace_over [remote];
+    refused_after [remote];
 }
 
 fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {

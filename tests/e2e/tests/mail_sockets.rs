@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need, rounds};
+use afield_e2e::{Arena, Job, Mode, need, rounds};
 
 /// Source of the Python test program that sends and receives `afield mail` messages.
 const PROGRAM: &str = include_str!("../programs/mail_sockets.py");
@@ -27,10 +27,7 @@ const EXCHANGES: &str = r#"
 
 /// Starts a home with `1 + more_nodes` nodes. Returns `None` if the test is skipped.
 fn begin(test: &str, more_nodes: u16) -> Option<Arena> {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted(test) || !need(test, "python3") {
         return None;
     }
@@ -169,7 +166,7 @@ fn programs_in_go_exchange_messages() {
     let script = r#"
         use="./mail_sockets $($AFIELD mail open go)"
         $ON1 $use serve 200 & $ON2 $use call 200; wait"#;
-    let build = "GOCACHE=${SHARED%/*}/go CGO_ENABLED=0 go build mail_sockets.go";
+    let build = "GOCACHE=$SHARED/go CGO_ENABLED=0 go build mail_sockets.go";
     let at_home = prints(&arena, &[("ON1", ""), ("ON2", "")], &format!("{build}; {script}"));
     assert_eq!(at_home, "all 200\n");
     let places = [("ON1", "$NODE1"), ("ON2", "$AFIELD run --stay --on node2 --")];

@@ -1,7 +1,7 @@
 //! Migrates programs whose processes share memory. Each moves from home to a node, between nodes and back
 //! home at random moments, and survives the shutdown of its node.
 
-use afield_e2e::{Arena, Case, Ended, Mode, Place, Random, check_with, far_cases, rounds};
+use afield_e2e::{Arena, Case, Ended, Mode, Random, cases, check_with, rounds};
 
 /// The script `tour.py PID`, which migrates a process between home and two nodes.
 ///
@@ -21,8 +21,9 @@ try:
         for place in sum(tours, []) + ['node2']:
             time.sleep(chance.random() * 0.2)
             subprocess.run([afield, 'move', pid, place], stdout=subprocess.DEVNULL, check=True)
-        node = os.pidfd_open(int(open(os.environ['XDG_CONFIG_HOME'] + '/node2.pid').read()))
-        signal.pidfd_send_signal(node, signal.SIGTERM)
+        daemon = open(os.environ['XDG_CONFIG_HOME'] + '/node2.pid').read()
+        node = os.pidfd_open(int(daemon))
+        subprocess.run([*os.environ['AS_NODE'].split(), 'kill', daemon], check=True)
         select.select([node], [], [])
 finally:
     open('enough', 'w').close()
@@ -61,9 +62,7 @@ fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static s
         arena.start_more_nodes(1);
         std::fs::write(arena.config().join("node2.pid"), arena.node_pids()[1].to_string()).unwrap();
     };
-    check_with(name, &case, Mode::of_case(Place::Tcp, true), prepare, |_| {
-        Vec::new()
-    });
+    check_with(name, &case, Mode::TCP, prepare, |_| Vec::new());
 }
 
 fn python(name: &str, program: &str, argument: &str, modules: &[&'static str]) {
@@ -236,15 +235,15 @@ fn mpi_ranks() {
     tour("mpi_ranks", start, ("ranks.c", RANKS), &["mpicc", "mpirun"]);
 }
 
-far_cases! {
-    children_unshare: Case::program("harness").arguments(&["unshare"]);
-    child_is_traced: Case::program("harness").arguments(&["traceme"]);
-    parent_attaches: Case::program("harness").arguments(&["attach"]);
+cases! {
+    children_unshare [remote]: Case::program("harness").arguments(&["unshare"]);
+    child_is_traced [remote]: Case::program("harness").arguments(&["traceme"]);
+    parent_attaches [remote]: Case::program("harness").arguments(&["attach"]);
 }
 
 #[test]
 fn verbose_names_the_member_that_cannot_come_home() {
-    let mode = Mode::of_case(Place::Tcp, true);
+    let mode = Mode::TCP;
     if !mode.is_wanted("verbose_names_the_member_that_cannot_come_home") {
         return;
     }

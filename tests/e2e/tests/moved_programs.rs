@@ -1,6 +1,6 @@
 //! Moves real programs between home and three nodes at random moments, transparently to their clients.
 
-use afield_e2e::{Case, Mode, Place, Random, check_with, rounds};
+use afield_e2e::{Case, Mode, Random, check_with, rounds};
 
 /// The script `wander.py PID COUNT [--job]`, which migrates a process to a random machine `COUNT` times or
 /// until the process exits. The script waits up to `$PAUSE` seconds before each migration, and finally
@@ -40,7 +40,7 @@ const BEGIN: &str = "import os, sys, threading\ndef goes_on(): return not os.pat
 /// Runs `script` at home with the Python `programs` installed. The script calls `wander` to migrate process
 /// `$p`, usually an instance of `tool`, at random moments.
 fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)], (short, long): (u32, u32)) {
-    let mode = Mode::of_case(Place::Tcp, false);
+    let mode = Mode::TCP;
     if !mode.is_wanted(name) {
         return;
     }
@@ -56,6 +56,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
     let case = Case::home_bash(&script)
         .setup(&setup)
         .tools(&["python3", tool])
+        .with_executable(env!("CARGO_BIN_EXE_tokio-server"))
         .seconds(rounds(60, 1800));
     let prepare = |arena: &mut afield_e2e::Arena| arena.start_more_nodes(2);
     check_with(name, &case, mode, prepare, |_| Vec::new());
@@ -453,18 +454,15 @@ for _ in range(5): threading.Thread(target=client).start()";
 /// descriptors whether home's kernel or the node's created them.
 #[test]
 fn tokio() {
-    let server = env!("CARGO_BIN_EXE_tokio-server");
-    let script = format!(
-        "for start in '' \"$AF\"; do
-            $start '{server}' > log & p=$!; until grep -qs ready log; do sleep 0.05; done
+    let script = "for start in '' \"$AF\"; do
+            $start $BIN/tokio-server > log & p=$!; until grep -qs ready log; do sleep 0.05; done
             [ -n \"$start\" ] || to_node
             python3 clients.py & c=$!; wander; wait $c; kill $p; wait $p; echo $?; rm log enough
-        done"
-    );
+        done";
     moved(
         "tokio",
         "printf",
-        &script,
+        script,
         &[("clients.py", RECONNECTING_CLIENTS)],
         (4, 200),
     );

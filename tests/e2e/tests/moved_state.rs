@@ -1,7 +1,7 @@
 //! Checks that process state survives several migrations in a row. Also tests migration under conditions that
 //! `state.rs` does not cover.
 
-use afield_e2e::{Arena, Case, Mode, Place, check_with};
+use afield_e2e::{Arena, Case, Mode, check_with};
 
 /// Shell helpers for migration tests. `$far` names the node on which guests start. `go PID PLACE...` migrates
 /// a process to each named machine in turn, or does nothing if the script runs without afield.
@@ -21,7 +21,7 @@ fn script(text: &str) -> Case {
 /// Runs a test case as an unprivileged user, with two nodes. The first node runs guests at idle scheduling
 /// priority, which is afield's default (`priority=idle`).
 fn check(name: &str, case: &Case) {
-    let mode = Mode::of_case(Place::Tcp, true);
+    let mode = Mode::TCP;
     let prepare = |arena: &mut Arena| {
         arena.start_more_nodes(1);
         arena.admit(&format!("{}\n", arena.fingerprint(arena.afield(&[]))));

@@ -1,6 +1,6 @@
 //! Processes that are moved between two nodes behave as they do natively.
 
-use afield_e2e::{Case, Random, far_cases};
+use afield_e2e::{Case, Random, cases};
 
 /// Defines the shell function `go PID COUNT [--job]`, which migrates a process or job.
 ///
@@ -31,36 +31,36 @@ fn moved(program: &str, count: u32) -> Case {
         .tools(&["python3"])
 }
 
-far_cases! {
-    computing: moved(COMPUTING, 1);
+cases! {
+    computing [remote]: moved(COMPUTING, 1);
     /// Migrates a process whose threads communicate through locks, and through pipes, eventfds and sockets in
     /// the node's kernel.
-    threads: moved(THREADS, 2);
+    threads [remote]: moved(THREADS, 2);
     /// A guest that uses timed sleeps and timer signals behaves as it does natively while it is migrated.
-    waiting: moved(WAITING, 1);
-    files: moved(FILES, 1);
+    waiting [remote]: moved(WAITING, 1);
+    files [every_account]: moved(FILES, 1);
     /// A parent receives the exit status and resource usage of children on another node.
-    children: moved(CHILDREN, 0);
+    children [remote]: moved(CHILDREN, 0);
     /// A process migrates while three of its threads constantly write, map, remap, protect, discard and unmap
     /// memory, including during pre-copy.
-    memory: Case::home(&format!(
+    memory [remote]: Case::home(&format!(
         "{GO}$AF $BIN/rewriting {} > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1; kill -USR1 $p; wait $p; echo $?; cat out",
         Random::seeded("memory").below(1 << 31)
     ))
     .with_program("rewriting");
     /// Migrates a guest that constantly forks. The guest shares pipes with its short-lived children, so the
     /// migration must wait for a moment when no pipe is shared.
-    busy: Case::home(&format!(
+    busy [remote]: Case::home(&format!(
         "{GO}$AF sh -c '{BUSY}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 2; wait $p; echo $?; cat out"
     ));
     /// Migrates a whole job whose processes share a pipe and a file offset.
-    pipeline: Case::home(&format!(
+    pipeline [remote]: Case::home(&format!(
         "{GO}$AF sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
     .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))
     .tools(&["python3"]);
     /// Migrates all three processes of a pipeline that was started at home.
-    begun_at_home: Case::home(&format!(
+    begun_at_home [remote]: Case::home(&format!(
         "{GO}sh -c '{PIPELINE}' > out & p=$!; until [ -s out ]; do sleep 0.02; done; {COUNT_MOVED}; go $p 1 --job; wait $p; echo $?; cat out log"
     ))
     .setup(&format!("cat > count.py <<'END'\n{COUNT}\nEND\ncat > check.py <<'END'\n{CHECK}\nEND\n"))

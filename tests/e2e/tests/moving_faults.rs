@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Ended, Mode, Place, Random, rounds};
+use afield_e2e::{Arena, Ended, Mode, Random, rounds};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A program that prints a counter and finally verifies its memory.
@@ -53,10 +53,7 @@ fn memory_refused() {
 }
 
 fn check(name: &str, fault: Fault) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted(name) {
         return;
     }

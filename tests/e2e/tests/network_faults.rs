@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Case, Mode, Process, Running, cases, modes, need, user_cases};
+use afield_e2e::{Arena, Case, Mode, Process, Running, cases, modes, need};
 
 const BOUND: Duration = Duration::from_secs(20);
 
@@ -97,7 +97,7 @@ writer.join(); print(sent, got)
 
 const RESET: &str = "c.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack(\"ii\", 1, 0)); c.close()";
 
-user_cases! {
+cases! {
     /// The descriptor table fills at the same count as natively: afield's own descriptors are not charged to
     /// the guest.
     full_table: Case::home("$AF true; for n in 8 20 64; do ulimit -Sn $n; $AF python3 script.py; done; exec 9</dev/null; $AF python3 script.py").setup(&format!("cat > script.py <<'END'\n{FULL}\nEND\n")).tools(&["python3"]);

@@ -5,15 +5,12 @@ use std::io::Write as _;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Place, Running};
+use afield_e2e::{Arena, Ended, Job, Mode, Outcome, Running};
 use serde_json::Value;
 
 /// Creates a test fixture with a running node, reached over TCP.
 fn arena() -> Option<Arena> {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     mode.is_wanted("nodes").then(|| {
         let mut arena = Arena::new(mode);
         arena.start_node();

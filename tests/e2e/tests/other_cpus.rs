@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place};
+use afield_e2e::{Arena, Job, Mode};
 
 /// Shell functions that control the test program `other_machine`. `start [PREFIX...]` runs the program and
 /// sets `$p` to its pid. `ask WORD` sends a command and prints the reply. `stop` ends the program and prints
@@ -31,10 +31,7 @@ spread() {
 /// `expected`.
 #[track_caller]
 fn check((home_lacks, node_lacks): (&'static str, &'static str), script: &str, expected: &[&str]) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted("other_cpus") {
         return;
     }

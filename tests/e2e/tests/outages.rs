@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Ended, Job, Mode, Place, need};
+use afield_e2e::{Arena, Ended, Job, Mode, need};
 
 /// Rebuilds in a loop until the file `enough` exists.
 const BUILD: &str = "while [ ! -e enough ]; do make -B -s -j2 -C p || exit 9; done; p/program; exit 3";
@@ -15,11 +15,8 @@ const PIPELINE: &str = r#"{ i=0; while [ ! -e enough ]; do i=$((i + 1)); echo $i
 
 #[test]
 #[ignore = "long run"]
-fn tcp_user() {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+fn tcp() {
+    let mode = Mode::TCP;
     if !mode.is_wanted("outages") || !["make", "cc", "vim"].iter().all(|tool| need("outages", tool)) {
         return;
     }
@@ -68,10 +65,7 @@ fn tcp_user() {
 /// new job shows a notice and waits. Otherwise the new job fails.
 #[test]
 fn a_job_begins_without_contact() {
-    let mut arena = Arena::new(Mode {
-        place: Place::Tcp,
-        user: false,
-    });
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");
     arena.start_node();
     let mut other = arena.start(&arena.afield_script("echo up; exec sleep 1000"));

@@ -1,6 +1,6 @@
 //! Tests that a guest's output arrives at home before anything that the guest does afterwards.
 
-use afield_e2e::{Arena, Mode, Place, need};
+use afield_e2e::{Arena, Mode, need};
 
 use crate::limits::output;
 
@@ -29,10 +29,7 @@ END
 
 #[test]
 fn output_precedes_a_later_signal() {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted("output_order") || !need("output_order", "python3") {
         return;
     }

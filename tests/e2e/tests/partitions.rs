@@ -2,39 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Job, Mode, Process, Running, need};
+use afield_e2e::{Arena, Job, Mode, Process, Running, modes};
 use rustix::process::{Pid, Signal, kill_process};
 
-/// Generates tests on a TCP node, as root and as an unprivileged user.
-macro_rules! over_the_cable {
-    ($($function:ident in $name:ident;)*) => { $(
-        mod $name {
-            #[test]
-            #[ignore = "long run"]
-            fn tcp() {
-                super::when_wanted(false, super::$function);
-            }
-            #[test]
-            fn tcp_user() {
-                super::when_wanted(true, super::$function);
-            }
-        }
-    )* };
-}
-
-over_the_cable! {
-    heals in guests_pause_until_partition_heals;
-    lasts in long_partition_ends_both_sides;
-}
-
-fn when_wanted(user: bool, run: fn(Mode)) {
-    let mode = Mode {
-        place: afield_e2e::Place::Tcp,
-        user,
-    };
-    if mode.is_wanted("partitions") && need("partitions", "python3") {
-        run(mode);
-    }
+modes! {
+    heals in guests_pause_until_partition_heals [remote];
+    lasts in long_partition_ends_both_sides [remote];
 }
 
 /// Timeout for either side to detect a partition or its end.

@@ -1,22 +1,22 @@
 //! Tests system calls by running the small programs in `programs/` as guests. Each program covers one family
 //! of calls.
 
-use afield_e2e::{Case, cases, every_place, long_cases, mask, user_cases};
+use afield_e2e::{Case, cases, mask};
 
-every_place! {
-    files: Case::program("files");
-    attributes: Case::program("attributes");
-    privileged: Case::program("privileged");
-    queue_access: Case::program("queue_access");
-    children: Case::program("children");
+cases! {
+    files [everywhere]: Case::program("files");
+    attributes [everywhere]: Case::program("attributes");
+    privileged [everywhere]: Case::program("privileged");
+    queue_access [everywhere]: Case::program("queue_access");
+    children [everywhere]: Case::program("children");
 }
 
-user_cases! {
-    names: Case::program("names");
+cases! {
+    names [everywhere]: Case::program("names");
     senders: Case::program("senders");
-    ownership: Case::program("ownership");
+    ownership [everywhere]: Case::program("ownership");
     file_sizes: Case::program("file_sizes");
-    roots: Case::program("roots");
+    roots [everywhere]: Case::program("roots");
     /// A guest that has reached `RLIMIT_NPROC` cannot `fork` but can still `execve`. Root is exempt from the
     /// limit, so the script calls `wait` in case the `fork` succeeds.
     last_process: Case::home_bash("$AF bash -c 'ulimit -u 1; echo one; exec perl -e \"defined fork or print qq{\\$!\\n}; wait; exec qw{/bin/echo two}\"' > out 2>&1; echo $?; cat out").tools(&["perl"]);
@@ -43,7 +43,7 @@ cases! {
     devices: Case::program("devices");
     devices_with_pipe: Case::program("devices").stdin("");
     direct: Case::program("direct");
-    directories: Case::program("directories");
+    directories [everywhere]: Case::program("directories");
     /// Once a guest reports that a child has exited, that child is also gone at home.
     ends_as_seen_at_home: Case::home_bash("$AF sh -c 'for i in $(seq 30); do (exit 1) & wait $!; echo $!; done' | while read p; do test -d /proc/$p && echo there; done; echo ${PIPESTATUS[*]}");
     execute: Case::program("execute");
@@ -51,10 +51,10 @@ cases! {
     faults: Case::program("faults");
     files_static: Case::static_program("files");
     forking: Case::program("forking");
-    groups: Case::program("groups");
-    locks: Case::program("locks");
+    groups [everywhere]: Case::program("groups");
+    locks [everywhere]: Case::program("locks");
     new_locks: Case::program("new_locks");
-    mapping: Case::program("mapping");
+    mapping [everywhere]: Case::program("mapping");
     private: Case::program("private");
     /// A guest receives signals from a process at home as it does natively.
     senders_at_home: Case::home_bash("$AF $BIN/senders take > out & p=$!; until [ -s out ]; do sleep 0.01; done; $BIN/senders send $p; wait $p; echo $?; cat out").with_program("senders");
@@ -91,18 +91,18 @@ cases! {
     debugging_after_fork: Case::program("debugging").arguments(&["fork"]);
     debugging_after_vfork: Case::program("debugging").arguments(&["vfork"]);
     /// Root may lock more memory than `RLIMIT_MEMLOCK` allows.
-    locked_memory: Case::guest("ulimit -l 64; python3 -c 'import ctypes; c = ctypes.CDLL(None); b = ctypes.create_string_buffer(1 << 20); print(c.mlock(b, 1 << 15), c.mlock(b, 1 << 20)); print(c.mlockall(1), c.munlockall())'; python3 -c 'import mmap; print(len(mmap.mmap(-1, 1 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x2000)))'").tools(&["python3"]);
-    real_time: Case::guest("chrt -f 10 chrt -p 0 | head -1").tools(&["chrt"]).mask(mask::numbers);
+    locked_memory [root]: Case::guest("ulimit -l 64; python3 -c 'import ctypes; c = ctypes.CDLL(None); b = ctypes.create_string_buffer(1 << 20); print(c.mlock(b, 1 << 15), c.mlock(b, 1 << 20)); print(c.mlockall(1), c.munlockall())'; python3 -c 'import mmap; print(len(mmap.mmap(-1, 1 << 20, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS | 0x2000)))'").tools(&["python3"]);
+    real_time [root]: Case::guest("chrt -f 10 chrt -p 0 | head -1").tools(&["chrt"]).mask(mask::numbers);
     /// A guest that requests real-time scheduling migrates home, even while forks in another thread delay the
     /// migration.
-    real_time_between_forks: Case::guest("for i in 1 2 3; do python3 script.py; done").setup("cat > script.py <<'END'\nimport os, subprocess, threading\nbegun = threading.Event()\ndef make():\n    for _ in range(40): subprocess.run(['true']); begun.set()\nmaker = threading.Thread(target=make); maker.start(); begun.wait()\nos.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(5)); print(os.sched_getscheduler(0)); maker.join()\nEND").tools(&["python3"]);
+    real_time_between_forks [root]: Case::guest("for i in 1 2 3; do python3 script.py; done").setup("cat > script.py <<'END'\nimport os, subprocess, threading\nbegun = threading.Event()\ndef make():\n    for _ in range(40): subprocess.run(['true']); begun.set()\nmaker = threading.Thread(target=make); maker.start(); begun.wait()\nos.sched_setscheduler(0, os.SCHED_FIFO, os.sched_param(5)); print(os.sched_getscheduler(0)); maker.join()\nEND").tools(&["python3"]);
     core_flag_of_child: Case::guest("ulimit -c unlimited; perl -e '$p = fork; if (!$p) { kill 6, $$ } waitpid $p, 0; print $? >> 7 & 1, $? & 127, \"\\n\"'; rm -f core*").tools(&["perl"]);
 }
 
-long_cases! {
+cases! {
     /// Runs several system call test programs as children of a shell, so that none is the job's first
     /// process.
-    below_a_shell: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
+    below_a_shell [long]: Case::guest("for p in files names locks children signals stops; do mkdir $p; (cd $p && $BIN/$p > ../$p.out 2>&1; echo $p $?); done; cat *.out | md5sum")
         .with_program("files").with_program("names").with_program("locks")
         .with_program("children").with_program("signals").with_program("stops").seconds(120);
 }

@@ -1,7 +1,7 @@
 //! Larger workloads with real tools: version control, databases and builds.
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Case, cases, long_cases, user_cases};
+use afield_e2e::{Case, cases};
 
 const GIT: &str = "export GIT_AUTHOR_DATE='2020-01-01T00:00:00Z' GIT_COMMITTER_DATE='2020-01-01T00:00:00Z' GIT_AUTHOR_NAME=a GIT_AUTHOR_EMAIL=a@b GIT_COMMITTER_NAME=a GIT_COMMITTER_EMAIL=a@b GIT_CONFIG_NOSYSTEM=1; ";
 
@@ -12,7 +12,7 @@ fn git(script: &str) -> Case {
         .seconds(120)
 }
 
-user_cases! {
+cases! {
     make: Case::guest("make -C p -j2 -s && p/program && md5sum p/program p/lib.a && make -C p -s && touch p/f3.c && make -C p -n | grep -c f3; make -C p -k CFLAGS=-nosuchoption clean program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(180);
 }
 
@@ -34,8 +34,8 @@ cases! {
     m4_flex_like: Case::guest("printf 'define(`x'\"'\"', `y$1'\"'\"')x(5)\\n' | m4; echo '2^100' | bc").tools(&["m4", "bc"]);
 }
 
-long_cases! {
-    debian_source: debian_source();
+cases! {
+    debian_source [long]: debian_source();
 }
 
 /// Returns a test case that configures, builds and tests zlib on a node. The source is a Debian package,

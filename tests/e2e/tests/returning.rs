@@ -3,16 +3,16 @@
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, far_modes, need};
+use afield_e2e::{Arena, Backoff, Job, Mode, Stdin, modes, need};
 use serde_json::Value;
 
-far_modes! {
-    configure in a_script_that_configures;
-    traced_by_ancestors in where_only_ancestors_may_trace;
-    signals in parent_receives_signals;
-    stay in pinned_job_stays;
-    trees in directory_walkers;
-    again in repeated_jobs;
+modes! {
+    configure in a_script_that_configures [remote];
+    traced_by_ancestors in where_only_ancestors_may_trace [remote];
+    signals in parent_receives_signals [remote];
+    stay in pinned_job_stays [remote];
+    trees in directory_walkers [remote];
+    again in repeated_jobs [remote];
 }
 
 /// Job timeout, generous enough for slow machines.

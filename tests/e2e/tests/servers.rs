@@ -1,6 +1,6 @@
 //! Real network programs, with the server, the client or both running on the node.
 
-use afield_e2e::{Case, Mode, Place, cases, check, long_cases, user_cases};
+use afield_e2e::{Case, Mode, cases, check};
 
 /// Shell prelude that derives a per-test port from the pid and defines `until_served`, which waits for a
 /// listener.
@@ -44,7 +44,7 @@ fn web(script: &str) -> Case {
         .seconds(120)
 }
 
-user_cases! {
+cases! {
     nginx: web(&format!("{WEB}web on
 $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/small; [ $(cat nginx.pid) = $! ] && echo the right pid; curl -s $URL/large | cmp - www/large && echo same
 curl -s -o /dev/null -w '%{{http_code}} %{{size_download}}\\n' $URL/zeros $URL/nosuch $URL/teapot; curl -s -r 5-20 $URL/large | md5sum; curl -s --unix-socket socket http://x/small; curl -s $URL/proxy/large | cmp - www/large && echo same by proxy
@@ -63,14 +63,14 @@ nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$(
 
 const REDIS: &str = "redis_up() { $1 redis-server --bind 127.0.0.1 --port $PORT --unixsocket $PWD/socket --dir $PWD --save '' --appendonly yes --appendfsync always --enable-debug-command local --loglevel warning > log 2>&1 & until_served; until redis ping | grep -q PONG; do sleep 0.05; done; }; redis() { redis-cli -p $PORT \"$@\"; }; ";
 
-user_cases! {
+cases! {
     redis: at_home(&format!("{REDIS}redis_up \"$AF\"; redis set key value; redis get key; redis -s $PWD/socket incr n; for i in $(seq $((50 * SCALE))); do echo \"set k$i $i$i$i\"; done | redis | sort | uniq -c; head -c 3000000 /dev/zero | tr '\\0' x | redis -x set large; redis strlen large
 redis bgsave; while redis info persistence | grep -q bgsave_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgsave_status; redis bgrewriteaof; while redis info persistence | grep -q rewrite_in_progress:1; do sleep 0.05; done; redis info persistence | grep last_bgrewrite_status
 redis debug digest | tee before; redis dbsize; redis info server | grep -c process_id:$!; redis multi; redis eval 'return redis.call(\"get\", KEYS[1])' 1 key; redis shutdown; wait $!; echo $?
 redis-check-rdb dump.rdb | grep -c 'RDB looks OK'; redis_up; redis debug digest | cmp - before && echo intact; redis shutdown; wait $!; echo $?; rm -rf log before dump.rdb appendonlydir")).tools(&["redis-server", "redis-cli"]).seconds(120);
 }
 
-/// Gives the test user a passwd entry through nss_wrapper.
+/// Makes the working directory the user's home directory, through nss_wrapper.
 const NAMED: &str = "printf 'afield:x:%d:%d::%s:/bin/sh\\n' $(id -u) $(id -g) $PWD > passwd; echo afield:x:$(id -g): > group; export NSS_WRAPPER_PASSWD=$PWD/passwd NSS_WRAPPER_GROUP=$PWD/group LD_PRELOAD=libnss_wrapper.so; ";
 
 /// Builds the PostgreSQL case. `initdb` takes as long as all the rest, so it runs on the node only with
@@ -86,15 +86,6 @@ psql -Atc \"copy t to stdout\" | md5sum; pgbench -q -i -I dtGp -s 1 > /dev/null 
 until [ $(psql -Atc \"select count(*) from pg_stat_activity where backend_type = 'client backend'\") = 1 ]; do sleep 0.1; done; (psql -Atc 'select pg_sleep(30)' 2>&1 | head -n 1) & W=$!; until psql -Atc \"select pg_cancel_backend(pid) from pg_stat_activity where query like 'select pg_sleep%' and state = 'active'\" | grep -q t; do sleep 0.1; done; wait $W
 psql -Atc 'set max_parallel_workers_per_gather = 2; set parallel_setup_cost = 0; set min_parallel_table_scan_size = 0; select count(*) from t where md5 like $$%7%$$'; pg_dump -t t | grep -v restrict | md5sum; $AF pg_ctl -D data stop -m fast -s; wait $server; echo postgres $?; pg_controldata data | grep 'cluster state'; pg_checksums -D data > /dev/null 2>&1; rm -rf data log passwd group"))
     .tools(&["bash"]).needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").needs("/usr/lib/postgresql").seconds(300)
-}
-
-/// Runs a case only as an unprivileged user, for programs that refuse to run as root.
-fn only_user(name: &str, case: &Case, place: Place) {
-    check(
-        name,
-        case,
-        Mode::of_case(place, rustix::process::getuid().is_root()),
-    );
 }
 
 /// Creates ssh keys, an unprivileged server configuration and a client configuration.
@@ -113,42 +104,28 @@ kill $!; wait $!; echo $?{SSH_CLEAN}"))
 cases! {
     /// sshd works as a guest run by root, including privilege separation, in which an unprivileged chrooted
     /// child serves unauthenticated clients. The test overrides `HOME` to skip root's login scripts.
-    ssh_server_of_root: at_home(&format!("[ $(id -u) = 0 ] || exit 0; mkdir -p -m 755 /run/sshd; {SSH}sed -i 's/^User .*/User root/' config; echo PermitRootLogin yes >> sshd_config; echo SetEnv HOME=$PWD >> sshd_config; $AF /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; S() {{ ssh -F config \"$@\"; }}
+    ssh_server_of_root [root]: at_home(&format!("mkdir -p -m 755 /run/sshd; {SSH}sed -i 's/^User .*/User root/' config; echo PermitRootLogin yes >> sshd_config; echo SetEnv HOME=$PWD >> sshd_config; $AF /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; S() {{ ssh -F config \"$@\"; }}
 S 127.0.0.1 'echo out; echo err >&2; exit 3'; echo $?; echo input | S 127.0.0.1 'tr a-z A-Z; id -u'; S 127.0.0.1 cat $PWD/large | cmp - large && echo same; S -tt 127.0.0.1 'tty | cut -c 1-9; exit 4' < /dev/null; echo $?; S -i nosuch -o IdentitiesOnly=yes -o IdentityFile=nosuch -o BatchMode=yes 127.0.0.1 true 2> /dev/null; echo $?; scp -q -F config large 127.0.0.1:$PWD/copy; cmp copy large && echo copied; kill $!; wait $!; echo $?; grep -c '^Accepted publickey for root' log{SSH_CLEAN}"))
         .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").seconds(120);
 }
 
-macro_rules! user_only {
-    ($($(#[$attribute:meta])* $name:ident: $case:expr;)*) => { $(
-        $(#[$attribute])*
-        mod $name {
-            use super::*;
-            #[test]
-            #[ignore = "long run"]
-            fn embedded() { only_user(stringify!($name), &$case, Place::Embedded); }
-            #[test]
-            fn tcp() { only_user(stringify!($name), &$case, Place::Tcp); }
-        }
-    )* };
-}
-
-user_only! {
-    postgres: postgres();
-    ssh_client: ssh("", "$AF");
-    ssh_server: ssh("$AF", "");
+cases! {
+    postgres [unprivileged]: postgres();
+    ssh_client [unprivileged]: ssh("", "$AF");
+    ssh_server [unprivileged]: ssh("$AF", "");
     /// ssh connection multiplexing works: later `ssh` clients pass their descriptors to the master `ssh` over
     /// a UNIX socket.
-    ssh_shared: at_home(&format!("{NAMED}{SSH}/usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; $AF ssh -F config -M -S $PWD/in/mux -f -N 127.0.0.1 > /dev/null 2>&1; $AF ssh -F config -S $PWD/in/mux -O check 127.0.0.1 2>&1 | sed 's/[0-9]//g'; echo word | $AF ssh -F config -S $PWD/in/mux 127.0.0.1 'cat; echo shared; exit 5'; echo $?; $AF ssh -F config -S $PWD/in/mux 127.0.0.1 cat $PWD/large | cmp - large && echo same; $AF ssh -F config -S $PWD/in/mux -O exit 127.0.0.1 2>&1; kill $!; wait $!; echo $?{SSH_CLEAN}")).tools(&["ssh"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
+    ssh_shared [unprivileged]: at_home(&format!("{NAMED}{SSH}/usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; $AF ssh -F config -M -S $PWD/in/mux -f -N 127.0.0.1 > /dev/null 2>&1; $AF ssh -F config -S $PWD/in/mux -O check 127.0.0.1 2>&1 | sed 's/[0-9]//g'; echo word | $AF ssh -F config -S $PWD/in/mux 127.0.0.1 'cat; echo shared; exit 5'; echo $?; $AF ssh -F config -S $PWD/in/mux 127.0.0.1 cat $PWD/large | cmp - large && echo same; $AF ssh -F config -S $PWD/in/mux -O exit 127.0.0.1 2>&1; kill $!; wait $!; echo $?{SSH_CLEAN}")).tools(&["ssh"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
     /// A guest `ssh -L` forwards a port at home. The test signals `ssh` repeatedly to end it, because it can
     /// miss a signal that arrives just before it blocks.
-    ssh_forward: at_home(&format!("{NAMED}{SSH}mkdir www; cp large www; /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; P=$!; python3 -m http.server -b 127.0.0.1 -d www $((PORT + 1)) 2> /dev/null & W=$!; until_served $((PORT + 1)); $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 & until_served $((PORT + 2)); curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same; while kill $! 2> /dev/null; do sleep 0.1; done; wait $!; kill $W $P; wait; rm -r www{SSH_CLEAN}")).tools(&["ssh", "python3", "curl"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
+    ssh_forward [unprivileged]: at_home(&format!("{NAMED}{SSH}mkdir www; cp large www; /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; P=$!; python3 -m http.server -b 127.0.0.1 -d www $((PORT + 1)) 2> /dev/null & W=$!; until_served $((PORT + 1)); $AF ssh -F config -N -L 127.0.0.1:$((PORT + 2)):127.0.0.1:$((PORT + 1)) 127.0.0.1 & until_served $((PORT + 2)); curl -s http://127.0.0.1:$((PORT + 2))/large | cmp - large && echo same; while kill $! 2> /dev/null; do sleep 0.1; done; wait $!; kill $W $P; wait; rm -r www{SSH_CLEAN}")).tools(&["ssh", "python3", "curl"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120);
 }
 
 #[test]
 #[ignore = "long run"]
 fn ssh_both() {
-    only_user("ssh_both", &ssh("$AF", "$AF"), Place::Tcp);
-    only_user("ssh_both", &ssh("$AF", "$AF"), Place::Embedded);
+    check("ssh_both", &ssh("$AF", "$AF"), Mode::TCP);
+    check("ssh_both", &ssh("$AF", "$AF"), Mode::EMBEDDED);
 }
 
 fn python(script: &str) -> Case {
@@ -411,19 +388,19 @@ cases! {
     x11_client: x11("client=$AF");
 }
 
-long_cases! {
-    go: Case::guest("./program; echo $?").tools(&["go"]).seconds(240)
-        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=${{SHARED%/*}}/go GO111MODULE=off GOFLAGS=-trimpath CGO_ENABLED=0; flock ${{SHARED%/*}}/go.lock go build -o program main.go"));
-    redis_benchmark: at_home(&format!("{REDIS}redis_up \"$AF\"; redis-benchmark -p $PORT -n 5000 -c 20 -q -t ping,set,get,lpush,lrange_100 | sed 's/: .* requests/ requests/; s/,.*//' | tr '\\r' '\\n' | grep -a 'per second' | cut -d: -f1 | sort -u; redis-benchmark -s $PWD/socket -n 20000 -P 16 -c 10 -q -t set,get > /dev/null; echo $?; $AF redis-benchmark -p $PORT -n 1000 -c 10 -q -t set > /dev/null; echo $?; redis dbsize; redis subscribe ch > subscribed 2> /dev/null & W=$!; until redis pubsub numsub ch | grep -q '^1'; do sleep 0.05; done; redis publish ch one; redis publish ch two; redis publish ch three; redis client kill type pubsub; wait $W; cat subscribed; redis shutdown; wait; rm -rf subscribed log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
-    redis_both: afield(&format!("{REDIS}redis_up; for i in $(seq 100); do echo \"set k$i $i\"; done | redis | sort | uniq -c; redis dbsize; redis-benchmark -p $PORT -n 2000 -c 10 -q -t set > /dev/null; echo $?; redis shutdown; wait; rm -rf log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
-    nginx_without_sendfile: web(&format!("{WEB}web off; $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/large | cmp - www/large && echo same; curl -s --limit-rate 30M $URL/large | cmp - www/large && echo same slowly; curl -s -m 0.2 --limit-rate 100k $URL/large > /dev/null; echo $?; curl -s $URL/small; kill $!; wait $!; echo $?"));
+cases! {
+    go [long]: Case::guest("./program; echo $?").tools(&["go"]).seconds(240)
+        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=$SHARED/go GO111MODULE=off GOFLAGS=-trimpath CGO_ENABLED=0; flock $SHARED/go.lock go build -o program main.go"));
+    redis_benchmark [long]: at_home(&format!("{REDIS}redis_up \"$AF\"; redis-benchmark -p $PORT -n 5000 -c 20 -q -t ping,set,get,lpush,lrange_100 | sed 's/: .* requests/ requests/; s/,.*//' | tr '\\r' '\\n' | grep -a 'per second' | cut -d: -f1 | sort -u; redis-benchmark -s $PWD/socket -n 20000 -P 16 -c 10 -q -t set,get > /dev/null; echo $?; $AF redis-benchmark -p $PORT -n 1000 -c 10 -q -t set > /dev/null; echo $?; redis dbsize; redis subscribe ch > subscribed 2> /dev/null & W=$!; until redis pubsub numsub ch | grep -q '^1'; do sleep 0.05; done; redis publish ch one; redis publish ch two; redis publish ch three; redis client kill type pubsub; wait $W; cat subscribed; redis shutdown; wait; rm -rf subscribed log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
+    redis_both [long]: afield(&format!("{REDIS}redis_up; for i in $(seq 100); do echo \"set k$i $i\"; done | redis | sort | uniq -c; redis dbsize; redis-benchmark -p $PORT -n 2000 -c 10 -q -t set > /dev/null; echo $?; redis shutdown; wait; rm -rf log appendonlydir")).tools(&["redis-server", "redis-benchmark"]).seconds(120);
+    nginx_without_sendfile [long]: web(&format!("{WEB}web off; $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/large | cmp - www/large && echo same; curl -s --limit-rate 30M $URL/large | cmp - www/large && echo same slowly; curl -s -m 0.2 --limit-rate 100k $URL/large > /dev/null; echo $?; curl -s $URL/small; kill $!; wait $!; echo $?"));
     /// nginx on a node answers every request under full load from clients at home.
-    nginx_under_load: web(&format!("{WEB}web on; $AF nginx -p $PWD -c nginx.conf & until_served; wrk -t 2 -c 50 -d 1 --timeout 30 $URL/small > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; grep -c Requests/sec wrk.out; wrk -t 2 -c 8 -d 1 --timeout 30 $URL/large > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; curl -s $URL/large | cmp - www/large && echo same; kill -QUIT $!; wait $!; echo $?"));
-    tls_both: afield(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
+    nginx_under_load [long]: web(&format!("{WEB}web on; $AF nginx -p $PWD -c nginx.conf & until_served; wrk -t 2 -c 50 -d 1 --timeout 30 $URL/small > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; grep -c Requests/sec wrk.out; wrk -t 2 -c 8 -d 1 --timeout 30 $URL/large > wrk.out; grep -E 'Socket errors|Non-2xx' wrk.out; curl -s $URL/large | cmp - www/large && echo same; kill -QUIT $!; wait $!; echo $?"));
+    tls_both [long]: afield(&format!("{WEB}{AUTHORITY}web on \"server {{ listen 127.0.0.1:$((PORT + 1)) ssl; root www; ssl_certificate cert.pem; ssl_certificate_key key.pem; }}\"
 nginx -p $PWD -c nginx.conf & until_served $((PORT + 1)); S=https://localhost:$((PORT + 1)); curl -s --cacert ca.pem $S/large | cmp - www/large && echo same; curl -s $S/small; echo $?; kill $!; wait $!; echo $?{CLEAN}")).tools(&["nginx", "curl", "openssl"]).seconds(120);
-    display_server: display("server=$AF");
-    x11_server: x11("server=$AF");
-    display_both: Case::guest_bash(&format!("{PICTURE}{DISPLAY}")).tools(WAYLAND_TOOLS);
-    x11_both: Case::guest_bash(&format!("{PICTURE}{X11}")).tools(X11_TOOLS);
-    python_multiprocessing: python(MULTIPROCESSING);
+    display_server [long]: display("server=$AF");
+    x11_server [long]: x11("server=$AF");
+    display_both [long]: Case::guest_bash(&format!("{PICTURE}{DISPLAY}")).tools(WAYLAND_TOOLS);
+    x11_both [long]: Case::guest_bash(&format!("{PICTURE}{X11}")).tools(X11_TOOLS);
+    python_multiprocessing [long]: python(MULTIPROCESSING);
 }

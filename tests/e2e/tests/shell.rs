@@ -1,6 +1,6 @@
 //! Shell features: pipelines, substitutions, here-documents, subshells, traps and jobs.
 
-use afield_e2e::{Case, cases, every_place};
+use afield_e2e::{Case, cases};
 
 /// A Python script that kills process groups while their members are still forking.
 const GROUPS: &str = r#"
@@ -12,12 +12,12 @@ for i in range(40):
     time.sleep(i / 4000); os.killpg(p, signal.SIGTERM); print(os.waitpid(p, 0)[1], flush=True)
 "#;
 
-every_place! {
+cases! {
     /// The simplest program, `true`, runs as a guest.
-    nothing: Case::guest("true");
-    pipeline: Case::guest("printf 'c\nb\na\n' | sort | tr a-z A-Z");
-    identity: Case::guest("id; id -u -r; pwd; umask; hostname; uname -a; echo \"$HOME $USER\"");
-    files_of_its_own: Case::guest("mkdir d; echo x > d/f; chmod 600 d/f; ls -l d | tail -n +2 | cut -c1-10; cat d/f; rm -r d; ls");
+    nothing [everywhere]: Case::guest("true");
+    pipeline [everywhere]: Case::guest("printf 'c\nb\na\n' | sort | tr a-z A-Z");
+    identity [everywhere]: Case::guest("id; id -u -r; pwd; umask; hostname; uname -a; echo \"$HOME $USER\"");
+    files_of_its_own [everywhere]: Case::guest("mkdir d; echo x > d/f; chmod 600 d/f; ls -l d | tail -n +2 | cut -c1-10; cat d/f; rm -r d; ls");
 }
 
 cases! {
@@ -78,7 +78,7 @@ cases! {
     /// When a guest invokes `afield run`, the new program runs on that guest's node.
     afield_in_afield: Case::home_bash("$AF sh -c \"$AF sh -c 'echo in it; exit 5'; echo \\$?\"");
     /// A job sees its caller's mount namespace, even if home's agent daemon was started in another one.
-    other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -m bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
+    other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -rm bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
     exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
     /// An ignored signal does not make a guest's `execve` fail. The signal arrives while the `execve` is

@@ -1,8 +1,8 @@
 //! Sockets of every family, within one program and between guests and processes at home.
 
-use afield_e2e::{Case, cases, long_cases, mask, rounds, user_cases};
+use afield_e2e::{Case, cases, mask, rounds};
 
-user_cases! {
+cases! {
     connecting: Case::program("connecting");
     messages: Case::program("messages").seconds(120);
     names_of_sockets: Case::program("names_of_sockets");
@@ -186,15 +186,15 @@ fn python_handing(programs: &str) -> Case {
 cases! {
     /// A guest passes a pipe to a home process whose pid previously belonged to another guest. Only root can
     /// force the pid to be reused.
-    pipe_promoted_to_process_with_a_guest_pid: Case::home(
+    pipe_promoted_to_process_with_a_guest_pid [root]: Case::home(
         "$AF sh -c 'echo $$ > number'; $AF $BIN/entrusting give reading place > given 2>&1 & $BIN/again $(cat number) $BIN/entrusting take reading place > taken 2> told; \
-         echo $?; wait $!; echo $?; cat given taken; [ $(id -u) != 0 ] || cat told; rm number told",
+         echo $?; wait $!; echo $?; cat given taken told; rm number told",
     )
     .with_program("entrusting")
     .with_program("again");
 }
 
-user_cases! {
+cases! {
     pipe_promoted_to_be_read: promotion_case("reading");
     pipe_promoted_to_be_written: promotion_case("writing");
     pipe_promoted_and_broken: promotion_case("broken");
@@ -369,10 +369,10 @@ cases! {
     names_of_hosts: Case::guest("python3 -c 'import socket\nfor name in (\"localhost\", \"127.1\"):\n  try: print(sorted({x[4][0] for x in socket.getaddrinfo(name, 80, type=socket.SOCK_STREAM)}))\n  except socket.gaierror: print(\"not known\")'; getent hosts localhost; getent services http").tools(&["python3"]).mask(mask::numbers);
 }
 
-long_cases! {
-    flowing_from_home_2: random_stream_case("", "$AF", 2, 1500);
-    flowing_from_home_3: random_stream_case("", "$AF", 3, 1500);
-    flowing_in_one_job: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
+cases! {
+    flowing_from_home_2 [long]: random_stream_case("", "$AF", 2, 1500);
+    flowing_from_home_3 [long]: random_stream_case("", "$AF", 3, 1500);
+    flowing_in_one_job [long]: Case::guest("python3 flowing.py peer place & python3 flowing.py guest place 6 1500; wait; rm place").setup(&format!("cat > flowing.py <<'END'\n{FLOWING}\nEND\n")).tools(&["python3"]).seconds(240);
 }
 
 /// A script in which a server forks and closes its copy of a connection. The child keeps serving, then is

@@ -1,10 +1,10 @@
 //! `afield run --spread`: jobs that run at home and place the programs they execute on nodes.
 
 use std::fs;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use afield_e2e::samples::PROJECT;
-use afield_e2e::{Arena, Case, Ended, Job, Mode, Place, cases, far_modes, need, report_skip, user_cases};
+use afield_e2e::{Arena, Case, Ended, Job, Mode, cases, modes, need, report_skip};
 
 use crate::limits::Limit;
 
@@ -17,7 +17,7 @@ fn spread(script: &str) -> Case {
     Case::home(&format!("{BEGIN}{script}"))
 }
 
-user_cases! {
+cases! {
     programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. afield intercepts `execve` in
@@ -37,12 +37,12 @@ cases! {
     input: spread("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
 
-far_modes! {
-    over_three_nodes in compilers_on_three_nodes;
-    build_tool_on_a_node in a_build_tool_is_recognized_on_a_node;
-    node_killed in a_killed_node_is_named;
-    interrupted in ctrl_c_ends_all_programs;
-    cmake in a_project_with_cmake_and_ninja;
+modes! {
+    over_three_nodes in compilers_on_three_nodes [remote];
+    build_tool_on_a_node in a_build_tool_is_recognized_on_a_node [remote];
+    node_killed in a_killed_node_is_named [remote];
+    interrupted in ctrl_c_ends_all_programs [remote];
+    cmake in a_project_with_cmake_and_ninja [remote];
 }
 
 const BOUND: Duration = Duration::from_secs(60);
@@ -55,6 +55,17 @@ fn spread_script(arena: &Arena, go: &str, script: &str) -> Job {
     job
 }
 
+/// Builds a copy of the project. Once all nodes take programs, the compilers start, and wait in an empty header
+/// until each node has one.
+const GATED_BUILD: &str = r#"set -e
+on_all() { for node in node node2 node3; do $A log | grep "start .* on $node: [^ ]*cc1 .*$1" > /dev/null || return 1; done; }
+until on_all PROBE; do for i in 1 2 3 4 5 6; do cc -E -DPROBE -xc /dev/null > /dev/null & done; wait; done
+cp -r p far; mkdir gates; for file in p/*.c; do mkfifo gates/${file#p/}; done
+make -s -C far -j11 'CPPFLAGS=-include ../gates/$<' & make=$!
+until on_all gates; do sleep 0.1; done
+for gate in gates/*; do : > $gate & done
+wait $make; wait; diff -r far native"#;
+
 /// A parallel make with compilers on three nodes produces the same files as natively.
 fn over_three_nodes(mode: Mode) {
     if !need("over_three_nodes", "make") {
@@ -65,20 +76,12 @@ fn over_three_nodes(mode: Mode) {
     arena.start_more_nodes(2);
     arena.prepare(PROJECT);
     arena.prepare("cp -r p native; make -s -C native -j2");
-    let script = "rm -rf far; cp -r p far; make -s -C far -j6 && diff -r far native";
-    let job = spread_script(&arena, "cc1", script);
-    // Retry, because a short build may finish before all nodes are connected.
-    let until = Instant::now() + BOUND;
-    loop {
-        let outcome = arena.run(&job);
-        outcome.expect_exit(0);
-        let message = outcome.message();
-        // "afield: N programs, of these A on node, B on node2, C on node3"
-        if message.contains("on node3") && !message.contains(" 0 on") {
-            break;
-        }
-        assert!(Instant::now() < until, "{message}");
-    }
+
+    let script = format!("A={}; {GATED_BUILD}", arena.bin().join("afield").display());
+    let mut job = spread_script(&arena, "cc1", &script);
+    job.environment
+        .push(("AFIELD_STAY".into(), "afield,cc,grep,make,sleep".into()));
+    arena.run(&job).expect_exit(0);
     arena.expect_clean();
 }
 
@@ -216,21 +219,14 @@ cd .."#,
         build: "cd g; HOME=$PWD go build -p 6 -trimpath -buildvcs=false -o ../out/program .; cd ..; out/program",
         clean: "rm -r out/program g/.cache",
     };
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     compare(mode, &build);
 }
 
-/// Spreads a cargo build over nodes. Runs as the suite's user, in whose home directory cargo and rustc are
-/// installed.
+/// Spreads a cargo build over nodes.
 #[test]
 #[ignore = "long run"]
 fn a_project_in_rust() {
-    let Some(home) = std::env::home_dir().filter(|home| home.join(".cargo/bin/cargo").exists()) else {
-        return report_skip("a_project_in_rust", "cargo is not in ~/.cargo");
-    };
     let setup = r#"
 mkdir -p r/src; cd r
 printf '[workspace]\nmembers = ["a", "b", "c", "d"]\n[package]\nname = "program"\nversion = "0.1.0"\nedition = "2021"\n[dependencies]\n' > Cargo.toml
@@ -244,20 +240,14 @@ for i in a b c d; do
 done
 printf '); }\n' >> src/main.rs
 cd .."#;
-    let cargo = format!(
-        "export CARGO_INCREMENTAL=0 PATH={0}/.cargo/bin:$PATH CARGO_HOME=$PWD/cargo RUSTUP_HOME={0}/.rustup; cd r; cargo build --offline -q -j6 --target-dir ../out; cd ..; out/debug/program",
-        home.display()
-    );
+    let cargo = "export CARGO_INCREMENTAL=0 PATH=$RUST/bin:$PATH CARGO_HOME=$PWD/cargo; cd r; cargo build --offline -q -j6 --target-dir ../out; cd ..; out/debug/program";
     let build = Build {
         go: "rustc",
         setup,
-        build: Box::leak(cargo.into_boxed_str()),
+        build: cargo,
         clean: "rm -r out",
     };
-    let mode = Mode {
-        place: Place::Tcp,
-        user: false,
-    };
+    let mode = Mode::TCP;
     compare(mode, &build);
 }
 
@@ -312,17 +302,12 @@ fn node_killed(mode: Mode) {
     arena.expect_clean();
 }
 
-const TCP: Mode = Mode {
-    place: Place::Tcp,
-    user: false,
-};
-
 /// Once a node has been unreachable for a minute, a `--spread` job abandons the programs there that cannot be
 /// rerun. It does not wait for the link's much longer reconnection timeout.
 #[test]
 #[ignore = "long run"]
 fn a_silent_node_is_given_up() {
-    let mut arena = Arena::new(TCP);
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");
     arena.start_node();
     // Wait until the program has started; otherwise it would fall back to home.
@@ -358,7 +343,7 @@ fn a_silent_node_is_given_up() {
 #[test]
 #[ignore = "long run"]
 fn long_programs_move_to_a_free_node() {
-    let mut arena = Arena::new(TCP);
+    let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     let cpus = std::thread::available_parallelism().map_or(1, |count| count.get());
     let burn = format!(
@@ -392,7 +377,7 @@ fn a_long_program_comes_home_from_a_slow_node() {
             "control groups cannot be created",
         );
     };
-    let mut arena = Arena::new(TCP);
+    let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     let pid = arena.node_pid().expect("a node");
     fs::write(node.processes(), pid.to_string()).expect("a control group");

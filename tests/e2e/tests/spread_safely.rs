@@ -1,6 +1,6 @@
 //! Tests `afield run --spread` with programs that share memory, with build servers, and with `time`.
 
-use afield_e2e::{Arena, Mode, Place, need};
+use afield_e2e::{Arena, Mode, need};
 
 use crate::limits::output;
 
@@ -23,10 +23,7 @@ spread() { AFIELD_GO=$1 AFIELD_STAY=bash,grep,awk,time,rendezvous,parent${3:+,$3
 "#;
 
 pub fn check(tools: &[&'static str], script: &str, expected: &str) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted("spread_safely") || !tools.iter().all(|tool| need("spread_safely", tool)) {
         return;
     }

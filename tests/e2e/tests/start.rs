@@ -1,9 +1,9 @@
 //! The state that a program starts with, and how its exit is observed: arguments, environment, limits,
 //! descriptors and statuses.
 
-use afield_e2e::{Case, cases, user_cases};
+use afield_e2e::{Case, cases};
 
-user_cases! {
+cases! {
     /// The guest gets exactly the caller's environment.
     environment: Case::guest("env | sort");
     limits: Case::guest_bash("ulimit -a; ulimit -Ha");

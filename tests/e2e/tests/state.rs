@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use afield_abi::state::{AREAS, Outcome, Route, Row, markdown};
-use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Place, Running, rounds, skip};
-use rustix::process::{Pid, Signal, getuid, kill_process};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Running, modes, rounds};
+use rustix::process::{Pid, Signal, kill_process};
 
 /// Exit status with which a test program reports an unsupported feature. The program exits this way when a
 /// call in its `OPTIONAL` macro fails.
@@ -19,26 +19,13 @@ const UNSUPPORTED: Ended = Ended::Exit(77);
 const SETUP_FAILED: Ended = Ended::Exit(99);
 const PROBE_TIME_MAX: Duration = Duration::from_secs(60);
 
-macro_rules! areas {
-    ($($area:ident),*) => {
-        const _: () = assert!([$(stringify!($area)),*].len() == AREAS.len());
-        $(mod $area {
-            const PROGRAM: &str = concat!("state_", stringify!($area));
-
-            #[test]
-            fn user() {
-                super::check_area(stringify!($area), PROGRAM, true);
-            }
-
-            #[test]
-            fn root() {
-                super::check_area(stringify!($area), PROGRAM, false);
-            }
-        })*
-    };
+modes! {
+    process [every_account]: |mode| check_area(mode, "process", "state_process");
+    memory [every_account]: |mode| check_area(mode, "memory", "state_memory");
+    shared [every_account]: |mode| check_area(mode, "shared", "state_shared");
+    descriptors [every_account]: |mode| check_area(mode, "descriptors", "state_descriptors");
 }
-
-areas!(process, memory, shared, descriptors);
+const _: () = assert!(AREAS.len() == 4, "each area needs an entry above");
 
 #[test]
 fn documentation_is_current() {
@@ -58,19 +45,9 @@ fn row_name(probe: &str) -> &str {
 
 /// Runs the migration tests for one category of process state.
 ///
-/// If `user` is set, an ordinary user runs the tests that need no privileges. Otherwise root runs the tests
-/// that do need them. With `--include-ignored`, root runs the unprivileged tests too.
-fn check_area(area: &str, program: &'static str, user: bool) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
-    if !mode.is_wanted(program) {
-        return;
-    }
-    if !user && !getuid().is_root() {
-        return skip(program, "needs root");
-    }
+/// In the short run, root runs only the probes that need privileges, and a user without subordinate ids runs
+/// every eighth of the others.
+fn check_area(mode: Mode, area: &str, program: &'static str) {
     let rows = AREAS.iter().find(|known| known.name == area).unwrap().rows;
     let mut arena = Arena::new(mode);
     arena.install_program(program);
@@ -89,16 +66,22 @@ fn check_area(area: &str, program: &'static str, user: bool) {
     let selection = std::env::var("AFIELD_E2E_ROWS").unwrap_or_default();
     probes.retain(|(name, _)| selection.split(',').any(|word| name.contains(word)));
     probes.retain(|&(_, needs)| {
-        if needs == "root" {
-            !user
+        if mode.is_root() {
+            rounds(needs == "root", true)
         } else {
-            rounds(user, true)
+            needs != "root"
         }
     });
+    let step = if mode == Mode::TCP_NO_SUBIDS {
+        rounds(8, 1)
+    } else {
+        1
+    };
+
     arena.start_node();
     arena.start_more_nodes(1);
     let mut failures = Vec::new();
-    for (name, _) in probes {
+    for (name, _) in probes.into_iter().step_by(step) {
         let row = rows.iter().find(|row| row.name == row_name(name)).unwrap();
         let mut job = job.clone();
         job.arguments.push(name.into());

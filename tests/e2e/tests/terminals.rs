@@ -3,17 +3,14 @@
 
 use std::time::Duration;
 
-use afield_e2e::{
-    Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, far_modes, modes, need, sessions,
-    user_cases,
-};
+use afield_e2e::{Arena, Case, Ended, Job, Mode, Pair, Process, Session, Terminal, cases, modes, need};
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 
-user_cases! {
+cases! {
     each_call: Case::program("terminals");
 }
 
-sessions! {
+modes! {
     bash_jobs;
     bash_pipelines;
     bash_background;
@@ -30,17 +27,16 @@ sessions! {
     hung_up_raw;
     tmux;
     // htop reads `/proc` for every thread on the machine, so its run time depends on concurrent tests.
-    #[ignore = "long run"]
-    htop;
+    htop [long];
     threads;
 }
 
 modes! {
-    node_killed in node_killed;
+    node_killed;
 }
 
-far_modes! {
-    moved_before in node_killed_after_a_move;
+modes! {
+    moved_before in node_killed_after_a_move [remote];
 }
 
 fn open(mode: Mode, test: &str, session: Session, needs: &[&str]) -> Option<Pair> {

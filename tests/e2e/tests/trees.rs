@@ -1,7 +1,7 @@
 //! Tests guests that walk and copy directory trees. The trees contain unusual file names, links, large
 //! directories and sparse files.
 
-use afield_e2e::{Case, cases, every_place, user_cases};
+use afield_e2e::{Case, cases};
 
 /// A tree with every kind of file and name.
 const TREE: &str = r#"
@@ -16,18 +16,18 @@ chmod 640 a/one; chmod 755 a/b/two; chmod 400 a/nothing; chmod 2755 a/b/c; chmod
 find . -exec touch -h -d '2020-02-02 02:02:02.123456789 UTC' {} +
 cd .."#;
 
-every_place! {
+cases! {
     /// Sets file capabilities and `trusted` extended attributes, which needs root. Other users must get the
     /// same errors as natively.
-    capabilities_of_files: Case::guest("cp /bin/true f; setcap cap_net_raw,cap_chown+ep f; echo $?; getcap f; cp --preserve=all f g 2>&1; getcap g; tar --xattrs --xattrs-include='*' -cf t.tar f; mkdir x; tar --xattrs --xattrs-include='*' -xf t.tar -C x 2>&1; getcap -r .; echo y >> f; getcap f; setcap -r g; echo $?; setfattr -n trusted.overlay.opaque -v y x; getfattr -d -m '^trusted' x; rm t.tar").tools(&["setcap", "getcap", "setfattr"]);
-    locked_by_flags: Case::guest("echo x > f; mkdir d; chattr +i f d 2>&1; lsattr f; lsattr -d d; echo y >> f; echo z > d/z; rm -f f 2>&1; touch d/y 2>&1; mv f g 2>&1; chattr -R -i f d g; chattr +a g 2>&1; echo more >> g; echo over > g; truncate -s 0 g 2>&1; chattr -a g; cat g; ls").tools(&["chattr"]);
-    devices: Case::guest("mknod c c 1 3; mknod -m 640 b b 7 200; mkfifo p; stat -c '%A %t %T %n' c b p; tar cf t.tar c b p; mkdir x; tar xf t.tar -C x 2>&1; ls -l x | awk '{print $1, $5, $6}' | cut -c1-20; cp -a c d 2>&1; stat -c '%A %t %T' d; rm -rf t.tar x");
-    access_lists: Case::guest("umask 022; echo x > f; mkdir d; setfacl -m u:12345:rw,g:54321:r f; setfacl -d -m u:12345:rwx d; getfacl -n f d; cp -p f g; getfacl -n g; echo y > d/h; getfacl -n d/h; ls -l f g d/h | cut -c1-11; tar --acls -cf t f; rm f; tar --acls -xf t; rm t; getfacl -n f; setfacl -x u:12345 f; getfacl -n f; setfacl -b f; getfacl -n f; getfattr -n system.posix_acl_access f; getfattr -d -m - f g; setfacl -m u:nobody:x nosuch; cd d; getfacl -n . h; ln -s h l; getfacl -n l").tools(&["setfacl", "getfattr", "tar"]);
+    capabilities_of_files [everywhere]: Case::guest("cp /bin/true f; setcap cap_net_raw,cap_chown+ep f; echo $?; getcap f; cp --preserve=all f g 2>&1; getcap g; tar --xattrs --xattrs-include='*' -cf t.tar f; mkdir x; tar --xattrs --xattrs-include='*' -xf t.tar -C x 2>&1; getcap -r .; echo y >> f; getcap f; setcap -r g; echo $?; setfattr -n trusted.overlay.opaque -v y x; getfattr -d -m '^trusted' x; rm t.tar").tools(&["setcap", "getcap", "setfattr"]);
+    locked_by_flags [everywhere]: Case::guest("echo x > f; mkdir d; chattr +i f d 2>&1; lsattr f; lsattr -d d; echo y >> f; echo z > d/z; rm -f f 2>&1; touch d/y 2>&1; mv f g 2>&1; chattr -R -i f d g; chattr +a g 2>&1; echo more >> g; echo over > g; truncate -s 0 g 2>&1; chattr -a g; cat g; ls").tools(&["chattr"]);
+    devices [everywhere]: Case::guest("mknod c c 1 3; mknod -m 640 b b 7 200; mkfifo p; stat -c '%A %t %T %n' c b p; tar cf t.tar c b p; mkdir x; tar xf t.tar -C x 2>&1; ls -l x | awk '{print $1, $5, $6}' | cut -c1-20; cp -a c d 2>&1; stat -c '%A %t %T' d; rm -rf t.tar x");
+    access_lists [everywhere]: Case::guest("umask 022; echo x > f; mkdir d; setfacl -m u:12345:rw,g:54321:r f; setfacl -d -m u:12345:rwx d; getfacl -n f d; cp -p f g; getfacl -n g; echo y > d/h; getfacl -n d/h; ls -l f g d/h | cut -c1-11; tar --acls -cf t f; rm f; tar --acls -xf t; rm t; getfacl -n f; setfacl -x u:12345 f; getfacl -n f; setfacl -b f; getfacl -n f; getfattr -n system.posix_acl_access f; getfattr -d -m - f g; setfacl -m u:nobody:x nosuch; cd d; getfacl -n . h; ln -s h l; getfacl -n l").tools(&["setfacl", "getfattr", "tar"]);
 }
 
-user_cases! {
-    find: Case::guest("find tree -printf '%P %y %s %m %n %l %Ts\\n' | LC_ALL=C sort").setup(TREE).mask(without_directory_sizes);
-    tar: Case::guest("tar -C tree --sort=name -cf t.tar . && mkdir out && tar -C out -xpf t.tar && tar tf t.tar | md5sum; rm t.tar").setup(TREE);
+cases! {
+    find [everywhere]: Case::guest("find tree -printf '%P %y %s %m %n %l %Ts\\n' | LC_ALL=C sort").setup(TREE).mask(without_directory_sizes);
+    tar [everywhere]: Case::guest("tar -C tree --sort=name -cf t.tar . && mkdir out && tar -C out -xpf t.tar && tar tf t.tar | md5sum; rm t.tar").setup(TREE);
 }
 
 cases! {
@@ -48,8 +48,8 @@ cases! {
     changed_by_home: Case::home("echo 1 > f; $AF sh -c 'cat f; echo 2 > f'; cat f; echo three > f; $AF cat f; rm f; $AF cat f 2>/dev/null; echo $?; mkdir f; $AF stat -c %F f");
     changed_meanwhile: Case::home("mkfifo to from; $AF sh -c 'while read x; do cat f 2>/dev/null || echo none; ls | wc -l; stat -c %s f 2>/dev/null; echo done > from; done < to' > out & exec 3>to 4<>from; for i in 1 2 3; do echo version $i > f; echo go >&3; read x <&4; rm f; echo go >&3; read x <&4; : > new$i; done; exec 3>&-; wait; cat out");
     editing: Case::guest("seq 1 1000 > f; sed -i s/5/five/ f; perl -pi -e 's/7/seven/' f; sort -o f f; md5sum < f; truncate -s 100 f; tail -c 20 f; split -l 5 f part; cat part* | cmp - f && ls").tools(&["perl"]);
-    links: Case::guest("echo x > a; ln a b; ln -s a c; ln -sf b c; readlink -f c; ln -f b d; stat -c %h a; unlink b; stat -c %h a; [ a -ef d ] && echo same; realpath --relative-to=. c; ln a /proc/x 2>/dev/null; echo $?");
-    permissions: Case::guest("umask 077; mkdir p; echo x > p/f; chmod 000 p/f; cat p/f 2>&1; chmod u=rw,go=r p/f; chmod +t p; chmod -R g+w p; install -m 751 p/f q; stat -c '%a %n' p p/f q; chown 0 p 2>/dev/null; echo $?");
+    links [everywhere]: Case::guest("echo x > a; ln a b; ln -s a c; ln -sf b c; readlink -f c; ln -f b d; stat -c %h a; unlink b; stat -c %h a; [ a -ef d ] && echo same; realpath --relative-to=. c; ln a /proc/x 2>/dev/null; echo $?");
+    permissions [everywhere]: Case::guest("umask 077; mkdir p; echo x > p/f; chmod 000 p/f; cat p/f 2>&1; chmod u=rw,go=r p/f; chmod +t p; chmod -R g+w p; install -m 751 p/f q; stat -c '%a %n' p p/f q; chown 0 p 2>/dev/null; echo $?");
     extended_attributes: Case::guest("touch f; setfattr -n user.a -v one f; setfattr -n user.b -v $(printf %01000d 5) f; getfattr -d f | md5sum; setfattr -x user.a f; cp --preserve=xattr f g; getfattr g").tools(&["setfattr", "getfattr"]);
     touch: Case::guest("touch -d '1999-12-31 23:59:59.999999999 UTC' a; touch -r a b; touch -a -d '2001-01-01 UTC' c; touch -m -d '2002-02-02 UTC' c; stat -c '%n %x %y' a b; stat -c %y c; [ a -ot c ] && echo older");
 }

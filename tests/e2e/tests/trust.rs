@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Outcome, Place, Random, free_address, need};
+use afield_e2e::{Arena, Backoff, Ended, Job, Mode, Outcome, Random, free_address, modes, need};
 use afield_link::carrier::{Carrier, Dial, RedialError};
 use afield_link::frame::Kind;
 use afield_link::preamble::{self, SessionId};
@@ -16,42 +16,26 @@ use afield_link::secure::{self, Identity, SecureStream};
 use afield_link::stream::{self, Reader, Socket, Writer};
 use afield_link::wire::{self, Hello, Welcome};
 
-/// Generates tests on a TCP node, as root and as an unprivileged user.
-macro_rules! over_the_cable {
-    ($($function:ident in $name:ident;)*) => { $(
-        mod $name {
-            over_the_cable!(@ $function tcp false #[ignore = "long run"]);
-            over_the_cable!(@ $function tcp_user true);
-        }
-    )* };
-    (@ $function:ident $name:ident $user:literal $(#[$attribute:meta])*) => {
-        #[test]
-        $(#[$attribute])*
-        fn $name() {
-            let mode = afield_e2e::Mode { place: afield_e2e::Place::Tcp, user: $user };
-            if mode.is_wanted(stringify!($function)) {
-                let mut arena = afield_e2e::Arena::new(mode);
-                arena.start_node();
-                super::$function(&mut arena);
-                arena.expect_clean();
-            }
-        }
-    };
+modes! {
+    unknown_key [remote]: |mode| with_node(mode, unknown);
+    wrong_fingerprint [remote]: |mode| with_node(mode, other);
+    revoked_while_running [remote]: |mode| with_node(mode, revoked);
+    key_file_modes [remote]: |mode| with_node(mode, modes);
+    admission_file_modes [remote]: |mode| with_node(mode, writable);
+    invalid_trust_line [remote]: |mode| with_node(mode, mistaken);
+    guests_are_counted [remote]: |mode| with_node(mode, counted);
+    hours_are_kept [remote]: |mode| with_node(mode, hours);
+    cpus_are_lent [remote]: |mode| with_node(mode, cpus);
+    memory_is_bounded [remote]: |mode| with_node(mode, memory);
+    key_is_asked_for [remote]: |mode| with_node(mode, asked);
+    commands_of_trust [remote]: |mode| with_node(mode, commands);
 }
 
-over_the_cable! {
-    unknown in unknown_key;
-    other in wrong_fingerprint;
-    revoked in revoked_while_running;
-    modes in key_file_modes;
-    writable in admission_file_modes;
-    mistaken in invalid_trust_line;
-    counted in guests_are_counted;
-    hours in hours_are_kept;
-    cpus in cpus_are_lent;
-    memory in memory_is_bounded;
-    asked in key_is_asked_for;
-    commands in commands_of_trust;
+fn with_node(mode: Mode, test: fn(&mut Arena)) {
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    test(&mut arena);
+    arena.expect_clean();
 }
 
 /// A fingerprint that matches no real key.
@@ -388,14 +372,9 @@ fn commands(arena: &mut Arena) {
     run(arena, "exit 4").expect_exit(4);
 }
 
-const EMBEDDED: Mode = Mode {
-    place: Place::Embedded,
-    user: false,
-};
-
 /// Starts a node on loopback, to which the test can connect directly.
 fn node_here() -> (Arena, String) {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let address = free_address();
     arena.start_node_at(&address);
     (arena, address)
@@ -506,7 +485,7 @@ fn strangers_are_bounded() {
 /// A job times out if the node never completes the handshake.
 #[test]
 fn key_of_a_silent_node() {
-    let mut arena = Arena::new(EMBEDDED);
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     arena.trust(&address, KEY);

@@ -1,8 +1,8 @@
 //! File writes: their results, when they become visible, and where their errors are reported.
 
-use afield_e2e::{Case, cases, rounds, user_cases};
+use afield_e2e::{Case, cases, rounds};
 
-user_cases! {
+cases! {
     /// A running executable cannot be opened for writing, or truncated with `O_RDONLY | O_TRUNC`.
     busy_program: Case::guest("cp /bin/sleep prog; ./prog 1000 & python3 -c 'import os, time\nwhile os.readlink(f\"/proc/{os.sys.argv[1]}/exe\") != os.path.realpath(\"prog\"): time.sleep(0.01)\nfor flags in os.O_RDONLY | os.O_TRUNC, os.O_WRONLY, os.O_RDWR | os.O_TRUNC:\n    try: print(os.open(\"prog\", flags))\n    except OSError as error: print(error)' $!; cmp prog /bin/sleep && echo whole; kill $!; wait; python3 -c 'import os; os.open(\"prog\", os.O_RDONLY | os.O_TRUNC)'; wc -c < prog").tools(&["python3"]);
     writing: Case::program("writing");
@@ -33,9 +33,9 @@ user_cases! {
 cases! {
     /// A file system is shrunk while a guest writes a file on it. One of the guest's system calls must report
     /// the lack of space, and the file holds the data that fit.
-    disk_fills_up: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
+    disk_fills_up: Case::home_bash("mkdir t; unshare -rm bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
     /// After a read-only remount, opening a file for writing fails until the file system is writable again.
-    read_only: Case::home_bash("mkdir t; unshare -m bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
+    read_only: Case::home_bash("mkdir t; unshare -rm bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
 }
 
 /// Script in which a guest sets modes, times and owners on files while writing them. Both the guest and home
@@ -129,7 +129,7 @@ fn mapped_write_case(way: &str, hears: &str) -> Case {
     Case::home_bash(&script).with_program("storing")
 }
 
-user_cases! {
+cases! {
     mapped: Case::program("mapped");
     store_published_by_output: mapped_write_case("output", "until [ -e out ] && [ $(wc -l < out) -gt $((i + 0)) ]; do :; done; i=$((i + 1))");
 }

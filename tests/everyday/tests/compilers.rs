@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need};
+use afield_e2e::{Arena, Job, Mode, need};
 
 /// Script that compiles a file natively and on a node, and compares the results.
 ///
@@ -43,10 +43,7 @@ results | diff native -
 
 /// Runs [`SCRIPT`] with the shell functions in `hooks`, and returns the event log.
 fn compile(hooks: &str) -> String {
-    let mut arena = Arena::new(Mode {
-        place: Place::Tcp,
-        user: true,
-    });
+    let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     // Other tests may keep home too busy for a second copy.
     arena.start_more_nodes(1);

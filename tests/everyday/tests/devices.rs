@@ -3,17 +3,19 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place};
+use afield_e2e::{Arena, Job, Mode};
 
 const ROOT: &str = "0";
 const NOBODY: &str = "65534";
 
 /// Runs a function of the script `scenarios`, with nodes that run as the user `uid`.
 fn scenario(function: &str, uid: &str) {
-    let mut arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: false,
-    });
+    // Only root can create the simulated devices.
+    if !Mode::EMBEDDED_ROOT.is_wanted(function) {
+        return;
+    }
+
+    let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/devices/scenarios");
     let path = format!("PATH={}:/usr/bin:/bin", arena.bin().display());
     let mut job = Job::new(Duration::from_secs(180));

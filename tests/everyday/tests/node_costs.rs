@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place};
+use afield_e2e::{Arena, Job, Mode};
 
 /// Shell prelude for this file's test scripts. It expects the node daemon's pid in `$1`, followed by the
 /// `afield run` command that starts a job on that node.
@@ -19,10 +19,7 @@ set -x
 "#;
 
 fn check(script: &str) {
-    let mut arena = Arena::new(Mode {
-        place: Place::Tcp,
-        user: false,
-    });
+    let mut arena = Arena::new(Mode::TCP);
     arena.start_node();
     let node = arena.node_pid().expect("the node was started").to_string();
     let script = format!("{PRELUDE}{script}");
@@ -150,7 +147,7 @@ fn a_cached_header_takes_two_requests() {
         r#"
 for i in {1..300}; do echo "int v$i;" >$i.h; printf '#include "%s.h"\n' $i; done >many.c; : >none.c
 server=$(dirname $(grep -lx files /proc/$(session)/task/*/comm))
-replies() { awk '/syscw/ { print $2 }' $server/io; }
+replies() { $AS_NODE awk '/syscw/ { print $2 }' $server/io; }
 cost() { there gcc -S $1; there gcc -S $1; local before=$(replies); there gcc -S $1; echo $(($(replies) - before)); }
 extra=$(($(cost many.c) - $(cost none.c)))
 ((450 < extra && extra < 750))

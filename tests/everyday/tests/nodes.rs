@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place};
+use afield_e2e::{Arena, Job, Mode};
 
 /// Shell prelude for this file's test scripts. It simulates the node's user account with separate `HOME`,
 /// configuration and runtime directories.
@@ -30,11 +30,12 @@ set -x
 "#;
 
 /// Runs a script that must succeed and leave no process behind. `wrapper` is the command that starts bash.
-fn check_in(wrapper: &[&str], script: &str) {
-    let mut arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: false,
-    });
+fn check_in(mode: Mode, wrapper: &[&str], script: &str) {
+    if !mode.is_wanted("nodes") {
+        return;
+    }
+
+    let mut arena = Arena::new(mode);
     let mut job = Job::new(Duration::from_secs(180));
     let script = format!("{PRELUDE}{script}");
     job.arguments.extend(
@@ -49,7 +50,7 @@ fn check_in(wrapper: &[&str], script: &str) {
 }
 
 fn check(script: &str) {
-    check_in(&[], script);
+    check_in(Mode::EMBEDDED, &[], script);
 }
 
 #[test]
@@ -101,9 +102,10 @@ test $(wc -l <$homes) = 1
 #[test]
 fn the_listening_address_has_defaults() {
     check_in(
-        &["unshare", "--net", "--uts"],
+        Mode::EMBEDDED,
+        &["unshare", "--map-root-user", "--net", "--uts"],
         r#"
-ip link set lo up; echo localhost >/proc/sys/kernel/hostname
+ip link set lo up; hostname localhost
 $there afield node --invite >line &
 await grep -q '@localhost:7070,127.0.0.1:7070/' line
 afield node add big $(sed s/localhost:7070/127.0.0.1:1/ line)
@@ -188,7 +190,10 @@ grep '"reachable": true' listed
 
 #[test]
 fn jobs_in_other_mount_namespaces_are_covered() {
-    check(
+    // Only root gets a mount namespace without a user namespace.
+    check_in(
+        Mode::EMBEDDED_ROOT,
+        &[],
         r#"
 afield agent start
 start_job unshare --mount afield run
@@ -205,7 +210,8 @@ finish_job
 #[test]
 fn locks_are_shared_with_cron() {
     check_in(
-        &["unshare", "--mount"],
+        Mode::EMBEDDED,
+        &["unshare", "--map-root-user", "--mount"],
         r#"
 exec 7<$1/afield
 mount -t tmpfs none /run; mount -t tmpfs none /tmp; cd /tmp

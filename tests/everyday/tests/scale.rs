@@ -2,17 +2,13 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need, skip};
+use afield_e2e::{Arena, Job, Mode, need};
 use serde_json::{Value, json};
 
-const MODE: Mode = Mode {
-    place: Place::Embedded,
-    user: false,
-};
 const TIMEOUT: Duration = Duration::from_secs(900);
 
 fn check(scenario: &str) {
-    let (mut arena, mut job) = (Arena::new(MODE), Job::new(TIMEOUT));
+    let (mut arena, mut job) = (Arena::new(Mode::EMBEDDED), Job::new(TIMEOUT));
     let script = format!("PATH=$0:$PATH; {}", include_str!("scale.sh"));
     job.arguments
         .extend(["bash".into(), "-c".into(), script.into(), arena.bin().into()]);
@@ -55,10 +51,11 @@ fn the_queue_holds_ten_thousand_jobs() {
 
 /// Runs `afield bench` on simulated machines, and passes the JSON results to `inspect`.
 fn bench(arguments: &str, inspect: impl FnOnce(&[Value])) {
-    if !rustix::process::geteuid().is_root() {
-        return skip(arguments, "needs root");
+    // Only root can create the network namespaces of the simulated machines.
+    if !Mode::EMBEDDED_ROOT.is_wanted(arguments) {
+        return;
     }
-    let mut arena = Arena::new(MODE);
+    let mut arena = Arena::new(Mode::EMBEDDED_ROOT);
     let mut job = arena.afield(&["bench", "--json"]);
     job.arguments.extend(arguments.split(' ').map(Into::into));
     job.timeout = TIMEOUT;

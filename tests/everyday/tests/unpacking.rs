@@ -1,9 +1,12 @@
 //! Tests guests that create and remove directory trees. In a newly created directory, a remote node creates
 //! files without waiting for home's reply.
 
+use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Place, far_cases, need, user_cases};
+use afield_e2e::{Arena, Case, Job, Mode, Process, cases, need};
 use serde_json::Value;
 
 /// Number of regular files that `TREE` creates.
@@ -36,7 +39,7 @@ fn unpacker(program: &str, script: &str) -> Case {
     Case::home_bash(script).setup(&setup).tools(&["python3"])
 }
 
-user_cases! {
+cases! {
     /// The attributes that a guest sees for a file it has created match those at home, both immediately and
     /// later.
     attributes_are_true: unpacker(r#"
@@ -63,18 +66,18 @@ unpack("d/secret", 0); attempt(open, "d/secret"); os.chmod("d/secret", 0o600); p
         "$AF python3 unpack.py");
 }
 
-far_cases! {
-    tools: Case::guest("mkdir t; tar xf src.tar -C t; cp -r t/src r; cp -a r a; diff -r src a; find t/src -printf '%p %m %T@\\n' | sort; \
+cases! {
+    tools [remote]: Case::guest("mkdir t; tar xf src.tar -C t; cp -r t/src r; cp -a r a; diff -r src a; find t/src -printf '%p %m %T@\\n' | sort; \
         rm -rf r; mkdir r; for i in $(seq 20); do echo $i > r/$i; cat r/$i; done").setup(TREE).tools(&["perl"]);
-    changes_at_home_are_seen: unpacker(
+    changes_at_home_are_seen [remote]: unpacker(
         "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15')",
         "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; : > d/theirs; rm d/15; echo > go; cat; }");
     /// A guest that creates many files gets the same errors as natively when the file system runs out of
     /// inodes but has ample free blocks.
-    full_disk: unpacker(
+    full_disk [remote]: unpacker(
         "for number in range(16, 40): attempt(unpack, f'd/{number}')",
         "[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=4g,nr_inodes=30 none t && cd t && $AF python3 ../unpack.py'").tools(&["unshare"]);
-    moved_with_new_files_open: unpacker(r#"
+    moved_with_new_files_open [remote]: unpacker(r#"
 os.mkdir("d/e"); directory = os.open("d/e", os.O_PATH); file = create("d/e/open"); os.write(file, b"before")
 both = open("d/mapped", "w+b", 0); both.write(b"1234"); memory = mmap.mmap(both.fileno(), 4)
 print(os.getpid(), flush=True); input()
@@ -82,13 +85,14 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
         "mkfifo go; $AF python3 unpack.py <> go | { read pid; [ -z \"$AF\" ] || $BIN/afield move $pid home > /dev/null 2>&1; echo $?; echo > go; cat; }");
 }
 
-fn arena(user: bool) -> Option<Arena> {
-    let mode = Mode::of_case(Place::Tcp, user);
+fn arena() -> Option<Arena> {
+    let mode = Mode::TCP;
     let has_tools = ["git", "perl", "unzip"]
         .iter()
         .all(|tool| need("unpacking", tool));
     (mode.is_wanted("unpacking") && has_tools).then(|| {
         let mut arena = Arena::new(mode);
+        arena.set_grace("30");
         arena.start_node();
         arena.prepare(TREE);
         arena.prepare("mkfifo go");
@@ -128,7 +132,7 @@ fn expect_trips(arena: &Arena, (options, script): (&str, &str), causes: &[&str],
 
 #[test]
 fn only_a_stat_waits_for_home() {
-    let Some(mut arena) = arena(false) else { return };
+    let Some(mut arena) = arena() else { return };
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree)");
     for (command, stats) in [
         ("tar xf src.tar -C out", 0),
@@ -150,7 +154,7 @@ fn only_a_stat_waits_for_home() {
 
 #[test]
 fn layers_allow_deferral_except_above_protected_paths() {
-    let Some(mut arena) = arena(true) else { return };
+    let Some(mut arena) = arena() else { return };
     arena.prepare("echo secret > password");
     for options in [
         "--scratch",
@@ -185,51 +189,61 @@ fn after_a_lost_race_a_rerun_gets_the_real_error() {
     lose_race("--retry 1", 2);
 }
 
-/// Makes a process at home create a file just before a guest `tar` does.
-///
-/// Usually the node reports success to `tar` before learning of the conflict. The job must then fail later,
-/// with exit status `late_status`. If the node learns in time, `tar` itself gets `EEXIST`.
+/// Creates a file at home just before a guest does. The agent is stopped meanwhile, so the node reports success
+/// before it learns of the conflict. The job must fail later, with the exit status `late_status`.
 fn lose_race(options: &str, late_status: i32) {
-    let Some(mut arena) = arena(true) else { return };
-    arena.start_delay(Duration::from_millis(10));
-    arena.prepare("mkdir d; (cd d; seq -w 200 | xargs touch); tar --sort=name -cf d.tar d");
-    let rival = r#"exec perl -MFcntl -e '$| = 1; print "ready\n"; select undef, undef, undef, 0.001 until -e "d/020";
-        for ("021".."200") { if (sysopen F, "d/$_", O_WRONLY | O_CREAT | O_EXCL) { print F "mine"; print "d/$_"; last } }'"#;
-    let mut at_home = Job::new(Duration::from_secs(60));
-    at_home.arguments.extend(["sh", "-c", rival].map(Into::into));
-    let was_late = (0..10).any(|_| {
-        arena.prepare("rm -rf d after");
-        let mut rival = arena.start(&at_home);
-        rival.until_output("ready\n");
-        let outcome = arena.run(&job(&arena, options, "tar xkf d.tar && : > after && echo done"));
-        let (taken, message) = (rival.wait().output().replace("ready\n", ""), outcome.message());
-        if taken.is_empty() {
-            outcome.expect_exit(0);
-            return false;
-        }
-        let is_late = message.contains("cannot create");
-        outcome.expect_exit(if is_late { late_status } else { 2 });
-        assert!(
-            message.contains(&taken) && message.contains("File exists"),
-            "{message}"
-        );
-        assert_eq!(outcome.output(), "");
-        assert!(message.matches("Cannot open").count() <= 1, "{message}");
-        arena.prepare(&format!("test ! -e after && grep -q mine {taken} && ls d > list"));
-        // The node has dropped the files that it had acknowledged in vain.
-        let check = format!(
-            "grep -q mine {taken} && ls d | cmp - list && {{ grep -q 200 list || test ! -e d/200; }}"
-        );
-        arena.run(&job(&arena, "", &check)).expect_exit(0);
-        is_late
-    });
-    assert!(was_late, "no creation was deferred");
+    let Some(mut arena) = arena() else { return };
+    arena.install_program("lost_race");
+    let running = arena.start(&job(&arena, options, "exec ../bin/lost_race"));
+
+    let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
+    let is_ready =
+        |process: &Process| process.is_guest() && process.comm == "lost_race" && pipe(process, 11).exists();
+    let guest = arena
+        .watch()
+        .until_some(Duration::from_secs(60), is_ready)
+        .expect("the program starts");
+    let agent = arena.agent().expect("a job is running");
+    let mut to_guest = File::options().write(true).open(pipe(&guest, 10)).unwrap();
+    let mut from_guest = File::open(pipe(&guest, 11)).unwrap();
+    to_guest.write_all(b".").unwrap();
+    from_guest
+        .read_exact(&mut [0; 2])
+        .expect("the first files are created");
+
+    agent.stop();
+    fs::write(arena.work().join("d/taken"), "mine").unwrap();
+    to_guest.write_all(b".").unwrap();
+    from_guest
+        .read_exact(&mut [0])
+        .expect("the creation does not wait for home");
+    agent.resume();
+
+    let outcome = running.wait();
+    outcome.expect_exit(late_status);
+    let message = outcome.message();
+    for text in ["cannot create", "d/taken", "File exists"] {
+        assert!(message.contains(text), "{message}");
+    }
+    assert_eq!(
+        message.matches("d/taken: Cannot open").count(),
+        usize::from(late_status == 2),
+        "{message}"
+    );
+    assert_eq!(outcome.output(), "");
+
+    // The node has dropped the files that it had acknowledged in vain.
+    let check = "test ! -e after; test ! -e d/17; grep -qx mine d/taken; ls d";
+    arena.prepare(&format!("{check} > list"));
+    arena
+        .run(&job(&arena, "", &format!("set -e; {check} | cmp - list")))
+        .expect_exit(0);
     arena.expect_clean();
 }
 
 #[test]
 fn removing_a_tree_does_not_send_its_contents() {
-    let Some(mut arena) = arena(true) else { return };
+    let Some(mut arena) = arena() else { return };
     arena.prepare(
         "for d in $(seq 8); do mkdir -p old/$d; head -c 160k /dev/urandom | split -b 8k - old/$d/; done; \
          while [ $(($(date +%s) - $(stat -c %Z old/8))) -le 2 ]; do sleep 0.1; done",

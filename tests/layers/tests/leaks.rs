@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{EntryReply, Opcode, ROOT_INODE, ReplyHeader, RequestHeader};
-use afield_e2e::{Arena, Mode, Place};
+use afield_e2e::{Arena, Mode};
 use afield_export::coherence::Coherence;
 use afield_export::files::FileService;
 use afield_link::piggyback::PiggybackFrames;
@@ -30,10 +30,7 @@ fn look_up(service: &FileService, start: u64, path: &Path) -> u64 {
 
 #[test]
 fn invalidations_and_old_inodes_reveal_no_hidden_names() {
-    let arena = Arena::new(Mode {
-        place: Place::Native,
-        user: false,
-    });
+    let arena = Arena::new(Mode::EMBEDDED);
     let work = arena.work();
     fs::create_dir_all(work.join("moved/below/deep")).unwrap();
     let mut rules = Rules::everywhere(Access::Write);

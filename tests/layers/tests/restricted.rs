@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need};
+use afield_e2e::{Arena, Job, Mode, need};
 
 /// Shell functions for the tests of restricted nodes.
 ///
@@ -57,18 +57,15 @@ END
 /// Runs a script at home as an unprivileged user, with two nodes. `node` is configured with `restrict =
 /// true`, and `node2` is unrestricted.
 pub fn check(tools: &[&str], script: &str) {
-    check_as(true, tools, script);
+    check_as(Mode::TCP, tools, script);
 }
 
-/// Like [`check`], but home runs as root unless `user` is set.
-pub fn check_as(user: bool, tools: &[&str], script: &str) {
-    if !tools.iter().chain(&["ip"]).all(|tool| need("restricted", tool)) {
+/// Like [`check`], in another mode.
+pub fn check_as(mode: Mode, tools: &[&str], script: &str) {
+    if !mode.is_wanted("restricted") || !tools.iter().all(|tool| need("restricted", tool)) {
         return;
     }
-    let mut arena = Arena::new(Mode {
-        place: Place::Tcp,
-        user,
-    });
+    let mut arena = Arena::new(mode);
     arena.start_node();
     arena.start_more_nodes(script.contains("node2").into());
     let script = format!(
@@ -179,7 +176,7 @@ fn a_drain_neither_lifts_nor_adds_a_restriction() {
         reader afield run --on node2; ask visible
         AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config afield node drain; ask visible; finish
         reader afield run --on node; ask hidden
-        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node drain; runs_on embedded; ask hidden; finish"#,
+        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config $AS_NODE afield node drain; runs_on embedded; ask hidden; finish"#,
     );
 }
 
@@ -226,7 +223,7 @@ fn a_node_is_added_with_a_restriction() {
         &[],
         r#"
         afield node remove node
-        line=$(AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node --invite | grep -o "afield://[^ ]*" | head -1)
+        line=$(AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config $AS_NODE afield node --invite | grep -o "afield://[^ ]*" | head -1)
         afield node add lab "$line" --restrict
         fails 'in [node.lab]' afield run --on lab cat ~/.ssh/id"#,
     );

@@ -2,6 +2,8 @@
 //!
 //! The node's restrictions must also apply to the job's processes at home.
 
+use afield_e2e::Mode;
+
 use crate::restricted::{LOCAL_IPC, check, check_as};
 
 /// Defines the shell function `spread SCRIPT`, which runs a script at home as a `--spread` job.
@@ -27,9 +29,9 @@ fn a_program_that_the_node_wrote_has_only_its_grant() {
         test $(python3 source.py $pid $port < ~/input) = all
         grant 'network = true'; grant 'signals = true'
         test $(planted) = signal,network"#;
-    for user in [true, false] {
+    for mode in [Mode::TCP, Mode::TCP_ROOT] {
         check_as(
-            user,
+            mode,
             &["python3"],
             &format!("{SPREAD}cat > source.py <<'END'\n{program}END\n{script}"),
         );
@@ -56,7 +58,7 @@ fn neither_the_agent_nor_a_deputy_leads_out() {
 fn the_grant_applies_on_the_jobs_other_nodes() {
     let script = r#"
         afield run --spread --on node2 cat ~/.ssh/id
-        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config afield node drain
+        AFIELD_RUNTIME_DIR=../node-run XDG_CONFIG_HOME=$PWD/../node-config $AS_NODE afield node drain
         ON=node,node2 fails 'may not read' spread './remote -c "cat ~/.ssh/id"'"#;
     check(&[], &format!("{SPREAD}{script}"));
 }

@@ -7,7 +7,11 @@ use afield_e2e::{Arena, Job, Mode, Place};
 /// Runs `script` at home as an unprivileged user. In it, `run` stands for `afield run --on $NODE`. A second node is
 /// started if the script mentions `node2`.
 pub fn check(name: &str, place: Place, script: &str, expected: &str) {
-    let mode = Mode { place, user: true };
+    let mode = if place == Place::Tcp {
+        Mode::TCP
+    } else {
+        Mode::EMBEDDED
+    };
     if !mode.is_wanted(name) {
         return;
     }

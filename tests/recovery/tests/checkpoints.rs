@@ -3,15 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Ended, Job, Mode, Place, need};
+use afield_e2e::{Arena, Ended, Job, Mode, need};
 
 /// Runs one checkpoint test with a home and two nodes. `words` names a shell function in the file
 /// `scenarios`, followed by any arguments.
-fn scenario(words: &str, user: bool) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
+fn scenario(words: &str, mode: Mode) {
     let mut tools = words
         .split(' ')
         .filter(|word| ["xz", "ffmpeg", "java", "go"].contains(word));
@@ -46,13 +42,13 @@ macro_rules! scenarios {
             #[test]
             $(#[$attribute])*
             fn user() {
-                super::scenario($words, true);
+                super::scenario($words, afield_e2e::Mode::TCP);
             }
 
             #[test]
             #[ignore = "long run"]
             fn root() {
-                super::scenario($words, false);
+                super::scenario($words, afield_e2e::Mode::TCP_ROOT);
             }
         }
     )* };
@@ -113,10 +109,7 @@ scenarios! {
 
 #[test]
 fn the_terminal_is_the_restoring_commands() {
-    let mut arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: true,
-    });
+    let mut arena = Arena::new(Mode::EMBEDDED);
     let program = "import os, tty; tty.setcbreak(0); print('ready'); print('got', os.read(0, 1))";
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = vec!["python3".into(), "-c".into(), program.into()];

@@ -3,13 +3,10 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place};
+use afield_e2e::{Arena, Job, Mode};
 
 fn run(scenario: &str) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user: true,
-    };
+    let mode = Mode::TCP;
     if !mode.is_wanted(scenario) {
         return;
     }

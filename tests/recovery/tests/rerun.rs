@@ -4,7 +4,7 @@ mod builds;
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Outcome, Place, Process};
+use afield_e2e::{Arena, Backoff, Job, Mode, Outcome, Process};
 use rustix::process::{Pid, Signal, kill_process};
 
 const BOUND: Duration = Duration::from_secs(120);
@@ -22,15 +22,7 @@ enum Fault {
 }
 
 fn cluster(nodes: u16) -> Arena {
-    cluster_as(nodes, false)
-}
-
-/// Starts a home and its nodes, without root if `user` is set.
-fn cluster_as(nodes: u16, user: bool) -> Arena {
-    let mut arena = Arena::new(Mode {
-        place: Place::Tcp,
-        user,
-    });
+    let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");
     arena.start_node();
     arena.start_more_nodes(nodes - 1);

@@ -4,7 +4,6 @@
 use std::path::Path;
 use std::sync::Arc;
 
-
 use crate::Agent;
 use crate::session::Session;
 

@@ -5,7 +5,6 @@
 //! ([`Node::arrive`](crate::control::Node::arrive)). Memory follows in chunks, sent as separate frames
 //! ([`Kind::Memory`](crate::frame::Kind::Memory)) because marshalling would copy them several times.
 
-
 use serde::{Deserialize, Serialize};
 
 use crate::wire::{Inherited, Spawn, plain_error};

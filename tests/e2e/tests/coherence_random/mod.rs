@@ -19,7 +19,7 @@ mod workers;
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Mode, Place, Random, rounds};
+use afield_e2e::{Arena, Mode, Random, modes, rounds};
 
 use workers::{Channel, Fleet, Site};
 
@@ -52,37 +52,24 @@ const BATCH_WORKERS: &[(Site, Channel)] = &[
     (Site::Home, Channel::Poll),
 ];
 
-/// Generates tests from functions that take a test fixture with two nodes and the seeds to run.
-macro_rules! tests {
-    ($($(#[$attribute:meta])* $name:ident: $user:literal, $delay_us:literal, $runs:expr, $function:ident;)*) => { $(
-        #[test]
-        $(#[$attribute])*
-        fn $name() {
-            let mode = Mode { place: Place::Tcp, user: $user };
-            if mode.is_wanted(stringify!($name)) {
-                let mut arena = Arena::new(mode);
-                arena.start_node();
-                if $delay_us > 0 {
-                    arena.start_delay(Duration::from_micros($delay_us));
-                }
-                arena.install_program("coherence");
-                let runs = Runs::new(stringify!($name), $runs);
-                $function(&arena, runs);
-                arena.expect_clean();
-            }
-        }
-    )* };
+modes! {
+    in_turn [remote]: |mode| check(mode, 0, Runs::new("in_turn", rounds(8, 60)), take_turns);
+    in_turn_far [remote]: |mode| check(mode, 1_000, Runs::new("in_turn_far", rounds(2, 15)), take_turns);
+    together [remote]: |mode| check(mode, 0, Runs::new("together", rounds(15, 100)), run_together);
+    together_far [remote]: |mode| check(mode, 1_000, Runs::new("together_far", rounds(4, 50)), run_together);
 }
 
-tests! {
-    #[ignore = "long run"]
-    in_turn: false, 0, 100, take_turns;
-    in_turn_user: true, 0, rounds(8, 60), take_turns;
-    in_turn_far: false, 1_000, rounds(2, 15), take_turns;
-    #[ignore = "long run"]
-    together: false, 0, 200, run_together;
-    together_user: true, 0, rounds(15, 100), run_together;
-    together_far: false, 1_000, rounds(4, 50), run_together;
+/// Runs `test` over a link that adds `delay_us` in each direction.
+fn check(mode: Mode, delay_us: u64, runs: Runs, test: fn(&Arena, Runs)) {
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    if delay_us > 0 {
+        arena.start_delay(Duration::from_micros(delay_us));
+    }
+    arena.install_program("coherence");
+
+    test(&arena, runs);
+    arena.expect_clean();
 }
 
 /// The random seeds with which a test is repeated.

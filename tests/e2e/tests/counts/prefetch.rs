@@ -5,17 +5,19 @@ use std::fs::{self, File};
 use std::io::Write as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Place, need, tcp_tests};
+use afield_e2e::{Arena, Job, Mode, modes, need};
 use serde_json::Value;
 
-tcp_tests! { run: cold changed filled huge small_writes }
+modes! {
+    cold [remote]: |mode| run(mode, cold);
+    changed [remote]: |mode| run(mode, changed);
+    filled [remote]: |mode| run(mode, filled);
+    huge [remote]: |mode| run(mode, huge);
+    small_writes [remote]: |mode| run(mode, small_writes);
+}
 
-fn run(test: &str, user: bool, test_of: fn(&mut Arena)) {
-    let mode = Mode {
-        place: Place::Tcp,
-        user,
-    };
-    if !mode.is_wanted(test) || !["gcc", "python3"].iter().all(|tool| need(test, tool)) {
+fn run(mode: Mode, test_of: fn(&mut Arena)) {
+    if !["gcc", "python3"].iter().all(|tool| need("prefetch", tool)) {
         return;
     }
     let _exclusive = crate::exclusive();

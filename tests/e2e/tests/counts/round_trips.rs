@@ -3,10 +3,9 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Job, Mode, Stdin, far_modes, modes, need};
+use afield_e2e::{Arena, Job, Mode, Place, Stdin, modes, need};
 use serde_json::Value;
 
 modes! {
@@ -18,9 +17,9 @@ modes! {
 }
 
 // The embedded node gets no prefetch, and each of its reads and writes goes home.
-far_modes! {
-    walked in tree_walk_needs_few_round_trips;
-    printed in line_io_needs_no_round_trips;
+modes! {
+    walked in tree_walk_needs_few_round_trips [remote];
+    printed in line_io_needs_no_round_trips [remote];
 }
 
 /// Number of files in the tree that `git` and `grep` scan.
@@ -33,10 +32,8 @@ const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir
     printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
-/// Number of runs that decide whether a command meets its round-trip limits. The command passes after this
-/// many runs within the limits, and fails after this many over them. Runs disturbed by other tests do not
-/// count as failures.
-const RUNS: u32 = 3;
+/// Number of measured runs of each command. All must be within the limits.
+const RUNS: usize = 3;
 
 /// Test commands, each with three limits on its round trips to home. The limits apply from the command's
 /// third run on. In order, they cover:
@@ -114,13 +111,16 @@ fn children(explained: &Value) -> u64 {
 }
 
 fn warm(mode: Mode) {
+    if !Mode::TCP_ROOT.is_wanted("warm") {
+        return;
+    }
     for tool in ["gcc", "git", "make", "python3", "tar"] {
         if !need("warm", tool) {
             return;
         }
     }
     let _exclusive = crate::exclusive();
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare(TREE);
     let mut job = Job::new(Duration::from_secs(200));
@@ -152,22 +152,13 @@ fn warm(mode: Mode) {
         }
     }
     std::thread::sleep(IDLE);
-    // Other tests modify the shared temporary directory, which causes revalidations that must not count.
-    let beside = || {
-        let metadata = std::env::temp_dir().metadata().expect("it is there");
-        (metadata.ctime(), metadata.ctime_nsec())
-    };
-    let mut seen = None;
-    let mut turn = 2;
+
     for (number, (command, asks_max, changes_max, children_max)) in COMMANDS.iter().enumerate() {
-        // A disk kept busy by other tests causes extra round trips too, so the majority of runs decides.
-        let (mut within, mut beyond) = (0, 0);
-        loop {
-            let begun = beside();
+        for turn in 2..2 + RUNS {
             let before = trips(&arena, pid);
             run(turn, number, command);
             let after = trips(&arena, pid);
-            turn += 1;
+
             let more = |cause| of(&after, cause) - of(&before, cause);
             let again = reads(&after) - reads(&before);
             // Rereading a file updates its atime, which justifies one more revalidation.
@@ -176,18 +167,9 @@ fn warm(mode: Mode) {
             let asks = more("miss") + more("revalidation") - again - looks;
             let changes = more("change");
             let children = children(&after) - children(&before);
-            if asks <= *asks_max && again <= READS_MAX && changes <= *changes_max && children <= *children_max
-            {
-                within += 1;
-                if within == RUNS {
-                    break;
-                }
-                continue;
-            }
-            beyond += u32::from(seen.replace(begun) == Some(begun) && beside() == begun);
-            if beyond == RUNS {
+            if asks > *asks_max || again > READS_MAX || changes > *changes_max || children > *children_max {
                 report.push(format!(
-                    "{command}: {asks} misses and revalidations, {again} reads, {changes} changes, {children} forks and waits; before\n{:#}\nafter\n{:#}",
+                    "{command}, run {turn}: {asks} misses and revalidations, {again} reads, {changes} changes, {children} forks and waits; before\n{:#}\nafter\n{:#}",
                     before["all"], after["all"]
                 ));
                 break;
@@ -397,14 +379,18 @@ fn listed(mode: Mode) {
     );
 }
 
-/// How many times `true` is run to measure a job's round trips. The first runs warm the caches.
-const JOBS: usize = 6;
+/// How many runs of `true` warm the caches, and how many are then measured.
+const WARMING_JOBS: u64 = 3;
+const JOBS: u64 = 20;
 
 /// With warm caches, running `true` on a node takes only one message from home. That message is the request
 /// to start the program. The node never waits for a reply from home.
 fn warm_start(mode: Mode) {
+    if !Mode::TCP_ROOT.is_wanted("warm_start") {
+        return;
+    }
     let _exclusive = crate::exclusive();
-    let mut arena = Arena::new(mode);
+    let mut arena = Arena::undisturbed(mode);
     arena.start_node();
     arena.prepare("mkfifo go");
     let job = |words: &[&str]| {
@@ -416,26 +402,31 @@ fn warm_start(mode: Mode) {
     // This job keeps the session alive.
     let mut first = arena.start(&job(&["sh", "-c", "echo up; read x < go"]));
     first.until_output("up\n");
-    // The embedded node has no frame counter.
     let read_count = || -> Option<u64> {
         let links = arena.run(&arena.afield(&["ps", "--links", "--json"]));
         let links: Value = serde_json::from_slice(&links.stdout).expect("JSON");
         links[0]["frames_out"].as_u64()
     };
-    let mut least = None;
-    for number in 0..JOBS {
-        let before = read_count();
+
+    for _ in 0..WARMING_JOBS {
+        arena.run(&job(&["true"])).expect_exit(0);
+    }
+    let before = read_count();
+    for _ in 0..JOBS {
         let running = arena.start(&job(&["true"]));
         let pid = running.pid();
         running.wait().expect_exit(0);
-        let more = read_count().zip(before).map(|(after, before)| after - before);
-        // Take the minimum: home may also send frames when it closes idle files.
-        least = more.min(least.or(more));
+
         let explained = trips(&arena, pid);
         let waited = ["miss", "revalidation", "change", "home_call"].map(|cause| of(&explained, cause));
-        assert!(number < JOBS / 2 || waited == [0; 4], "{explained:#}");
+        assert_eq!(waited, [0; 4], "{explained:#}");
     }
-    assert!(least.is_none_or(|least| least == 1), "{least:?}");
+
+    // The embedded node has no frame counter. Home also sends a few frames when it closes idle files.
+    if mode.place == Place::Tcp {
+        let frames = read_count().expect("a count") - before.expect("a count");
+        assert_eq!(frames / JOBS, 1, "{frames} frames");
+    }
     arena.prepare("echo go > go");
     first.wait().expect_exit(0);
     arena.expect_clean();

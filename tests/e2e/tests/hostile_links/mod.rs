@@ -7,14 +7,11 @@ mod raw;
 
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Mode, Place, Running, free_address};
+use afield_e2e::{Arena, Mode, Running, free_address};
 use afield_link::secure::Identity;
 
 /// Homes and nodes in these tests communicate over loopback.
-const EMBEDDED: Mode = Mode {
-    place: Place::Embedded,
-    user: false,
-};
+const EMBEDDED: Mode = Mode::EMBEDDED;
 
 /// How long these tests wait for home or a node to react before failing.
 const BOUND: Duration = Duration::from_secs(20);

@@ -9,7 +9,7 @@ mod versions;
 use std::fs;
 use std::time::{Duration, Instant};
 
-use afield_e2e::{Arena, Backoff, Job, Mode, Place};
+use afield_e2e::{Arena, Backoff, Job, Mode};
 
 const PAGE: &str = include_str!("../../../../docs/nodes.md");
 
@@ -23,10 +23,7 @@ fn recipe(start: &str) -> &'static str {
 
 /// Creates a test fixture for an unprivileged user, with this text as afield's configuration file.
 fn arena_with(configuration: &str) -> Arena {
-    let arena = Arena::new(Mode {
-        place: Place::Embedded,
-        user: true,
-    });
+    let arena = Arena::new(Mode::EMBEDDED);
     arena.make_folder(&arena.config().join("afield"));
     fs::write(arena.config().join("afield/config.toml"), configuration).unwrap();
     arena

@@ -4,7 +4,7 @@ mod encrypt;
 mod scratch;
 mod workloads;
 
-use afield_e2e::{Arena, Case, Mode, Place, need};
+use afield_e2e::{Arena, Case, Mode, need};
 
 /// Shell functions for the storage tests.
 ///
@@ -61,11 +61,5 @@ fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
     arena.expect_clean();
 }
 
-const EMBEDDED_USER: Mode = Mode {
-    place: Place::Embedded,
-    user: true,
-};
-const TCP_ROOT: Mode = Mode {
-    place: Place::Tcp,
-    user: false,
-};
+const EMBEDDED_USER: Mode = Mode::EMBEDDED;
+const TCP_ROOT: Mode = Mode::TCP_ROOT;

@@ -151,7 +151,7 @@ fn keep_is_repeatable_after_a_crash() {
     transcript(TCP_ROOT, &["strace"], script, "");
 }
 
-afield_e2e::user_cases! {
+afield_e2e::cases! {
     // The directory is merged with its copy, and the node has cached it.
     changes_at_home_are_seen: differential(
         r#"echo old | tee edited > removed

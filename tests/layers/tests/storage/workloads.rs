@@ -141,7 +141,7 @@ fn random_changes() -> Workload {
     }
 }
 
-afield_e2e::user_cases! {
+afield_e2e::cases! {
     make_install_scratch: make_install().scratch();
     make_install_encrypted: make_install().encrypted("");
     make_install_combined: make_install().encrypted("--scratch");

@@ -19,7 +19,7 @@ use std::{fs, process};
 use afield_abi::fuse::{Opcode, ReadRequest, SetAttributesRequest, set_flag};
 use afield_abi::syscalls::{self, Arg, nr};
 use afield_confine::requests::allows_procedure;
-use afield_e2e::{Arena, Job, Mode, Place, Running};
+use afield_e2e::{Arena, Job, Mode, Running};
 use afield_link::control::{CpuNeed, DescriptorChange, DescriptorTarget, HOME_INTERFACE};
 use afield_link::frame::Kind;
 use afield_link::message::{self, Outgoing, PassedDescriptor, ReceiveRequest};
@@ -55,10 +55,7 @@ impl Scene {
     }
 
     fn before_start(restrict: bool, command: &[&str]) -> Self {
-        let arena = Arena::new(Mode {
-            place: Place::Embedded,
-            user: true,
-        });
+        let arena = Arena::new(Mode::EMBEDDED);
         let base = arena.work().parent().unwrap().to_owned();
         arena.prepare(&format!(
             "mkdir ~/private ~/shared ~/shared/empty sub; for f in ~/private/file ~/private/{SECRET} sub/key $TMPDIR/other; do echo {SECRET} > $f; done

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use afield_e2e::{Backoff, Random, need, report_skip, rounds};
+use afield_e2e::{Arena, Backoff, Process, Random, need, rounds};
 use rustix::process::Signal;
 
-use super::{Fault, cluster_as, inject, read, script, session_with, signal};
+use super::{Fault, cluster, inject, read, script, session_with, signal};
 
 /// Generates a C or C++ project in which every file causes a warning.
 const MAKE_PROJECT: &str = r#"mkdir p; cd p
@@ -29,17 +29,36 @@ for c in a b c .; do
 done
 rm src/lib.rs; echo 'fn main() { println!("{:?}", c::g(3)) }' > src/main.rs; echo '[workspace]' >> Cargo.toml"#;
 
+/// Creates `when_ready COMMAND…`, which executes the command once its job sends programs to a node.
+const WHEN_READY: &str = r#"printf '#!/bin/sh\nexec "$A" ps\n' > probe; chmod +x probe
+echo 'until ../probe | grep running > /dev/null; do :; done; exec "$@"' > when_ready"#;
+
+/// Stops a session while it runs a compiler, so that a fault cannot miss.
+fn stop_during_compilation(arena: &Arena) -> Process {
+    let compiles = |guest: &Process| {
+        ["cc1", "cc1plus", "rustc"].contains(&guest.comm.as_str()) && guest.command_line.contains("out/")
+    };
+    super::until("a compiler on a node", || {
+        let session = Process::read(session_with(arena, compiles)?)?;
+        session.stop();
+        if session_with(arena, |guest| compiles(guest) && guest.is_below(session.pid)).is_none() {
+            session.resume();
+            return None;
+        }
+        Some(session)
+    })
+}
+
 /// Checks that a build produces the same files as natively despite node failures.
 ///
-/// The command `build` is repeated until the injected failures have interrupted enough programs. Each element
+/// The command `build` loses a compiler in every repetition, and later suffers another fault. Each element
 /// of `sent` is a list of programs to run on nodes, and each repetition picks one list at random. `files`
 /// names the outputs to compare, relative to the project.
 fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
-    // The Rust toolchain is in the home directory of the user who runs the tests.
-    let user = !build.contains("cargo") && rustix::process::geteuid().is_root();
-    let mut arena = cluster_as(3, user);
+    let mut arena = cluster(3);
     let mut random = Random::seeded(test);
     arena.prepare(setup);
+    arena.prepare(WHEN_READY);
     let command = |prefix: &str| {
         format!(
             "cd p; rm -rf out; mkdir out; {prefix} {build} 2> ../log; echo $?; md5sum {files}; grep -o 'warning: #warning .' ../log | sort; touch ../done"
@@ -47,32 +66,34 @@ fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
     };
     let native = arena.run(&script(&arena, &command(""))).output();
     assert!(native.starts_with("0\n"), "{native}{}", read(&arena, "log"));
-    let mut hits = 0;
-    for round in 0.. {
-        if hits >= rounds(1, 34) {
-            break;
-        }
-        assert!(round < rounds(20, 400), "only {hits} programs were lost");
+
+    for round in 0..rounds(1, 20) {
         std::fs::remove_file(arena.work().join("done")).unwrap();
         arena.run(&arena.afield(&["nodes"]));
-        let prefix = format!("AFIELD_GO={} $A run --spread", random.choose(sent).unwrap());
+        let prefix = format!(
+            "AFIELD_GO=probe,{} $A run --spread sh ../when_ready",
+            random.choose(sent).unwrap()
+        );
         let job = arena.start(&script(&arena, &command(&prefix)));
-        let (mut faults, mut stopped, mut pace) = (Vec::new(), Vec::new(), Backoff::new());
+
+        let kinds = [
+            Fault::KillSession,
+            Fault::KillSession,
+            Fault::Silence,
+            Fault::KillAgent,
+        ];
+        let (first, session) = (*random.choose(&kinds).unwrap(), stop_during_compilation(&arena));
+        inject(&arena, first, session.pid);
+
+        let (mut faults, mut stopped, mut pace) = (vec![first], vec![session.pid], Backoff::new());
         while faults.len() < 2 && !arena.work().join("done").exists() {
-            let is_running =
-                |guest: &afield_e2e::Process| !stopped.iter().any(|&session| guest.is_below(session));
+            let is_running = |guest: &Process| !stopped.iter().any(|&session| guest.is_below(session));
             let Some(session) = session_with(&arena, is_running) else {
                 pace.pause();
                 continue;
             };
             let scale = 50 << random.below(5);
             std::thread::sleep(Duration::from_millis(random.below(scale)));
-            let kinds = [
-                Fault::KillSession,
-                Fault::KillSession,
-                Fault::Silence,
-                Fault::KillAgent,
-            ];
             let fault = *random.choose(&kinds).unwrap();
             stopped.extend(inject(&arena, fault, session));
             faults.push(fault);
@@ -88,7 +109,10 @@ fn survives(test: &str, setup: &str, build: &str, sent: &[&str], files: &str) {
             native,
             "round {round}, {prefix}, {faults:?}:\n{log}"
         );
-        hits += log.matches(" again").count();
+        assert!(
+            log.contains(" again"),
+            "round {round}, {prefix}, {faults:?}: no program was lost\n{log}"
+        );
     }
     // A node keeps a killed agent's guests until it hears from the next one.
     arena.run(&arena.afield(&["nodes"]));
@@ -126,17 +150,11 @@ fn c_plus_plus() {
 
 #[test]
 fn cargo() {
-    let Some(home) = std::env::home_dir().filter(|home| home.join(".cargo/bin/cargo").exists()) else {
-        return report_skip("builds::cargo", "cargo is not in ~/.cargo");
-    };
-    let build = format!(
-        "env PATH={0}/.cargo/bin:$PATH CARGO_HOME=$PWD/cargo RUSTUP_HOME={0}/.rustup cargo build --release --offline -q -j4 --target-dir out",
-        home.display()
-    );
+    let build = "env PATH=$RUST/bin:$PATH CARGO_HOME=$PWD/cargo cargo build --release --offline -q -j4 --target-dir out";
     survives(
         "builds::cargo",
         CARGO_PROJECT,
-        &build,
+        build,
         &["rustc"],
         "out/release/deps/* 2>&1",
     );

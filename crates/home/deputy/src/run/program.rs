@@ -88,9 +88,6 @@ mod tests {
             (b"/etc/passwd/x", b"/bin", 126),
             (b"passwd", b"/nowhere:/etc", 126),
         ] {
-            if name == b"passwd" && rustix::process::geteuid().is_root() {
-                // Without any execute bit, not even root may execute the file.
-            }
             assert_eq!(find(name, Some(path)).unwrap_err().status(), status, "{name:?}");
         }
     }
