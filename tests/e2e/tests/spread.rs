@@ -18,6 +18,8 @@ fn spread(script: &str) -> Case {
 }
 
 cases! {
+    /// The second program's limit leaves no room for a deputy.
+    little_memory: spread(r#"$S bash -c 'awk "BEGIN { print 1 }"; ulimit -d 1000; awk "BEGIN { print 2 }"; exit $?'"#);
     programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
     make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. afield intercepts `execve` in

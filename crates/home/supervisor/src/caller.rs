@@ -149,6 +149,15 @@ pub fn gains_privilege(status: &Metadata) -> bool {
     user || group
 }
 
+/// Returns whether a process's memory limits let it execute afield. If afield does not fit, the kernel kills the
+/// process after the point of no return.
+pub fn has_room_for_deputy(process: u32) -> bool {
+    const LIMIT_BYTES_MIN: u64 = 128 << 20;
+    [libc::RLIMIT_AS, libc::RLIMIT_DATA]
+        .into_iter()
+        .all(|resource| afield_home_sys::process::limit_of(process, resource).0 >= LIMIT_BYTES_MIN)
+}
+
 /// A process's namespaces, root directory, user and executable. A process can be sent to a node only if the
 /// first three match those with which its job started.
 #[derive(Debug)]

@@ -144,7 +144,10 @@ impl Supervisor {
             return (ticket, None, reason);
         };
         // A process that already has another tracer stays at home.
-        if self.context.matches(thread) && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok()) {
+        if self.context.matches(thread)
+            && caller::has_room_for_deputy(thread)
+            && (self.traced.contains_key(&thread) || sys::seize(thread).is_ok())
+        {
             let traced = Traced {
                 step: Step::Executing { path, is_compiler },
                 node,
