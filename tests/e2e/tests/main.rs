@@ -11,6 +11,7 @@ mod coordination;
 mod death;
 mod errors;
 mod explain;
+mod file_identity;
 mod file_systems;
 mod forks;
 mod hostile_links;

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 
 use afield_export::chain::{Entry, File, Intent, NewFile, Result};
 use afield_export::files::FileService;
+use afield_link::identity::Anchor;
 use afield_view::{Access, Denial, Guard};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -45,6 +46,7 @@ impl Files<'_> {
         let given = Path::new(OsStr::from_bytes(target.path));
         let path = match target.path {
             [] => return Err(Errno::NOENT),
+            path if let Some((anchor, rest)) = Anchor::split(path) => self.anchored_path(anchor, rest)?,
             [b'/', ..] => given.to_owned(),
             _ => self.working_directory(directory)?.join(given),
         };
@@ -135,6 +137,25 @@ impl Files<'_> {
             }
             _ => expose(Intent::of_open(flags)),
         }
+    }
+
+    /// Converts an anchored path to an ordinary one, because access rules apply to names.
+    fn anchored_path(&self, anchor: Anchor, rest: &[u8]) -> Result<PathBuf> {
+        let Anchor::Inode(inode) = anchor else {
+            return Err(Errno::OPNOTSUPP);
+        };
+        let file = self
+            .service
+            .expose(self.pid, inode, Intent::Inspect)
+            .map_err(Errno::from_raw_os_error)?;
+        let is_removed = self.service.shown_as(&file).is_some_and(|shown| !shown.is_linked);
+        if is_removed || fs::fstat(&file)?.st_nlink == 0 {
+            return Err(Errno::OPNOTSUPP);
+        }
+
+        let mut path = self.working_directory(Some(&file))?.into_os_string();
+        path.push(OsStr::from_bytes(rest));
+        Ok(path.into())
     }
 
     fn working_directory(&self, directory: Option<&OwnedFd>) -> Result<PathBuf> {

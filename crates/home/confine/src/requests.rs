@@ -252,7 +252,10 @@ impl Filter<'_> {
             | HandleOp::Append
             | HandleOp::Make
             | HandleOp::Seal
+            | HandleOp::Access
             | HandleOp::FileSystem => {}
+            // A descriptor grants access to a file's contents only.
+            HandleOp::ListAttributes => return Err(libc::EOPNOTSUPP),
             // The deputy limits these by the descriptor's access mode.
             HandleOp::SetAttributes | HandleOp::Reopen => {}
             // `Files::open` checks this one.

@@ -8,6 +8,7 @@
 
 use afield_abi::syscalls::nr;
 use afield_link::frame::Kind;
+use afield_link::identity::Anchor;
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::wire::{self, CallHeader, HandleHeader, HandleOp};
 use zerocopy::{FromBytes, IntoBytes};
@@ -54,6 +55,58 @@ pub fn rewrite(kind: Kind, payload: &[u8], replace: &mut Replace<'_>) -> Result<
         Kind::Call => rewrite_call(payload, replace),
         _ => rewrite_operation(payload, replace),
     }
+}
+
+/// Replaces the [`Anchor`] at which a forwarded call's path starts, for a job without layers. `replace` supplies
+/// the anchor's path. Returns `None` if the call has no anchor.
+pub fn rewrite_anchor(
+    payload: &[u8],
+    replace: impl FnOnce(Anchor) -> Result<Vec<u8>, i32>,
+) -> Result<Option<Vec<u8>>, i32> {
+    // The deputy rejects a malformed call when it decodes it.
+    let Ok((mut header, rest)) = CallHeader::read_from_prefix(payload) else {
+        return Ok(None);
+    };
+    let (index, prefix) = match header.number.get() {
+        nr::GETXATTR
+        | nr::LGETXATTR
+        | nr::SETXATTR
+        | nr::LSETXATTR
+        | nr::REMOVEXATTR
+        | nr::LREMOVEXATTR
+        | nr::MKNOD => (0, &[][..]),
+        nr::INOTIFY_ADD_WATCH | nr::LINKAT => (1, &[][..]),
+        nr::BIND | nr::CONNECT => (1, &UNIX_FAMILY[..]),
+        _ => return Ok(None),
+    };
+
+    let mut buffers = wire::decode_buffers(header.buffers.get(), rest).unwrap_or_default();
+    let Some(buffer) = buffers.iter_mut().find(|buffer| buffer.argument == index) else {
+        return Ok(None);
+    };
+    let Some((anchor, rest)) = buffer
+        .data
+        .strip_prefix(prefix)
+        .map(before_nul)
+        .and_then(Anchor::split)
+    else {
+        return Ok(None);
+    };
+
+    let replacement = [prefix, &replace(anchor)?, rest, b"\0"].concat();
+    (buffer.data, buffer.length) = (&replacement, replacement.len());
+    if !prefix.is_empty() {
+        header.arguments[2] = (replacement.len() as u64).into();
+    }
+    Ok(Some(encode_call(&header, &buffers)))
+}
+
+fn encode_call(header: &CallHeader, buffers: &[wire::Buffer<'_>]) -> Vec<u8> {
+    let mut payload = header.as_bytes().to_vec();
+    for buffer in buffers {
+        wire::encode_buffer(&mut payload, buffer);
+    }
+    payload
 }
 
 fn before_nul(bytes: &[u8]) -> &[u8] {
@@ -130,11 +183,7 @@ fn rewrite_call(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<
         .concat()
     };
     (buffer.data, buffer.length) = (&replacement, replacement.len());
-    let mut payload = header.as_bytes().to_vec();
-    buffers
-        .iter()
-        .for_each(|buffer| wire::encode_buffer(&mut payload, buffer));
-    Ok(Some(payload))
+    Ok(Some(encode_call(&header, &buffers)))
 }
 
 fn rewrite_operation(payload: &[u8], replace: &mut Replace<'_>) -> Result<Option<Vec<u8>>, i32> {

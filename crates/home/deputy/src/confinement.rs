@@ -18,6 +18,7 @@ use afield_home_sys::call::Prepared;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::thread::lock;
 use afield_link::frame::{Frame, Kind};
+use afield_link::identity::Anchor;
 use afield_link::wire::HandleOp;
 use afield_view::View;
 use rustix::fs::{self, FileType, OFlags};
@@ -121,17 +122,20 @@ impl Deputy {
     /// already checked each path and sent the deputy a descriptor for it. If a descriptor is missing, fails
     /// the call and returns `false`.
     pub(crate) fn substitute_paths(&self, frame: &mut Frame) -> bool {
-        let mut state = lock(&STATE);
-        let (Some(state), Kind::Call | Kind::Handle) = (&mut *state, frame.kind) else {
-            return true;
+        let result = match (&mut *lock(&STATE), frame.kind) {
+            (Some(state), Kind::Call | Kind::Handle) => {
+                let resolved = lock(&self.resolved.0);
+                let mut resolved = resolved.get(&frame.id).into_iter().flatten();
+                targets::rewrite(frame.kind, &frame.payload, &mut |target| {
+                    self.substitute(state, target, resolved.next().ok_or(libc::EACCES)?)
+                })
+            }
+            (None, Kind::Call) => targets::rewrite_anchor(&frame.payload, |anchor| {
+                self.link_to(anchor, frame.id).ok_or(libc::ENOENT)
+            }),
+            _ => return true,
         };
-        let result = {
-            let resolved = lock(&self.resolved.0);
-            let mut resolved = resolved.get(&frame.id).into_iter().flatten();
-            targets::rewrite(frame.kind, &frame.payload, &mut |target| {
-                self.substitute(state, target, resolved.next().ok_or(libc::EACCES)?)
-            })
-        };
+
         match result {
             Ok(None) => return true,
             Ok(Some(payload)) => {
@@ -142,6 +146,15 @@ impl Deputy {
             Err(errno) => self.answer_operation(frame.id, Err(errno), &[]),
         }
         false
+    }
+
+    /// Returns the deputy's own path to the open file at which the path of call `id` starts.
+    fn link_to(&self, anchor: Anchor, id: u64) -> Option<Vec<u8>> {
+        let number = match anchor {
+            Anchor::Handle(handle) => lock(&self.handles).get(handle)?.file.as_raw_fd(),
+            Anchor::Inode(_) => lock(&self.resolved.0).get(&id)?.first()?.0.as_raw_fd(),
+        };
+        Some(format!("/proc/self/fd/{number}").into_bytes())
     }
 
     fn substitute(

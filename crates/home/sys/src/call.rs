@@ -63,7 +63,7 @@ impl CallError {
 ///
 /// The node forwards them only in special cases: signals to another process's thread, and file operations
 /// that never reach the FUSE server (ACLs and privileged operations).
-const FORWARDED_EVENTS: [u32; 11] = [
+const FORWARDED_EVENTS: [u32; 12] = [
     nr::TKILL,
     nr::TGKILL,
     nr::RT_TGSIGQUEUEINFO,
@@ -74,6 +74,7 @@ const FORWARDED_EVENTS: [u32; 11] = [
     nr::REMOVEXATTR,
     nr::LREMOVEXATTR,
     nr::MKNOD,
+    nr::LINKAT,
     nr::IOCTL,
 ];
 

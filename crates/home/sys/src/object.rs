@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
 use afield_link::sys::{RawSlice, RawSliceMut};
-use rustix::fs::OFlags;
+use rustix::fs::{Access, AtFlags, OFlags, StatxFlags};
 
 use crate::interrupt::{self, Flag};
 
@@ -403,16 +403,33 @@ pub fn record_lock(
     result(unsafe { interrupt::call(flag, libc::SYS_fcntl, arguments) })
 }
 
-/// Calls `fstat` and returns the kernel's `struct stat` as bytes.
+/// Calls `fstat` and returns the kernel's `struct stat` as bytes, with the mount ID added.
 pub fn status(file: BorrowedFd<'_>) -> Result<[u8; 144], i32> {
     let mut status = [0u8; 144];
     // SAFETY: `struct stat` is 144 bytes on x86-64.
     let outcome = unsafe { libc::syscall(libc::SYS_fstat, file.as_raw_fd(), status.as_mut_ptr()) };
     if outcome < 0 {
-        Err(last_errno())
-    } else {
-        Ok(status)
+        return Err(last_errno());
     }
+
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
+    let extended =
+        rustix::fs::statx(file, c"", flags, StatxFlags::MNT_ID).map_err(|errno| errno.raw_os_error())?;
+    status[afield_link::identity::STAT_MOUNT..][..8].copy_from_slice(&extended.stx_mnt_id.to_ne_bytes());
+    Ok(status)
+}
+
+/// Calls `access` on an open file.
+pub fn access(file: BorrowedFd<'_>, mode: u32) -> Result<i64, i32> {
+    let (directory, path) = crate::proc::resolve(&format!("self/fd/{}", file.as_raw_fd()));
+    rustix::fs::accessat(
+        directory,
+        path,
+        Access::from_bits_truncate(mode),
+        AtFlags::empty(),
+    )
+    .map(|()| 0)
+    .map_err(|errno| errno.raw_os_error())
 }
 
 /// Sets the file status flags (`F_SETFL`).

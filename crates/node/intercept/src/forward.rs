@@ -20,7 +20,7 @@ use tracing::debug;
 use zerocopy::IntoBytes;
 
 use super::notify::{SyscallSupervisor, Verdict, later};
-use super::paths::socket_name;
+use super::paths::read_path;
 use super::waits;
 use crate::forwarded::{Call, ReplyAction};
 use crate::installer::NewDescriptor;
@@ -110,18 +110,17 @@ impl SyscallSupervisor {
         arguments: [u64; 6],
         then: ReplyAction,
     ) -> Result<Verdict, i32> {
-        self.forward_named(notification, (tid, pid), number, arguments, None, then)
+        self.forward_named(notification, (tid, pid), number, arguments, &[], then)
     }
 
-    /// Forwards a guest's system call to home. If `first` is given, it replaces the path in the call's first
-    /// argument.
+    /// Forwards a guest's system call to home. `paths` replace the call's first string arguments.
     pub(super) fn forward_named(
         &mut self,
         notification: &Notification,
         (tid, pid): (i32, u32),
         number: u32,
         arguments: [u64; 6],
-        first: Option<Vec<u8>>,
+        paths: &[Vec<u8>],
         then: ReplyAction,
     ) -> Result<Verdict, i32> {
         let row = syscalls::row(number).ok_or(libc::ENOSYS)?;
@@ -133,6 +132,7 @@ impl SyscallSupervisor {
         let mut then = then;
         let mut object = None;
         let mut measured = None;
+        let mut paths = paths.iter();
         let mut places = [usize::MAX; 6];
         for (index, arg) in row.shape(&arguments).iter().enumerate() {
             let address = arguments[index];
@@ -150,10 +150,12 @@ impl SyscallSupervisor {
                     sent[index] = handle;
                     continue;
                 }
-                Arg::String if let (0, Some(path)) = (index, &first) => [path, &b"\0"[..]].concat(),
+                Arg::String if let Some(path) = paths.next() => [path, &b"\0"[..]].concat(),
                 Arg::String => {
-                    let mut path = memory::read_string(tid, address, libc::PATH_MAX as usize - 1)
-                        .map_err(|error| errno(&error))?;
+                    let mut path = read_path(tid, address)?;
+                    if matches!(number, nr::INOTIFY_ADD_WATCH | nr::CHROOT) {
+                        path = self.forwarded_path((tid, pid), number, &arguments, path)?;
+                    }
                     path.push(0);
                     path
                 }
@@ -180,11 +182,11 @@ impl SyscallSupervisor {
                     if arg.is_input() {
                         memory::read(tid, address, &mut data).map_err(|error| errno(&error))?;
                     }
-                    if matches!(number, nr::BIND | nr::CONNECT)
-                        && let Some(name) = socket_name(tid, &data)?
-                    {
-                        sent[index + 1] = name.len() as u64;
-                        data = name;
+                    if matches!(number, nr::BIND | nr::CONNECT) {
+                        data = self.socket_address(tid, data, true)?;
+                        if data.len() != length {
+                            sent[index + 1] = data.len() as u64;
+                        }
                     }
                     data
                 }

@@ -170,6 +170,7 @@ impl SyscallSupervisor {
             Handler::Directory => self.change_directory(notification, tid),
             Handler::Device => self.make_device(call)?,
             Handler::Link => self.read_link(notification, tid, pid, (number, false))?,
+            Handler::HardLink => self.link_descriptor(call)?,
             Handler::Owner => self.change_owner(call)?,
             Handler::Status => {
                 self.supervisor.tracer.send(Order::AnswerStopping {

@@ -9,6 +9,7 @@ use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::Answer;
 use afield_link::wire::HandleOp;
 use afield_mount::fs::mapped;
+use afield_mount::fs::proc::MagicLink;
 
 use super::control::{self, SIOCGIFCONF};
 use super::forward::homecoming_header;
@@ -26,15 +27,12 @@ fn is_path(tid: i32, number: u32) -> bool {
 fn descriptor_in_path(call: &InterceptedCall) -> Option<u64> {
     const PATH_BYTES_MAX: usize = 64;
     let path = memory::read_string(call.tid, call.arguments[0], PATH_BYTES_MAX).ok()?;
-    let (process, number) = str::from_utf8(&path).ok()?.split_once("/fd/")?;
-    let is_own = [
-        "/dev",
-        "/proc/self",
-        "/proc/thread-self",
-        &format!("/proc/{}", call.pid),
-    ]
-    .contains(&process);
-    number.parse::<u32>().ok().filter(|_| is_own).map(u64::from)
+    match MagicLink::split(&path)? {
+        (process, MagicLink::Descriptor(number), []) if process.is_none_or(|pid| pid == call.pid) => {
+            Some(number.into())
+        }
+        _ => None,
+    }
 }
 
 impl SyscallSupervisor {

@@ -33,6 +33,7 @@ mod home_objects;
 mod in_flight;
 pub mod installer;
 mod limits;
+mod locate;
 mod locked_memory;
 mod mounted;
 pub mod notify;

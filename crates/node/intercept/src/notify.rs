@@ -203,8 +203,14 @@ impl SyscallSupervisor {
         if descriptor.inode & (HANDLE | SPECIAL) == 0 {
             return None;
         }
+
+        let mount = &self.supervisor.mount;
+        let own = mount
+            .guests
+            .pid_of(tid)
+            .and_then(|pid| mount.files.special.handle_of(descriptor.inode, pid));
         Some((
-            self.supervisor.mount.files.object_of(descriptor.inode)?,
+            own.or_else(|| mount.files.object_of(descriptor.inode))?,
             descriptor,
         ))
     }

@@ -21,6 +21,7 @@ use tracing::debug;
 use super::handlers::{EXECUTE, InterceptedCall};
 use super::notify::{SyscallSupervisor, Verdict, later};
 use crate::forwarded::ReplyAction;
+use crate::locate::{CWD, Location};
 
 /// Directories of the node that are mounted over home's in the sandbox.
 pub const NODE_DIRECTORIES: [&str; 3] = [
@@ -29,75 +30,9 @@ pub const NODE_DIRECTORIES: [&str; 3] = [
     "/proc/sysvipc",
 ];
 
-/// Resolves a guest's directory descriptor and path to a path that the deputy can use. An empty path means
-/// the descriptor itself. Returns `None` for node-local and unlinked files.
-fn path_for_deputy(tid: i32, directory: u32, path: Vec<u8>) -> Option<Vec<u8>> {
-    let base = match directory as i32 {
-        _ if path.starts_with(b"/") => None,
-        libc::AT_FDCWD => Some("cwd".to_owned()),
-        number => Some(format!("fd/{number}")),
-    };
-    let whole = match base {
-        None => path.clone(),
-        Some(base) => {
-            let read = |entry: &str| std::fs::read_link(format!("/proc/{tid}/{entry}")).ok();
-            let (root, link) = (read("root")?, read(&base)?);
-            // The deputy has the same root directory as the guest.
-            let inside = link.strip_prefix(root).ok()?;
-            let link = std::path::Path::new("/").join(inside).into_os_string().into_vec();
-            match path.is_empty() {
-                true => link,
-                false => [&link, &b"/"[..], &path].concat(),
-            }
-        }
-    };
-    let of_node = [HIDDEN_DIRECTORY, "proc"]
-        .map(|name| format!("/{name}/"))
-        .into_iter()
-        .chain(NODE_DIRECTORIES.map(str::to_owned));
-    if !whole.starts_with(b"/")
-        || whole.ends_with(b" (deleted)")
-        || of_node.into_iter().any(|own| whole.starts_with(own.as_bytes()))
-    {
-        return None;
-    }
-    // The deputy has the same working directory as the guest.
-    let is_relative = directory as i32 == libc::AT_FDCWD && !path.is_empty();
-    Some(if is_relative { path } else { whole })
-}
-
-/// Rewrites a UNIX socket address that goes through a descriptor of the caller (`/proc/self/fd/3/name`),
-/// because the deputy's descriptor numbers differ. Returns `None` for other addresses, or if the resolved
-/// path is too long.
-///
-/// # Errors
-/// `ENOTDIR` if the descriptor does not refer to a file in home's tree.
-pub(super) fn socket_name(tid: i32, address: &[u8]) -> Result<Option<Vec<u8>>, i32> {
-    let Some((number, rest)) = through_descriptor(address) else {
-        return Ok(None);
-    };
-    let Ok(link) = std::fs::read_link(format!("/proc/{tid}/fd/{number}")) else {
-        return Ok(None);
-    };
-    let directory = link.into_os_string().into_vec();
-    let hidden = format!("/{HIDDEN_DIRECTORY}/");
-    if !directory.starts_with(b"/") || directory.starts_with(hidden.as_bytes()) {
-        return Err(libc::ENOTDIR);
-    }
-    let name = [&address[..2], &directory, rest, b"\0"].concat();
-    Ok((name.len() <= size_of::<libc::sockaddr_un>()).then_some(name))
-}
-
-/// Splits a socket address such as `/proc/self/fd/3/name` into the descriptor number and the remaining path,
-/// including its leading slash.
-fn through_descriptor(address: &[u8]) -> Option<(u32, &[u8])> {
-    let path = address.strip_prefix(&(libc::AF_UNIX as u16).to_ne_bytes())?;
-    let path = path.split(|&byte| byte == 0).next()?;
-    let (number, rest) = [&b"/proc/self/fd/"[..], b"/proc/thread-self/fd/", b"/dev/fd/"]
-        .iter()
-        .find_map(|directory| path.strip_prefix(*directory))
-        .and_then(|rest| rest.split_at_checked(rest.iter().position(|&byte| byte == b'/')?))?;
-    Some((std::str::from_utf8(number).ok()?.parse().ok()?, rest))
+/// Reads a path argument from a guest's memory.
+pub(super) fn read_path(tid: i32, address: u64) -> Result<Vec<u8>, i32> {
+    memory::read_string(tid, address, libc::PATH_MAX as usize - 1).map_err(|error| errno(&error))
 }
 
 impl SyscallSupervisor {
@@ -205,40 +140,53 @@ impl SyscallSupervisor {
             nr::FREMOVEXATTR => (nr::REMOVEXATTR, true),
             number => (number, false),
         };
-        if !self.is_forwarded_attribute(tid, by_path, arguments[1]) {
-            return Ok(EXECUTE);
-        }
-        let path = match by_descriptor {
-            true => path_for_deputy(tid, arguments[0] as u32, vec![]),
-            false => match memory::read_string(tid, arguments[0], libc::PATH_MAX as usize - 1) {
-                // `path_for_deputy` would take an empty path for the working directory, but the kernel rejects
-                // it.
-                Ok(path) if path.is_empty() => return Err(libc::ENOENT),
-                Ok(path) => path_for_deputy(tid, libc::AT_FDCWD as u32, path),
-                Err(error) => return Err(errno(&error)),
+        let (directory, path) = match by_descriptor {
+            true => (arguments[0] as u32, Vec::new()),
+            false => match read_path(tid, arguments[0]) {
+                Ok(path) if !path.is_empty() => (CWD, path),
+                _ => return Ok(EXECUTE),
             },
         };
-        let path = path.filter(|path| !self.is_lent(tid, path));
-        let mut arguments = arguments;
-        if matches!(by_path, nr::GETXATTR | nr::LGETXATTR) {
-            arguments[4] = self.acl_query_inode(tid, &path, arguments[1])?;
+        self.forward_attribute(notification, (tid, pid), by_path, (directory, &path), arguments)
+    }
+
+    /// Forwards a call on an extended attribute, unless the FUSE server can serve it. `number` and `arguments`
+    /// are those of the variant that takes a path.
+    fn forward_attribute(
+        &mut self,
+        notification: &Notification,
+        (tid, pid): (i32, u32),
+        number: u32,
+        (directory, path): (u32, &[u8]),
+        mut arguments: [u64; 6],
+    ) -> Result<Verdict, i32> {
+        let follows = matches!(number, nr::GETXATTR | nr::SETXATTR | nr::REMOVEXATTR);
+        let location = self
+            .locate_at_home(tid, directory, path, follows)
+            .filter(|location| {
+                location.handle().is_some() || self.is_forwarded_attribute(tid, number, arguments[1])
+            });
+        let named = location.as_ref().and_then(|location| location.named.clone());
+        let Some(path) = location.and_then(Location::path) else {
+            return Ok(EXECUTE);
+        };
+
+        if matches!(number, nr::GETXATTR | nr::LGETXATTR) {
+            arguments[4] = self.acl_query_inode(tid, &named, arguments[1])?;
         }
-        match path {
-            Some(path) => self.forward_named(
-                notification,
-                (tid, pid),
-                by_path,
-                arguments,
-                Some(path),
-                ReplyAction::Answer,
-            ),
-            None => Ok(EXECUTE),
-        }
+        self.forward_named(
+            notification,
+            (tid, pid),
+            number,
+            arguments,
+            &[path],
+            ReplyAction::Answer,
+        )
     }
 
     /// Returns whether `path` leads to one of the node's devices or driver files. The deputy cannot see these
     /// files. A relative path starts at the working directory of thread `tid`.
-    fn is_lent(&self, tid: i32, path: &[u8]) -> bool {
+    pub(super) fn is_lent(&self, tid: i32, path: &[u8]) -> bool {
         let grafts = &self.supervisor.mount.files.grafts;
         let directory = || std::fs::read_link(format!("/proc/{tid}/cwd")).unwrap_or_default();
         grafts.is_active() && grafts.covers(&directory().join(std::ffi::OsString::from_vec(path.to_vec())))
@@ -298,7 +246,12 @@ impl SyscallSupervisor {
     ) -> Result<Verdict, i32> {
         let &[directory, path, flags, name, structure, size] = arguments;
         let flags = flags as i32;
-        let follows = flags & libc::AT_SYMLINK_NOFOLLOW == 0;
+        let path = match read_path(tid, path) {
+            Ok(path) if !path.is_empty() || flags & libc::AT_EMPTY_PATH != 0 => path,
+            _ => return Ok(EXECUTE),
+        };
+
+        let follows = path.is_empty() || flags & libc::AT_SYMLINK_NOFOLLOW == 0;
         let by_path = match (number, follows) {
             (nr::GETXATTRAT, true) => nr::GETXATTR,
             (nr::GETXATTRAT, false) => nr::LGETXATTR,
@@ -307,9 +260,7 @@ impl SyscallSupervisor {
             (_, true) => nr::REMOVEXATTR,
             (_, false) => nr::LREMOVEXATTR,
         };
-        if flags & !(libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH) != 0
-            || !self.is_forwarded_attribute(tid, by_path, name)
-        {
+        if flags & !(libc::AT_SYMLINK_NOFOLLOW | libc::AT_EMPTY_PATH) != 0 {
             return Ok(EXECUTE);
         }
         let mut value = [0; 16];
@@ -319,13 +270,7 @@ impl SyscallSupervisor {
         {
             return Ok(EXECUTE);
         }
-        let path = match memory::read_string(tid, path, libc::PATH_MAX as usize - 1) {
-            Ok(path) if !path.is_empty() || flags & libc::AT_EMPTY_PATH != 0 => path,
-            _ => return Ok(EXECUTE),
-        };
-        let Some(path) = path_for_deputy(tid, directory as u32, path) else {
-            return Ok(EXECUTE);
-        };
+
         let [address, rest] = [&value[..8], &value[8..]].map(|half| {
             let half = half.try_into().unwrap_or_default();
             u64::from_ne_bytes(half)
@@ -335,14 +280,67 @@ impl SyscallSupervisor {
             _ => rest >> 32,
         };
         let call = [0, name, address, rest & 0xffff_ffff, flags, 0];
+        self.forward_attribute(notification, (tid, pid), by_path, (directory as u32, &path), call)
+    }
+
+    /// Handles `linkat` with a flag that lets the source be a descriptor. The file service does not know the
+    /// files that the deputy holds, such as an `O_TMPFILE` that was opened before a move.
+    pub(super) fn link_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
+        let [from_directory, from, to_directory, to, flags, _] = call.arguments;
+        let (from, to) = (read_path(call.tid, from)?, read_path(call.tid, to)?);
+        let needed = if from.is_empty() {
+            libc::AT_EMPTY_PATH
+        } else {
+            libc::AT_SYMLINK_FOLLOW
+        };
+        if flags as i32 & needed == 0 || to.is_empty() {
+            return Ok(EXECUTE);
+        }
+
+        let source = self.locate_at_home(call.tid, from_directory as u32, &from, true);
+        let source = source
+            .filter(|source| source.handle().is_some())
+            .and_then(Location::path);
+        let target = || {
+            self.locate_at_home(call.tid, to_directory as u32, &to, false)?
+                .named
+        };
+        let Some(paths) = source.and_then(|source| Some([source, target()?])) else {
+            return Ok(EXECUTE);
+        };
+
+        let flags = flags & !(libc::AT_EMPTY_PATH as u64) | libc::AT_SYMLINK_FOLLOW as u64;
+        let arguments = [CWD.into(), 0, CWD.into(), 0, flags, 0];
         self.forward_named(
-            notification,
-            (tid, pid),
-            by_path,
-            call,
-            Some(path),
+            call.notification,
+            call.caller(),
+            nr::LINKAT,
+            arguments,
+            &paths,
             ReplyAction::Answer,
         )
+    }
+
+    /// Translates the path of a call that only home can execute: `inotify_add_watch` or `chroot`.
+    pub(super) fn forwarded_path(
+        &mut self,
+        (tid, pid): (i32, u32),
+        number: u32,
+        arguments: &[u64; 6],
+        path: Vec<u8>,
+    ) -> Result<Vec<u8>, i32> {
+        if path.is_empty() {
+            return Ok(path);
+        }
+        if number == nr::CHROOT {
+            return self.locate(tid, CWD, &path, true)?.named.ok_or(libc::ENOTDIR);
+        }
+
+        let follows = arguments[2] as u32 & libc::IN_DONT_FOLLOW == 0;
+        self.locate(tid, CWD, &path, follows)?.path().ok_or_else(|| {
+            self.report(pid, number, libc::EOPNOTSUPP);
+            libc::EOPNOTSUPP
+        })
     }
 
     /// Forwards `mknod` and `mknodat` of a device, which no user in the sandbox may create.
@@ -360,17 +358,17 @@ impl SyscallSupervisor {
                 (directory as u32, [path, mode, device, 0, 0, 0])
             }
         };
-        let path = memory::read_string(tid, arguments[0], libc::PATH_MAX as usize - 1)
+        let path = read_path(tid, arguments[0])
             .ok()
             .filter(|path| !path.is_empty())
-            .and_then(|path| path_for_deputy(tid, directory, path));
+            .and_then(|path| self.locate_at_home(tid, directory, &path, false)?.path());
         match path {
-            Some(_) => self.forward_named(
+            Some(path) => self.forward_named(
                 notification,
                 (tid, pid),
                 nr::MKNOD,
                 arguments,
-                path,
+                &[path],
                 ReplyAction::Answer,
             ),
             None => Ok(Verdict::Answer(Answer::Continue)),
@@ -403,13 +401,16 @@ impl SyscallSupervisor {
         if !self.supervisor.mount.files.home.is_privileged() {
             return Ok(Verdict::Answer(Answer::Continue));
         }
-        match path_for_deputy(tid, arguments[0] as u32, vec![]) {
-            path @ Some(_) => self.forward_named(
+        match self
+            .locate_at_home(tid, arguments[0] as u32, b"", true)
+            .and_then(|file| file.named)
+        {
+            Some(path) => self.forward_named(
                 notification,
                 (tid, pid),
                 nr::IOCTL,
                 arguments,
-                path,
+                &[path],
                 ReplyAction::Answer,
             ),
             None => Ok(Verdict::Answer(Answer::Continue)),

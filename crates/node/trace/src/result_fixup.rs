@@ -1,9 +1,13 @@
 //! Corrects system call results before the guest sees them. Most corrections are to `stat`, because the
 //! node's kernel cannot describe every file as home's kernel would.
 
+use std::os::unix::fs::MetadataExt;
+
 use afield_abi::syscalls::READLINK_AT_HOME;
 use afield_guests::sys::memory;
 use afield_guests::sys::ptrace::{self, Registers};
+use afield_link::identity::{STAT_MOUNT, merged_inode};
+use afield_mount::fs::OWN_DEVICES;
 use afield_mount::session::{Correction, STAT_BYTES};
 use tracing::debug;
 
@@ -11,6 +15,9 @@ use super::Tracer;
 use super::watches::link_at_home;
 
 const STATX_BYTES: usize = 256;
+
+/// The major number of `/dev/null` and the other devices that the node provides itself.
+const MEMORY_DEVICES: u32 = 1;
 
 /// Offsets in `struct stat`.
 mod stat {
@@ -143,12 +150,12 @@ impl Tracer {
         }
         match correction {
             Correction::Status(truth) => {
-                let home = word(&truth[..], stat::DEVICE);
-                let here = places.device(home);
-                // By path, a file system that is not mounted here shows the number of the one around it.
-                let is_distinct = here.is_some() || word(&truth[..], stat::LINKS) == 0;
-                let device = self.device_for(tid, home).filter(|_| is_distinct).or(here);
-                show(&mut shown, extended, &truth[..], device);
+                let mut truth = **truth;
+                let (device, inode) = self.identity_by_name(tid, &truth);
+                set_device(&mut truth, false, device.unwrap_or(device_in(&shown, extended)));
+                truth[stat::INODE..][..8].copy_from_slice(&inode.to_ne_bytes());
+                truth[STAT_MOUNT..].fill(0);
+                show(&mut shown, extended, &truth);
             }
             Correction::Owners => {
                 let inode = word(&shown, if extended { statx::INODE } else { stat::INODE });
@@ -170,6 +177,44 @@ impl Tracer {
             | Correction::Usage(_) => {}
         }
         memory::write(tid, place, &shown)
+    }
+
+    /// Returns the device and inode number that thread `tid` gets if it looks up a file by name. `truth` is
+    /// home's `struct stat` of the open file. The device is `None` if the file's mount is unknown.
+    fn identity_by_name(&self, tid: i32, truth: &[u8]) -> (Option<u64>, u64) {
+        let (home, inode) = (word(truth, stat::DEVICE), word(truth, stat::INODE));
+        let (kind, rdev) = (half(truth, stat::MODE) & libc::S_IFMT, word(truth, stat::RDEV));
+        let is_device = matches!(kind, libc::S_IFCHR | libc::S_IFBLK);
+
+        if kind == libc::S_IFCHR && libc::major(rdev) == MEMORY_DEVICES {
+            let mut own = OWN_DEVICES
+                .iter()
+                .flat_map(|name| std::fs::metadata(format!("/dev/{name}")));
+            if let Some(own) = own.find(|own| own.rdev() == rdev) {
+                return (Some(own.dev()), own.ino());
+            }
+        }
+
+        let places = &self.mount.files.mount_points;
+        let shown = |home| self.device_for(tid, home).or_else(|| places.device(home));
+        if places.device(home).is_some() {
+            return (shown(home), inode);
+        }
+        if let Some(around) = places.serving_device(word(truth, STAT_MOUNT)) {
+            return (
+                shown(around),
+                if is_device {
+                    inode
+                } else {
+                    merged_inode(home, inode)
+                },
+            );
+        }
+
+        // Pipes, sockets and memfds have no name to agree with.
+        let has_name =
+            (is_device || matches!(kind, libc::S_IFREG | libc::S_IFDIR)) && word(truth, stat::LINKS) > 0;
+        ((!has_name).then_some(home), inode)
     }
 }
 
@@ -217,22 +262,12 @@ fn read_at_home(tid: i32, registers: Registers, former: &[u8]) -> std::io::Resul
 
 /// Overwrites a guest's `stat` result with the attributes that home reported. `truth` is home's `struct
 /// stat`. `shown` is the guest's result: a `struct statx` if `extended` is true, otherwise a `struct stat`.
-///
-/// For regular files, directories and devices, `st_dev` must match what a `stat` by path returns on the node.
-/// It is therefore set to `here`, or left unchanged if `here` is `None`.
-fn show(shown: &mut [u8], extended: bool, truth: &[u8], here: Option<u64>) {
-    // Files and devices are also reachable by path, so their device number must match the sandbox's mount.
-    let by_path = [libc::S_IFREG, libc::S_IFDIR, libc::S_IFCHR, libc::S_IFBLK];
-    let device = match by_path.contains(&(half(truth, stat::MODE) & libc::S_IFMT)) {
-        true => here,
-        false => here.or(Some(word(truth, stat::DEVICE))),
-    };
-    let device = device.unwrap_or(device_in(shown, extended));
+fn show(shown: &mut [u8], extended: bool, truth: &[u8]) {
     if !extended {
-        shown.copy_from_slice(truth);
-        return set_device(shown, false, device);
+        return shown.copy_from_slice(truth);
     }
-    set_device(shown, true, device);
+
+    set_device(shown, true, word(truth, stat::DEVICE));
     let mut put32 = |at: usize, value: u32| shown[at..at + 4].copy_from_slice(&value.to_ne_bytes());
     put32(statx::BLOCK_BYTES, word(truth, stat::BLOCK_BYTES) as u32);
     put32(statx::LINKS, word(truth, stat::LINKS) as u32);

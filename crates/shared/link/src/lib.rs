@@ -8,6 +8,7 @@
 //! * [`frame`]: framing, with a sans-io decoder that bounds every length from the peer.
 //! * [`fd_channel`]: descriptor passing from home to a node on the same machine.
 //! * [`wire`]: payload formats: fixed headers on hot paths, serde messages for control.
+//! * [`identity`]: inode numbers, and paths that start at an open file.
 //! * [`invalidation`]: cache invalidations for files that changed at home.
 //! * [`promotion`]: formats for transferring node-local kernel objects to home.
 //! * [`recreate`]: recreates pipes and similar objects from another kernel.
@@ -51,6 +52,7 @@ pub mod deferred;
 pub mod devices;
 pub mod fd_channel;
 pub mod frame;
+pub mod identity;
 pub mod invalidation;
 pub mod invitation;
 pub mod machine;

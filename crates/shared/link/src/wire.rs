@@ -384,7 +384,7 @@ pub enum HandleOp {
     /// the new file position.
     Seek = 5,
     /// Call `fstat` on the deputy's open file. Home replies with 0 and the kernel's `struct stat` (144
-    /// bytes).
+    /// bytes), with the mount ID at [`STAT_MOUNT`](crate::identity::STAT_MOUNT).
     Stat = 6,
     /// Close the deputy's descriptor for an open file, because the guest has closed its last descriptor for
     /// that file. Home does not reply.
@@ -467,6 +467,11 @@ pub enum HandleOp {
     /// Call `fstatfs` on the deputy's open file. Reply: 0, and a `fuse_statfs_out` that also carries the file
     /// system type and mount flags.
     FileSystem = 27,
+    /// Check the permissions `argument` on the deputy's open file, as `access` does. Reply: 0.
+    Access = 28,
+    /// Call `flistxattr` on the deputy's open file, with a buffer of `size` bytes. Reply: the list's length,
+    /// and the list.
+    ListAttributes = 29,
 }
 
 impl HandleOp {
@@ -501,6 +506,8 @@ impl HandleOp {
             21 => Self::PeerProcess,
             26 => Self::Reopen,
             27 => Self::FileSystem,
+            28 => Self::Access,
+            29 => Self::ListAttributes,
             22 => Self::Consume,
             23 => Self::Append,
             24 => Self::Make,

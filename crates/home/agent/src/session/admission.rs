@@ -13,6 +13,7 @@ use afield_confine::targets;
 use afield_home_sys::thread::lock;
 use afield_link::control::HOME_INTERFACE;
 use afield_link::frame::{Frame, Kind};
+use afield_link::identity::Anchor;
 use afield_link::wire::{CallHeader, CallReply};
 use afield_proto::messages::ToDeputy;
 use rustix::io::Errno;
@@ -57,11 +58,12 @@ pub(super) fn confine(session: &Session, deputy: &DeputyEntry) -> Result<(), Ses
 /// example with a denial.
 pub(super) fn admit<'a>(
     session: &Session,
-    deputy: &DeputyEntry,
+    deputy: &Arc<DeputyEntry>,
     frame: &'a Frame,
 ) -> Result<Option<Cow<'a, [u8]>>, SessionError> {
     if !is_filtered(session) {
-        return Ok(Some(Cow::Borrowed(&frame.payload)));
+        let is_pending = frame.kind != Kind::Call || send_anchor(session, deputy, frame)?;
+        return Ok(is_pending.then_some(Cow::Borrowed(&frame.payload)));
     }
     confine(session, deputy)?;
     if answer_getcwd(session, deputy, frame)? {
@@ -109,6 +111,32 @@ pub(super) fn admit<'a>(
         }
     }
     Ok(None)
+}
+
+/// Gives the deputy the open file at which a call's path starts, if any. Returns `false` if it has failed the
+/// call instead.
+fn send_anchor(session: &Session, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<bool, SessionError> {
+    let (mut handle, mut file) = (None, None);
+    let found = targets::rewrite_anchor(&frame.payload, |anchor| {
+        match anchor {
+            Anchor::Handle(number) => handle = Some(number),
+            Anchor::Inode(inode) => file = Some(session.files.path_descriptor(inode)?),
+        }
+        Ok(Vec::new())
+    });
+
+    if let Some(handle) = handle {
+        crate::process::shared::lend(session, deputy, handle)?;
+    }
+    if file.is_some() {
+        session.send_message(deputy, frame.id, &ToDeputy::Resolved { name: None }, file)?;
+    }
+    if let Err(errno) = found
+        && session.pending.remove(frame.id).is_some()
+    {
+        session.fail_call(frame.id, errno)?;
+    }
+    Ok(found.is_ok())
 }
 
 /// Answers a guest's `getcwd` if its deputy would return the wrong path. With `--scratch`, for example, a

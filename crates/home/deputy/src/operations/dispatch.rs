@@ -134,6 +134,24 @@ impl Deputy {
                 Ok(figures) => self.answer_operation(id, Ok(0), figures.as_bytes()),
                 Err(errno) => self.answer_operation(id, Err(errno.raw_os_error()), &[]),
             },
+            HandleOp::Access => self.answer_operation(
+                id,
+                object::access(operation.file(), operation.argument as u32),
+                &[],
+            ),
+            HandleOp::ListAttributes => {
+                let mut list = vec![0u8; operation.size];
+                let length = match operation.size {
+                    0 => rustix::fs::flistxattr_query(operation.file()),
+                    _ => rustix::fs::flistxattr(operation.file(), &mut list[..]),
+                };
+                match length {
+                    Ok(length) => {
+                        self.answer_operation(id, Ok(length as i64), &list[..length.min(list.len())])
+                    }
+                    Err(errno) => self.answer_operation(id, Err(errno.raw_os_error()), &[]),
+                }
+            }
             HandleOp::SetFlags => {
                 let result = object::set_flags(operation.file(), operation.argument);
                 if result.is_ok() && operation.argument & libc::O_ASYNC as u64 != 0 {

@@ -4,11 +4,9 @@ use std::collections::HashMap;
 use std::os::fd::AsFd;
 use std::sync::{OnceLock, PoisonError, RwLock};
 
-use crate::coherence::FileSystem;
+use afield_link::identity::merged_inode;
 
-/// The bit position at which a file system's index is XORed into its inode numbers. Guests may see several of
-/// home's file systems as one, and this keeps the inode numbers unique.
-const INDEX_SHIFT: u32 = 48;
+use crate::coherence::FileSystem;
 
 /// Whether a file system reports reliable file sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,9 +19,8 @@ pub enum Class {
     Unknown,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 struct Device {
-    index: u64,
     class: Option<Class>,
     /// Cached answer to whether fanotify can report the file system's changes; `None` until checked.
     watchable: Option<Option<FileSystem>>,
@@ -43,19 +40,13 @@ pub struct Devices {
 }
 
 impl Devices {
-    /// Creates a table of home's file systems that contains only the root file system, whose device number is
-    /// `first`.
+    /// Creates a table of home's file systems whose root has the device number `first`.
     pub fn new(first: u64) -> Self {
-        let device = Device {
-            index: 0,
-            class: None,
-            watchable: None,
-        };
         Self {
             root_device: first,
             separate: RwLock::default(),
             namespaces: OnceLock::new(),
-            table: RwLock::new(HashMap::from([(first, device)])),
+            table: RwLock::default(),
         }
     }
 
@@ -73,16 +64,14 @@ impl Devices {
         self.namespaces.get_or_init(|| device);
     }
 
-    /// Returns the inode number shown to guests. It is unique as long as home's numbers are below 2^48, which
-    /// holds for every local file system.
+    /// Returns the inode number shown to guests.
     pub fn inode(&self, device: u64, inode: u64) -> u64 {
         let separate = self.separate.read().unwrap_or_else(PoisonError::into_inner);
         if device == self.root_device || separate.contains(&device) || self.namespaces.get() == Some(&device)
         {
             return inode;
         }
-        drop(separate);
-        inode ^ (self.device(device).index << INDEX_SHIFT)
+        merged_inode(libc::makedev((device >> 32) as u32, device as u32), inode)
     }
 
     /// Returns whether the file system that contains `file` is a regular, pseudo or unknown one. This
@@ -123,12 +112,7 @@ impl Devices {
         }
         drop(table);
         let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
-        let index = table.len() as u64;
-        *table.entry(device).or_insert(Device {
-            index,
-            class: None,
-            watchable: None,
-        })
+        *table.entry(device).or_default()
     }
 }
 

@@ -32,10 +32,21 @@ impl FileService {
         let entry = directory.entry(name);
         let mut stat = match layers.stat_entry(&entry) {
             Err(Errno::NOENT) => {
-                let descriptor = open_namespace(directory, name).ok_or(Errno::NOENT)?;
+                // Layers decide by name, so they could not keep a job from another process's pipes.
+                let pipe = || {
+                    self.inodes
+                        .chain
+                        .is_transparent()
+                        .then(|| open_pipe(directory, name))?
+                };
+                let descriptor = open_namespace(directory, name)
+                    .or_else(pipe)
+                    .ok_or(Errno::NOENT)?;
                 let stat = stat_descriptor(&descriptor)?;
                 let identity = Identity::of(&stat);
-                self.devices.preserve_inode_numbers(identity.device);
+                if identity.kind != libc::S_IFIFO {
+                    self.devices.preserve_inode_numbers(identity.device);
+                }
                 let node = self.inodes.enter(identity, None);
                 self.inodes.cache_descriptor(&node, host_file(descriptor));
                 return Ok((node, stat, Cacheability::default()));
@@ -374,6 +385,26 @@ fn is_dentry_cacheable(stat: &Statx) -> bool {
         u32::from(stat.stx_mode) & libc::S_IFMT,
         libc::S_IFREG | libc::S_IFDIR | libc::S_IFLNK | libc::S_IFCHR
     )
+}
+
+/// Opens a pipe by the target text of its link in `directory`, the `/proc/PID/fd` of a process at home.
+fn open_pipe(directory: &Arc<PathDescriptor>, name: &CStr) -> Option<OwnedFd> {
+    if !name.to_bytes().starts_with(b"pipe:[")
+        || rustix::fs::fstatfs(&**directory).ok()?.f_type != rustix::fs::PROC_SUPER_MAGIC
+    {
+        return None;
+    }
+
+    let open =
+        |name: &CStr, flags| rustix::fs::openat(&**directory, name, flags | OFlags::CLOEXEC, Mode::empty());
+    let links = open(c".", OFlags::DIRECTORY)
+        .and_then(rustix::fs::Dir::new)
+        .ok()?;
+    let link = links.flatten().find(|link| {
+        rustix::fs::readlinkat(&**directory, link.file_name(), Vec::new())
+            .is_ok_and(|target| *target == *name)
+    })?;
+    open(link.file_name(), OFlags::PATH).ok()
 }
 
 /// Opens a namespace by the target text of a `/proc/PID/ns` link, such as `net:[4026531840]`. Home's kernel

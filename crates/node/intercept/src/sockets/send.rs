@@ -27,7 +27,6 @@ use crate::SupervisorState;
 use crate::calls::complete_call;
 use crate::forwarded::{Call, Reply, ReplyAction, Unsent};
 use crate::notify::{SyscallSupervisor, Verdict, later};
-use crate::paths::socket_name;
 
 /// The messages of a guest's `sendto`, `sendmsg` or `sendmmsg`, with their destination addresses, ancillary
 /// data and passed descriptors.
@@ -172,7 +171,7 @@ impl SyscallSupervisor {
             let mut control = read_bytes(tid, address, length)?;
             self.objects_of(tid, pid, &mut control, &mut letter)?;
             let name = match name {
-                Some(name) => Some(socket_name(tid, &name)?.unwrap_or(name)),
+                Some(name) => Some(self.socket_address(tid, name, false)?),
                 None => None,
             };
             letter.names.push(name);

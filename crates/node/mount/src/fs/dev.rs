@@ -45,12 +45,13 @@ struct Nodes {
     known: HashMap<u64, Opened>,
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct Opened {
     /// Home's inode ID of the special file.
     node: u64,
-    /// The handle that identifies the open file at home, once the deputy has opened it.
-    handle: Option<u64>,
+    /// The handle of each open file at home with the pid that opened it, oldest first. There are several after
+    /// an `open` of `/proc/PID/fd/N`, which bypasses the lookup.
+    handles: Vec<(u64, u32)>,
     /// The file is the controlling terminal device (`/dev/tty`).
     terminal: bool,
 }
@@ -62,7 +63,7 @@ impl SpecialFiles {
         let own = SPECIAL | nodes.last;
         let opened = Opened {
             node,
-            handle: None,
+            handles: Vec::new(),
             terminal,
         };
         nodes.known.insert(own, opened);
@@ -77,7 +78,16 @@ impl SpecialFiles {
     /// Returns the deputy's handle for a FIFO or device at home, or `None` if the deputy has not opened it
     /// yet. `own` is the regular-file inode that represents the FIFO or device on the node.
     pub fn handle(&self, own: u64) -> Option<u64> {
-        lock(&self.nodes).known.get(&own)?.handle
+        Some(lock(&self.nodes).known.get(&own)?.handles.first()?.0)
+    }
+
+    /// Returns the latest handle that process `pid` itself has opened on the proxy inode `own`.
+    pub fn handle_of(&self, own: u64, pid: u32) -> Option<u64> {
+        let nodes = lock(&self.nodes);
+        let mut handles = nodes.known.get(&own)?.handles.iter();
+        handles
+            .rfind(|(_, opener)| *opener == pid)
+            .map(|(handle, _)| *handle)
     }
 
     /// Returns whether the regular-file inode `own` stands in for the controlling terminal device.
@@ -102,11 +112,32 @@ impl SpecialFiles {
         }
     }
 
-    /// Records the handle under which the deputy has opened a special file.
-    pub fn opened(&self, own: u64, handle: u64) {
-        if let Some(opened) = lock(&self.nodes).known.get_mut(&own) {
-            opened.handle = Some(handle);
-        }
+    /// Records the handle under which the deputy `pid` has opened a special file. Returns all of its handles.
+    pub fn opened(&self, own: u64, handle: u64, pid: u32) -> Vec<u64> {
+        lock(&self.nodes)
+            .known
+            .get_mut(&own)
+            .map_or_else(Vec::new, |opened| {
+                opened.handles.push((handle, pid));
+                opened.handles.iter().map(|(handle, _)| *handle).collect()
+            })
+    }
+
+    /// Forgets a handle that no guest uses. Returns the deputies that may still hold it, because `close`
+    /// mistook the inode's other open files for duplicates.
+    pub fn released(&self, own: u64, handle: u64) -> Vec<u32> {
+        let mut nodes = lock(&self.nodes);
+        let Some(opened) = nodes
+            .known
+            .get_mut(&own)
+            .filter(|opened| opened.handles.len() > 1)
+        else {
+            return Vec::new();
+        };
+
+        let openers = opened.handles.iter().map(|(_, pid)| *pid).collect();
+        opened.handles.retain(|(other, _)| *other != handle);
+        openers
     }
 
     /// Removes the inode that stands in for a FIFO or device, once the kernel has forgotten it. Returns

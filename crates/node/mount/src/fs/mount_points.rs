@@ -126,6 +126,23 @@ impl MountPoints {
             .find_map(|(home, here)| (here == device).then_some(home))
     }
 
+    /// Returns home's number of the file system that serves the files of home's mount `id` on this node: its
+    /// own if it has a FUSE connection, otherwise that of the closest mount around it that has one.
+    pub fn serving_device(&self, id: u64) -> Option<u64> {
+        let (points, made) = (lock(&self.points), lock(&self.made));
+        let mount = points
+            .iter()
+            .find(|point| u64::from(point.id) == id && !point.path.is_empty())?;
+        let path = Path::new(OsStr::from_bytes(&mount.path));
+
+        points
+            .iter()
+            .filter(|point| (point.file_system as usize) < made.devices.len())
+            .filter(|point| path.starts_with(OsStr::from_bytes(&point.path)))
+            .max_by_key(|point| point.path.len())
+            .map(|point| point.device)
+    }
+
     /// Returns the mount ID at home of the file system with device number `home`. If the file system is
     /// mounted more than once, picks the mount with the shortest path.
     pub fn mount_of(&self, home: u64) -> Option<u32> {

@@ -107,7 +107,16 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::MKDIRAT, File),
     call(nr::RMDIR, File),
     call(nr::LINK, File),
-    call(nr::LINKAT, File),
+    call(nr::LINKAT, File)
+        .handler(Handler::HardLink)
+        .rules(&[rule(
+            4,
+            MaskSet((libc::AT_SYMLINK_FOLLOW | libc::AT_EMPTY_PATH) as u32),
+            Event(Notify),
+            "the source may be a descriptor",
+        )
+        .shaped([Value, String, Value, String, Value])])
+        .note("the deputy links a file that is open only at home"),
     call(nr::UNLINK, File),
     call(nr::UNLINKAT, File),
     call(nr::SYMLINK, File),

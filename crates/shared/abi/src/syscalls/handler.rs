@@ -58,6 +58,8 @@ pub enum Handler {
     Device,
     /// Handles `readlink` and `readlinkat`.
     Link,
+    /// Handles a `linkat` whose source may be a descriptor.
+    HardLink,
     /// Handles the `chown` family.
     Owner,
     /// Handles the `stat` family.

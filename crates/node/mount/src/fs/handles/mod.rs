@@ -23,9 +23,10 @@ mod table;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    AllocateRequest, AttributesReply, FileLock, FlushRequest, IoctlRequest, LockRequest, Opcode, OpenRequest,
-    POLL_SCHEDULE_NOTIFY, PollReply, PollRequest, READ_LOCK_OWNER, ReadRequest, RequestHeader,
-    SYNC_DATA_ONLY, SeekRequest, SetAttributesRequest, SyncRequest, WriteReply, WriteRequest, set_flag,
+    AccessRequest, AllocateRequest, AttributesReply, FileLock, FlushRequest, GetExtendedRequest,
+    IoctlRequest, LockRequest, Opcode, OpenRequest, POLL_SCHEDULE_NOTIFY, PollReply, PollRequest,
+    READ_LOCK_OWNER, ReadRequest, RequestHeader, SYNC_DATA_ONLY, SeekRequest, SetAttributesRequest,
+    SyncRequest, WriteReply, WriteRequest, set_flag,
 };
 use afield_guests::descriptors::current_call;
 use afield_guests::sys::memory;
@@ -141,6 +142,10 @@ enum OperationKind {
     },
     Poll,
     FileSystem,
+    Access,
+    ListAttributes {
+        size: usize,
+    },
     Ioctl {
         command: u32,
         encoded: bool,
@@ -220,7 +225,13 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
         })?;
         Ok(Outcome::Later)
     };
-    let by_node = || files.object_of(node).ok_or(libc::EBADF);
+    let by_node = || {
+        files
+            .special
+            .handle_of(node, pid)
+            .or_else(|| files.object_of(node))
+            .ok_or(libc::EBADF)
+    };
     match opcode {
         Opcode::GetAttributes | Opcode::Statx => {
             let Ok(handle) = by_node() else {
@@ -473,10 +484,24 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             release(shared, header, body);
             Ok(Outcome::Reply(error_reply(unique, 0)))
         }
-        Opcode::Access => Ok(Outcome::Reply(error_reply(unique, 0))),
-        Opcode::GetExtended | Opcode::SetExtended | Opcode::ListExtended | Opcode::RemoveExtended => {
-            Err(libc::EOPNOTSUPP)
+        Opcode::Access => {
+            let (request, handle): (AccessRequest, _) = (read(body)?, by_node()?);
+            let operation = Operation {
+                argument: request.mask.into(),
+                ..Operation::new(HandleOp::Access, handle)
+            };
+            ask(handle, OperationKind::Access, operation)
         }
+        Opcode::ListExtended => {
+            let (size, handle) = (read::<GetExtendedRequest>(body)?.size as usize, by_node()?);
+            let operation = Operation {
+                size,
+                ..Operation::new(HandleOp::ListAttributes, handle)
+            };
+            ask(handle, OperationKind::ListAttributes { size }, operation)
+        }
+        // The syscall supervisor forwards a guest's own calls, so these come from the kernel.
+        Opcode::GetExtended | Opcode::SetExtended | Opcode::RemoveExtended => Err(libc::EOPNOTSUPP),
         Opcode::GetLock | Opcode::SetLock | Opcode::SetLockWait => {
             let request: LockRequest = read(body)?;
             let mut marked = [header.as_bytes(), body].concat();

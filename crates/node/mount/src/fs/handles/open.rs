@@ -63,6 +63,11 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
     };
     let handles = &shared.files.handles;
     if header.node & HANDLE == 0 {
+        for pid in shared.files.special.released(header.node, release.handle) {
+            if let Err(errno) = Operation::new(HandleOp::Close, release.handle).send(shared, pid, 0) {
+                debug!("closing object {}: errno {errno}", release.handle);
+            }
+        }
         return handles.forget(release.handle);
     }
     let last = handles.change(release.handle, |known| {

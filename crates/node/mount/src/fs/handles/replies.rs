@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    Attributes, AttributesReply, FileLock, FileSystemReply, IoctlReply, SeekReply, Statx, StatxReply,
-    StatxTime, WriteReply,
+    Attributes, AttributesReply, FileLock, FileSystemReply, GetExtendedReply, IoctlReply, SeekReply, Statx,
+    StatxReply, StatxTime, WriteReply,
 };
 use afield_guests::sys::{memory, signals};
 use afield_link::stream::LinkError;
@@ -101,7 +101,15 @@ pub fn replied(
                 shared.facts.invalidate_all();
                 files.handles.mark_terminal(handle);
             }
-            files.special.opened(node, handle);
+            let sharing = files.special.opened(node, handle, request.pid);
+            if sharing.len() > 1
+                && let Some(process) = shared.guests.lock().process_mut(request.pid)
+            {
+                // A `dup` cannot be attributed to one of the handles that share an inode.
+                sharing
+                    .into_iter()
+                    .for_each(|handle| process.duplicates.add(handle));
+            }
             open_reply(unique, handle, true)
         }
         OperationKind::Reopen { new, truncates: cuts } => {
@@ -173,6 +181,16 @@ pub fn replied(
             });
             return Ok(());
         }
+        OperationKind::Access => error_reply(unique, 0),
+        OperationKind::ListAttributes { size: 0 } => {
+            let length = GetExtendedReply {
+                size: result as u32,
+                padding: 0,
+            };
+            data_reply(unique, &[length.as_bytes()])
+        }
+        OperationKind::ListAttributes { size } if data.len() > size => return Err(malformed()),
+        OperationKind::ListAttributes { .. } => data_reply(unique, &[data]),
         OperationKind::Poll => poll_reply(unique, poll_events(result as u32)),
         OperationKind::Seek => data_reply(
             unique,

@@ -25,7 +25,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Driver, Outcome, PROC, Request, data_reply, error_reply, lock};
 use crate::session::{Correction, Shared, TracerCommand};
-pub use links::descriptor_of_link;
+pub use links::{MagicLink, descriptor_of_link};
 pub use merge::Merged;
 
 /// The files in `/proc` that describe the node's CPUs and memory.

@@ -1,0 +1,92 @@
+//! How home and a node identify a file without using its name.
+
+/// Offset of the reserved word of a `struct stat` in which home sends the file's mount ID.
+pub const STAT_MOUNT: usize = 120;
+
+/// Returns the inode number that guests see for a file whose file system has no FUSE connection of its own,
+/// and therefore shares the `st_dev` of another. Applying the function twice restores `inode`.
+///
+/// It needs no table, so home and all nodes agree on the result.
+pub fn merged_inode(device: u64, inode: u64) -> u64 {
+    /// Keeps results below 2^53, which JavaScript represents exactly.
+    const TAG_BITS: u32 = 21;
+    /// Odd, so tags stay distinct. It spreads them over the high bits, which large inode numbers leave unused.
+    const FACTOR: u64 = 0x13_c6ef;
+
+    let key = (u64::from(libc::major(device)) << 12) ^ u64::from(libc::minor(device));
+    inode ^ ((key.wrapping_mul(FACTOR) % (1 << TAG_BITS)) << 32)
+}
+
+/// An open file at which the path in a forwarded call starts.
+///
+/// The guest's `/proc/self/fd/3/name` means another file to the deputy, and descriptor 3 may have no usable
+/// name. The node then sends a path in the sandbox's hidden directory, which no guest can use itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Anchor {
+    /// A descriptor that the deputy holds.
+    Handle(u64),
+    /// An inode of the file service.
+    Inode(u64),
+}
+
+impl Anchor {
+    /// Encodes a path. `rest` is empty or starts with a slash.
+    pub fn join(self, rest: &[u8]) -> Vec<u8> {
+        let start = match self {
+            Self::Handle(handle) => format!("/.afield/h{handle:x}"),
+            Self::Inode(inode) => format!("/.afield/i{inode:x}"),
+        };
+        [start.as_bytes(), rest].concat()
+    }
+
+    /// Reverses [`join`](Self::join). Returns `None` for an ordinary path.
+    pub fn split(path: &[u8]) -> Option<(Self, &[u8])> {
+        let (kind, path) = path.strip_prefix(b"/.afield/")?.split_first()?;
+        let (digits, rest) = path.split_at(path.iter().position(|&byte| byte == b'/').unwrap_or(path.len()));
+        let number = u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()?;
+        match kind {
+            b'h' => Some((Self::Handle(number), rest)),
+            b'i' => Some((Self::Inode(number), rest)),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn merged_file_systems_do_not_collide() {
+        let mut seen = HashSet::new();
+        for major in [0, 7, 8, 9, 253, 254, 259] {
+            for device in (0..4096).map(|minor| libc::makedev(major, minor)) {
+                let merged = merged_inode(device, 2);
+                assert!(seen.insert(merged) && merged < 1 << 53);
+                assert_eq!(merged_inode(device, merged), 2);
+            }
+        }
+    }
+
+    #[test]
+    fn anchored_paths_round_trip() {
+        for number in (0..64).map(|shift| u64::MAX >> shift) {
+            for rest in [&b""[..], b"/", b"/a/\xff", b"/.afield/h1"] {
+                for anchor in [Anchor::Handle(number), Anchor::Inode(number)] {
+                    assert_eq!(Anchor::split(&anchor.join(rest)), Some((anchor, rest)));
+                }
+            }
+        }
+        for path in [
+            "",
+            "/.afield/",
+            "/.afield/h",
+            "/.afield/proc",
+            "/.afield/i10000000000000000",
+        ] {
+            assert_eq!(Anchor::split(path.as_bytes()), None);
+        }
+    }
+}
