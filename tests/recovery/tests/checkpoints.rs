@@ -66,6 +66,7 @@ scenarios! {
     go_is_restored: "restored go home node home";
     native_descriptors_are_restored: "restored state home home node";
     guest_descriptors_are_restored: "restored state node node2 home";
+    a_directory_walk_is_restored: "directory_walk";
     a_pipeline_is_restored: "restored pipeline node home node";
     a_pool_is_restored: "restored pool home node home";
     #[ignore = "long run"]

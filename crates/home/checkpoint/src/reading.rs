@@ -147,7 +147,7 @@ impl Checkpoint {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
-                devices: Some(Vec::new()),
+                devices: Some(process.devices.clone()),
                 descriptors,
             },
             closed_on_execve: process.closed_on_exec.clone(),

@@ -64,6 +64,9 @@ pub struct Process {
     pub(crate) locks: Vec<(u32, Lock)>,
     /// For each file that the process has mapped, its index in `State::files`; `None` for shared memory.
     pub(crate) mapped: Vec<Option<usize>>,
+    /// The `st_dev` values that the process has seen in place of home's.
+    #[serde(default)]
+    pub(crate) devices: afield_link::wire::DeviceNumbers,
     pub(crate) memory: MemoryRecords,
     pub(crate) image: Image,
 }

@@ -145,6 +145,7 @@ impl Recorder {
             directory,
             umask: guest.spawn.umask,
             limits: guest.spawn.limits,
+            devices: guest.spawn.devices.unwrap_or_default(),
             descriptors,
             closed_on_exec: guest.closed_on_execve,
             locks,

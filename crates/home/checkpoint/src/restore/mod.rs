@@ -14,6 +14,7 @@ mod namespaces;
 mod parent;
 mod resumption;
 mod skeleton;
+mod walks;
 
 use std::convert::Infallible;
 use std::ffi::OsString;
@@ -153,6 +154,7 @@ fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {
         if options.nodes.is_empty() {
             let checked = process.image.check_cpu(&afield_image::local_cpu(), options.force);
             checked.map_err(|mismatch| loader::reword(&mismatch.to_string()))?;
+            walks::refuse_walk(checkpoint, process)?;
         }
     }
     Ok(())
