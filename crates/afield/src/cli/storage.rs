@@ -43,7 +43,8 @@ pub struct StorageOptions {
 #[derive(Debug, Args)]
 #[command(
     after_help = "The changes of all `afield run --scratch` jobs accumulate until they are kept or discarded.\n\
-                  Exit status: 1 if --keep applied nothing because of conflicts or permissions."
+                  Exit status: 1 if --keep applied nothing because of conflicts or permissions, 125 for other failures.",
+    group(clap::ArgGroup::new("modification").args(["keep", "discard"]))
 )]
 pub struct Changes {
     /// Only the changes at or below these paths
@@ -64,6 +65,9 @@ pub struct Changes {
     /// With --keep, overwrite what has changed at home
     #[arg(long, requires = "keep")]
     pub force: bool,
+    /// With --keep or --discard, check and list the changes, but change nothing
+    #[arg(long, requires = "modification")]
+    pub dry_run: bool,
     /// The directory that stores the changes, as given to `afield run`
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,

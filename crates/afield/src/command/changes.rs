@@ -4,7 +4,8 @@
 use std::path::{Component, Path, PathBuf};
 
 use afield_confine::paths::resolve;
-use afield_scratch::{Change, Error, Store, printable};
+use afield_gocryptfs::CONFIG_FILE;
+use afield_scratch::{Change, Conflict, Error, KeepOptions, Recovery, Saved, Store, printable};
 use rustix::fs::FileType;
 use serde_json::json;
 
@@ -18,29 +19,100 @@ const PATHS_MAX: usize = 20;
 
 pub fn changes(choice: &Changes, settings: &Settings) -> Result<u8, Failure> {
     let directory = storage::store(choice.scratch_dir.as_deref(), settings);
-    let failure = |error| explain(error, &directory);
-    if choice.discard && choice.paths.is_empty() {
+    let failure = |error| explain(error, &directory, choice);
+    let modifies = (choice.keep || choice.discard) && !choice.dry_run;
+    let was_completed = modifies && recover(&directory).map_err(failure)?;
+    if modifies && choice.discard && choice.paths.is_empty() {
         Store::discard_all(&directory).map_err(failure)?;
         return Ok(report("discarded all changes"));
     }
-    let store = Store::open(&directory, choice.keep || choice.discard).map_err(failure)?;
-    let paths: Vec<PathBuf> = choice
-        .paths
-        .iter()
-        .map(|path| canonical(path, store.as_ref()))
-        .collect();
-    let (verb, count) = match store {
-        Some(store) if choice.keep => ("kept", store.keep(&paths, choice.force)),
-        Some(store) if choice.discard => ("discarded", store.discard(&paths)),
-        Some(store) => return list(&store, &paths, choice),
+
+    let store = match Store::open(&directory, choice.keep || choice.discard).map_err(failure)? {
+        Some(store) => store,
         None if choice.json => return output("[]\n").map(|()| 0),
         None => return Ok(report("no changes")),
     };
-    let count = count.map_err(failure)?;
+    let paths: Vec<PathBuf> = choice.paths.iter().map(|path| canonical(path, &store)).collect();
+    let (verb, result) = match (choice.keep, choice.discard, choice.dry_run) {
+        (true, _, false) => ("kept", keep(store, &paths, choice)),
+        (true, _, true) => ("would keep", keep(store, &paths, choice)),
+        (_, true, false) => ("discarded", store.discard(&paths, false)),
+        (_, true, true) => ("would discard", store.discard(&paths, true)),
+        _ => return list(&store, &paths, choice),
+    };
+    let changes = match result {
+        // The interrupted command has applied it.
+        Err(Error::NoChange(_)) if was_completed && is_done(&directory, &paths).map_err(failure)? => {
+            return Ok(0);
+        }
+        result => result.map_err(failure)?,
+    };
+
+    let is_named =
+        |change: &Change| change.is_within(&paths) || paths.iter().any(|path| path.starts_with(&change.path));
+    if choice.dry_run {
+        changes
+            .iter()
+            .try_for_each(|change| output(&(line(change) + "\n")))?;
+    } else if !changes.iter().all(is_named) {
+        let others = changes.iter().filter(|change| !is_named(change));
+        report(&format!(
+            "also {verb}, as part of the same change:{}",
+            indented(others.map(line))
+        ));
+    }
+    let count = changes.len();
     Ok(report(&format!(
         "{verb} {count} change{}",
         if count == 1 { "" } else { "s" }
     )))
+}
+
+/// Undoes or completes an interrupted `--keep`. Returns true if it was completed.
+fn recover(directory: &Path) -> Result<bool, Error> {
+    let Some(recovery) = Store::recover(directory)? else {
+        return Ok(false);
+    };
+    report(&match &recovery {
+        Recovery::Completed => "completed an interrupted --keep".to_owned(),
+        Recovery::Undone(saved) => format!("rolled back an interrupted --keep{}", describe_saved(saved)),
+    });
+    Ok(matches!(recovery, Recovery::Completed))
+}
+
+/// Returns true if no change remains at or below `paths`.
+fn is_done(directory: &Path, paths: &[PathBuf]) -> Result<bool, Error> {
+    let changes = Store::open(directory, false)?
+        .map(|store| store.changes())
+        .transpose()?;
+    Ok(!changes.iter().flatten().any(|change| change.is_within(paths)))
+}
+
+fn keep(store: Store, paths: &[PathBuf], choice: &Changes) -> Result<Vec<Change>, Error> {
+    let options = KeepOptions {
+        force: choice.force,
+        dry_run: choice.dry_run,
+        project: Some(resolve(&absolute(".".into())).path),
+    };
+    let kept = store.keep(paths, &options)?;
+
+    let notices = [
+        (
+            &kept.touched,
+            "these get the current time, so that build tools notice them; rebuild any that are generated",
+        ),
+        (
+            &kept.older,
+            "these keep their time; touch any that a build at home has used",
+        ),
+    ];
+    for (paths, text) in notices.iter().filter(|(paths, _)| !paths.is_empty()) {
+        report(&format!(
+            "home may have newer build results; {text}:{}",
+            path_list(paths)
+        ));
+    }
+    Ok(kept.changes)
 }
 
 /// Prints a summary for `afield changes` on standard error, so that standard output lists only the file
@@ -52,9 +124,9 @@ fn report(text: &str) -> u8 {
 
 /// Makes `path` absolute and resolves its symbolic links. A link is not followed if the pending `--scratch`
 /// changes in `store` remove or replace it.
-fn canonical(path: &Path, store: Option<&Store>) -> PathBuf {
+fn canonical(path: &Path, store: &Store) -> PathBuf {
     let mut resolved = PathBuf::new();
-    let is_replaced = |path: &Path| store.is_some_and(|store| store.journal().is_hidden(path));
+    let is_replaced = |path: &Path| store.journal().is_hidden(path);
     for component in absolute(path.to_owned()).components() {
         if component == Component::ParentDir {
             resolved.pop();
@@ -69,6 +141,10 @@ fn canonical(path: &Path, store: Option<&Store>) -> PathBuf {
 }
 
 fn list(store: &Store, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failure> {
+    if let Err(error) = store.check_not_interrupted() {
+        report(&error.to_string());
+    }
+
     let mut changes = store.changes().map_err(Failure::internal)?;
     changes.retain(|change| change.is_within(paths));
     if choice.json {
@@ -79,20 +155,7 @@ fn list(store: &Store, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failur
         return Ok(0);
     }
     for change in &changes {
-        let slash = if change.file_type == FileType::Directory {
-            "/"
-        } else {
-            ""
-        };
-        let conflict = change
-            .conflict
-            .map(|why| format!("  (conflict: {why})"))
-            .unwrap_or_default();
-        output(&format!(
-            "{:<8}{}{slash}{conflict}\n",
-            change.kind,
-            printable(&change.path)
-        ))?;
+        output(&(line(change) + "\n"))?;
         if choice.diff {
             output(&store.diff(change).map_err(Failure::internal)?)?;
         }
@@ -102,6 +165,19 @@ fn list(store: &Store, paths: &[PathBuf], choice: &Changes) -> Result<u8, Failur
     } else {
         0
     })
+}
+
+fn line(change: &Change) -> String {
+    let slash = if change.file_type == FileType::Directory {
+        "/"
+    } else {
+        ""
+    };
+    let conflict = change
+        .conflict
+        .map(|why| format!("  (conflict: {why})"))
+        .unwrap_or_default();
+    format!("{:<8}{}{slash}{conflict}", change.kind, printable(&change.path))
 }
 
 fn object(change: &Change) -> serde_json::Value {
@@ -120,28 +196,100 @@ fn object(change: &Change) -> serde_json::Value {
 
 /// Turns an error in handling the `--scratch` changes stored in `directory` into a message that lists the
 /// affected paths and suggests a remedy.
-fn explain(error: Error, directory: &Path) -> Failure {
-    let (mut lines, remedy): (Vec<_>, _) = match &error {
-        Error::Conflicts(conflicts) => (
-            conflicts.iter().map(|(path, why)| format!("{}: {why}", printable(path))).collect(),
-            "Compare them with `afield changes --diff PATH`, then use `--discard PATH` or `--keep --force PATH`.".to_owned(),
-        ),
-        Error::Unwritable(paths) => (
-            paths.iter().map(|path| printable(path)).collect(),
-            format!("Name only the other paths, or run `sudo afield changes --keep --scratch-dir {}`.", directory.display()),
-        ),
-        Error::Io(..) | Error::Raced(_) => return Failure::internal(format!("{error}; the command can be repeated safely")),
+fn explain(error: Error, directory: &Path, choice: &Changes) -> Failure {
+    let details = match &error {
+        Error::Conflicts(conflicts) => {
+            let lines = conflicts
+                .iter()
+                .map(|(path, why)| format!("{}: {why}", printable(path)));
+            format!(":{}\n{}", indented(lines), remedy(conflicts))
+        }
+        Error::Occupied(_) => "; rename it at home, then repeat the command".to_owned(),
+        Error::Unwritable(paths) => {
+            let words = [directory.to_owned()]
+                .into_iter()
+                .chain(choice.paths.iter().cloned().map(absolute));
+            format!(
+                ":{}\nName only the other paths, or run `sudo afield changes --keep --scratch-dir {}`.",
+                path_list(paths),
+                words.map(|path| shell_word(&path)).collect::<Vec<_>>().join(" ")
+            )
+        }
+        Error::Inseparable(paths) => {
+            return Failure::internal(format!(
+                "nothing was discarded, because {error}:{}\nCopy what you need from them with `afield run \
+                 --scratch cat PATH > COPY`, then name them too.",
+                path_list(paths)
+            ));
+        }
+        Error::Undone(_, saved) => {
+            return Failure::internal(format!(
+                "{error}; the layer still has all changes{}",
+                describe_saved(saved)
+            ));
+        }
+        Error::Io(..) => return Failure::internal(format!("{error}; the command can be repeated safely")),
         _ => return Failure::internal(error),
     };
-    if lines.len() > PATHS_MAX {
-        let omitted = lines.split_off(PATHS_MAX).len();
-        lines.push(format!("and {omitted} more"));
-    }
+
     Failure {
-        message: format!(
-            "nothing was applied, because {error}:\n  {}\n{remedy}",
-            lines.join("\n  ")
-        ),
+        message: format!("nothing was applied, because {error}{details}"),
         code: 1,
+    }
+}
+
+/// Suggests a way out that loses neither version.
+fn remedy(conflicts: &[(PathBuf, Conflict)]) -> &'static str {
+    if conflicts.iter().any(|(_, why)| matches!(why, Conflict::Open(_))) {
+        "End the programs that have these files open, then repeat the command."
+    } else if conflicts.iter().any(|(_, why)| *why == Conflict::Unreadable) {
+        "Put back what was removed from the encrypted directory, or name only the other paths."
+    } else if conflicts
+        .iter()
+        .any(|(path, _)| path.ancestors().any(|above| above.join(CONFIG_FILE).exists()))
+    {
+        "To keep both versions, rename home's with `afield run --encrypt DIR mv`, then add --force."
+    } else {
+        "Compare them with `afield changes --diff PATH`. To keep both versions, copy home's elsewhere, then use\n\
+         `--keep --force PATH`. `--discard PATH` deletes the job's version."
+    }
+}
+
+fn describe_saved(saved: &[Saved]) -> String {
+    let lines = saved.iter().map(|Saved { path, saved_as }| {
+        format!(
+            "\n  {} has changed since; its former version is {}",
+            printable(path),
+            printable(saved_as)
+        )
+    });
+    lines.collect()
+}
+
+/// Puts each item on an indented line, up to `PATHS_MAX`.
+fn indented(mut items: impl Iterator<Item = String>) -> String {
+    let text: String = items
+        .by_ref()
+        .take(PATHS_MAX)
+        .flat_map(|item| ["\n  ".to_owned(), item])
+        .collect();
+    match items.count() {
+        0 => text,
+        omitted => format!("{text}\n  and {omitted} more"),
+    }
+}
+
+fn path_list(paths: &[PathBuf]) -> String {
+    indented(paths.iter().map(|path| printable(path)))
+}
+
+fn shell_word(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    match text
+        .chars()
+        .all(|letter| letter.is_alphanumeric() || "/._-".contains(letter))
+    {
+        true => text.into_owned(),
+        false => format!("'{}'", text.replace('\'', r"'\''")),
     }
 }

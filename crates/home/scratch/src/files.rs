@@ -14,6 +14,7 @@ use rustix::fs::{
     Timespec, Timestamps, Uid, XattrFlags,
 };
 use rustix::io::{Errno, Result};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Returns the attributes of a descriptor's file, including its birth time and mount ID.
 pub fn stat(file: impl AsFd) -> Result<Statx> {
@@ -38,7 +39,7 @@ pub(crate) fn errno(error: io::Error) -> Errno {
     Errno::from_io_error(&error).unwrap_or(Errno::IO)
 }
 
-fn proc_path(file: impl AsFd) -> String {
+pub(crate) fn proc_path(file: impl AsFd) -> String {
     format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd())
 }
 
@@ -104,12 +105,24 @@ pub(crate) fn link(file: impl AsFd, directory: impl AsFd, name: &OsStr) -> Resul
 }
 
 /// A file's mode, owner and extended attributes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Metadata {
     pub mode: u16,
     pub uid: u32,
     pub gid: u32,
-    pub xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
+    #[serde(serialize_with = "write_pairs", deserialize_with = "read_pairs")]
+    pub xattrs: Xattrs,
+}
+
+type Xattrs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+/// The keys of a JSON object must be text.
+fn write_pairs<S: Serializer>(xattrs: &Xattrs, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    serializer.collect_seq(xattrs)
+}
+
+fn read_pairs<'de, D: Deserializer<'de>>(deserializer: D) -> std::result::Result<Xattrs, D::Error> {
+    Vec::deserialize(deserializer).map(Xattrs::from_iter)
 }
 
 /// An `O_PATH` descriptor, and the attributes that its file had when it was opened.
@@ -143,6 +156,20 @@ impl Item {
 
     pub fn is_directory(&self) -> bool {
         self.file_type() == FileType::Directory
+    }
+
+    /// Returns whether the caller has the rights of the file's owner.
+    pub fn is_owned(&self) -> bool {
+        [0, self.stat.stx_uid].contains(&rustix::process::geteuid().as_raw())
+    }
+
+    /// Makes a regular file or directory durable.
+    pub fn sync(&self) -> Result<()> {
+        match fs::fsync(as_owner(&self.fd, || reader(&self.fd))?) {
+            // Some file systems cannot sync a directory.
+            Err(Errno::INVAL) => Ok(()),
+            result => result,
+        }
     }
 
     /// Returns whether the caller may write to the file, or could allow that with `chmod`.
@@ -313,25 +340,31 @@ impl Item {
                 stat.stx_rdev_minor,
             )
         };
+        summary(&self.stat) == summary(&other.stat)
+            && match self.file_type() {
+                FileType::RegularFile => self.starts_with(other),
+                FileType::Symlink => self.target() == other.target(),
+                _ => true,
+            }
+    }
+
+    /// Returns true if both regular files are readable, and this one begins with all the data of `other`.
+    pub fn starts_with(&self, other: &Self) -> bool {
+        const CHUNK_BYTES: usize = 256 << 10;
         let compare = || -> io::Result<bool> {
             let files = [as_owner(&self.fd, || reader(&self.fd))?, reader(&other.fd)?];
             let mut chunks = [Vec::new(), Vec::new()];
             loop {
                 for (file, chunk) in files.iter().zip(&mut chunks) {
                     chunk.clear();
-                    file.take(256 << 10).read_to_end(chunk)?;
+                    file.take(CHUNK_BYTES as u64).read_to_end(chunk)?;
                 }
-                if chunks[0] != chunks[1] || chunks[0].is_empty() {
-                    return Ok(chunks[0] == chunks[1]);
+                if chunks[0] != chunks[1] || chunks[1].len() < CHUNK_BYTES {
+                    return Ok(chunks[0].starts_with(&chunks[1]));
                 }
             }
         };
-        summary(&self.stat) == summary(&other.stat)
-            && match self.file_type() {
-                FileType::RegularFile => compare().unwrap_or(false),
-                FileType::Symlink => self.target() == other.target(),
-                _ => true,
-            }
+        compare().unwrap_or(false)
     }
 
     /// Removes a file or empty directory from this directory, if it exists.

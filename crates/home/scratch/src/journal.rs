@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{FileType, Statx, StatxTimestamp};
-use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde::{Deserialize, Serialize};
 
 use crate::files::Metadata;
 
@@ -83,6 +82,14 @@ impl Snapshot {
         FileType::from_raw_mode(self.mode.into()) == FileType::Directory
     }
 
+    /// Returns whether `now` is the same file, which has at most been renamed or linked. On overlayfs, that
+    /// changes the birth time, and the inode number of a file with several links.
+    pub(crate) fn is_intact(&self, now: &Self) -> bool {
+        (self.id.inode == now.id.inode || self.links > 1)
+            && self.permissions() == now.permissions()
+            && (self.is_directory() || (self.size, self.mtime) == (now.size, now.mtime))
+    }
+
     pub(crate) fn permissions(&self) -> (u16, u32, u32) {
         (self.mode, self.uid, self.gid)
     }
@@ -131,7 +138,7 @@ impl Initial {
 /// The record of a path whose file the copy-on-write layer has copied, replaced or removed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    #[serde(with = "stored_path")]
     pub path: PathBuf,
     /// The attributes that home's file had when a job first changed this path.
     pub original: Snapshot,
@@ -141,6 +148,9 @@ pub struct Entry {
     /// The mode, owner and extended attributes with which this directory's copy-on-write copy was created.
     /// Set only if jobs see the entries of both the copy and home's original, as in overlayfs.
     pub initial: Option<Initial>,
+    /// The path to which jobs had renamed home's file when they removed or replaced it, as editors do.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) moved_to: Option<StoredPath>,
 }
 
 /// The record of a non-directory that was copied from home into the copy-on-write store. All hard links to
@@ -150,7 +160,7 @@ pub struct FileCopy {
     /// The number used as this file's name in the `copies` directory of the copy-on-write store.
     pub number: u64,
     /// One of the paths of the original file at home.
-    #[serde(serialize_with = "write_path", deserialize_with = "read_path")]
+    #[serde(with = "stored_path")]
     pub path: PathBuf,
     /// The attributes that home's original file had when it was copied into the copy-on-write store.
     pub original: Snapshot,
@@ -168,7 +178,8 @@ pub(crate) enum Record {
     /// Records that afield is about to apply a `--scratch` job's change to home's file `id`. Without this
     /// record, a second attempt would mistake the first attempt's change for a conflict.
     ///
-    /// `rewrite` is true if the file is modified in place, and false if only its link count changes.
+    /// Only the file's ctime is ignored, unless `rewrite` is true. Release 0.1 set that for a file that it
+    /// modified in place.
     Touch {
         id: FileId,
         rewrite: bool,
@@ -292,20 +303,32 @@ impl Journal {
     }
 }
 
-/// Writes a path as a string or, if it is not UTF-8, as an array of bytes.
-fn write_path<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
-    match path.to_str() {
-        Some(text) => serializer.serialize_str(text),
-        None => serializer.serialize_bytes(path.as_os_str().as_bytes()),
-    }
-}
+/// An absolute path that can be serialized whatever its encoding.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredPath(#[serde(with = "stored_path")] pub PathBuf);
 
-fn read_path<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
-    // `CString` accepts both strings and arrays of bytes.
-    let bytes = std::ffi::CString::deserialize(deserializer)?.into_bytes();
-    let path = PathBuf::from(OsString::from_vec(bytes));
-    match path.is_absolute() && path.components().all(|part| part != Component::ParentDir) {
-        true => Ok(path),
-        false => Err(serde::de::Error::custom("the path is not canonical")),
+/// Stores a path as a string or, if it is not UTF-8, as an array of bytes.
+pub(crate) mod stored_path {
+    use std::ffi::OsString;
+    use std::os::unix::ffi::{OsStrExt, OsStringExt};
+    use std::path::{Component, Path, PathBuf};
+
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    pub fn serialize<S: Serializer>(path: &Path, serializer: S) -> Result<S::Ok, S::Error> {
+        match path.to_str() {
+            Some(text) => serializer.serialize_str(text),
+            None => serializer.serialize_bytes(path.as_os_str().as_bytes()),
+        }
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PathBuf, D::Error> {
+        // `CString` accepts both strings and arrays of bytes.
+        let bytes = std::ffi::CString::deserialize(deserializer)?.into_bytes();
+        let path = PathBuf::from(OsString::from_vec(bytes));
+        match path.is_absolute() && path.components().all(|part| part != Component::ParentDir) {
+            true => Ok(path),
+            false => Err(serde::de::Error::custom("the path is not canonical")),
+        }
     }
 }

@@ -9,7 +9,10 @@
 //! | [`journal`] | the state of home's files when a job first changed them |
 //! | `survey` | compares the store with home, and detects conflicts |
 //! | `diff` | formats a change as a unified diff |
-//! | `keep` | applies changes to home |
+//! | `writers` | finds files that are open for writing at home |
+//! | `selection` | the changes that must be kept or discarded together |
+//! | `encrypted` | the files on which encrypted names depend |
+//! | `keep` | applies changes to home, all or none |
 //! | `prune` | drops what was applied, discarded or never modified |
 //! | [`files`] | file operations on `O_PATH` descriptors |
 //!
@@ -17,19 +20,24 @@
 //! either in the store or at home.
 
 mod diff;
+mod encrypted;
 pub mod files;
 pub mod journal;
 mod keep;
 mod prune;
+mod selection;
 mod store;
 mod survey;
+mod sys;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 pub use diff::printable;
+pub use keep::{KeepOptions, Kept, Recovery, Saved};
 pub use store::Store;
 pub use survey::{Change, Conflict, Kind};
 
@@ -54,8 +62,20 @@ pub enum Error {
     Busy(PathBuf),
     #[error("the scratch layer has no change at or below {}; `afield changes` lists them", printable(.0))]
     NoChange(PathBuf),
-    #[error("the job removed or replaced the directory {}; discard that as a whole", printable(.0))]
-    RemovedParent(PathBuf),
+    #[error("other changes depend on these")]
+    Inseparable(Vec<PathBuf>),
+    #[error("the directory {} has files that no job has seen", printable(.0))]
+    Occupied(PathBuf),
+    #[error("`afield changes --keep` has not finished with the scratch layer in {0}; run it again")]
+    Interrupted(PathBuf),
+    #[error("an `afield changes --keep` of user {0} has not finished; run it again as that user")]
+    OtherUser(u32),
+    #[error("nothing was applied: {0}")]
+    Undone(Box<Error>, Vec<Saved>),
+    #[error(
+        "{0}; nothing is lost, but `afield changes --keep` has not finished: remove the cause and run it again"
+    )]
+    Unfinished(Box<Error>),
     #[error("{} changed at home while the changes were being applied", printable(.0))]
     Raced(PathBuf),
     #[error("some files have also changed at home")]

@@ -9,36 +9,51 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FileType, OFlags};
 use rustix::io;
 
+use crate::encrypted::iv_name;
 use crate::files::{self, errno};
 use crate::journal::{Entry, FileId, Record, Snapshot, split};
 use crate::store::in_tree;
-use crate::survey::check_selection;
-use crate::{At, Change, Error, Store};
+use crate::{At, Change, Error, Kind, Store, selection};
 
 impl Store {
-    /// Discards the changes that `--scratch` jobs made at or below `paths`, without applying them to home.
-    /// Returns how many there were.
-    pub fn discard(self, paths: &[PathBuf]) -> Result<usize, Error> {
-        let changes = self.changes()?;
-        check_selection(&changes, paths)?;
-        let (dropped, others): (Vec<_>, Vec<_>) =
-            changes.into_iter().partition(|change| change.is_within(paths));
-        let removes_parent = |change: &Change| {
-            (change.source.is_none() || change.file_type != FileType::Directory)
-                && paths.iter().any(|path| path.starts_with(&change.path))
-        };
-        if let Some(change) = others.into_iter().find(removes_parent) {
-            return Err(Error::RemovedParent(change.path));
+    /// Drops the changes at or below `paths` and the other halves of their renames, and returns them all.
+    pub fn discard(self, paths: &[PathBuf], dry_run: bool) -> Result<Vec<Change>, Error> {
+        self.check_not_interrupted()?;
+        let dropped = selection::to_discard(&self, self.survey()?.changes, paths)?;
+        if dry_run {
+            return Ok(dropped);
         }
-        let dropped: Vec<PathBuf> = dropped.into_iter().map(|change| change.path).collect();
-        self.prune(&dropped)?;
-        Ok(dropped.len())
+
+        // Without a reserve, a full store has space for a new journal only after this. The journal does not
+        // mention new files, but they must outlast the removals that they may stand for.
+        if dropped.iter().all(|change| change.kind == Kind::Added) {
+            for change in dropped
+                .iter()
+                .filter(|change| change.file_type != FileType::Directory)
+            {
+                self.remove_stored(&change.path)?;
+            }
+        }
+        self.prune(
+            &dropped
+                .iter()
+                .map(|change| change.path.clone())
+                .collect::<Vec<_>>(),
+        )?;
+        Ok(dropped)
+    }
+
+    fn remove_stored(&self, path: &Path) -> Result<(), Error> {
+        let stored = in_tree(path);
+        let (parent, name) = split(&stored);
+        let parent = self.layer.get(parent).at(path)?;
+        files::unnoticed(&parent.fd, || parent.remove(name)).at(path)
     }
 
     /// Removes applied or discarded changes from the copy-on-write store. `finished` lists their exact paths.
-    /// Also removes all files and log records that no remaining change needs. Consumes `self`, because the
-    /// log file is replaced.
-    pub(crate) fn prune(self, finished: &[PathBuf]) -> Result<(), Error> {
+    /// Also removes all files and log records that no remaining change needs. The log file is replaced, so
+    /// the store must be opened again before further use.
+    pub(crate) fn prune(&self, finished: &[PathBuf]) -> Result<(), Error> {
         let survey = self.survey()?;
         let finished: HashSet<&PathBuf> = finished.iter().collect();
         let remaining = || {
@@ -55,7 +70,14 @@ impl Store {
         let paths = remaining()
             .map(|change| &change.path)
             .chain(links.map(|(path, _)| path));
-        let needed: HashSet<&Path> = paths.flat_map(|path| path.ancestors()).collect();
+        let mut needed: HashSet<&Path> = paths.flat_map(|path| path.ancestors()).collect();
+        let is_needed_iv = |path: &Path| path.ends_with(iv_name()) && needed.contains(split(path).0);
+        let ivs: Vec<_> = survey
+            .stored
+            .iter()
+            .filter(|(path, _)| is_needed_iv(path))
+            .collect();
+        needed.extend(ivs.iter().map(|(path, _)| &**path));
 
         let journal = self.journal();
         let entries = journal.entries().chain(&survey.merged);
@@ -65,11 +87,10 @@ impl Store {
         let sources = || remaining().filter_map(|change| change.source.as_ref()?.copy.as_ref());
         let unfinished: HashSet<FileId> = sources().map(|copy| copy.original.id).collect();
         let mut records = Vec::new();
-        for entry in entries
-            .into_values()
-            .filter(|entry| needed.contains(&*entry.path))
-        {
+        for &entry in entries.values().filter(|entry| needed.contains(&*entry.path)) {
             let mut entry = entry.clone();
+            // A removed directory is visible again if one of its entries is.
+            entry.hidden &= !(entry.original.is_directory() && finished.contains(&entry.path));
             if journal.touched.contains_key(&entry.original.id)
                 && let Some(home) = self.home.find(&entry.path).at(&entry.path)?
                 && journal.is_unchanged(&entry.original, &Snapshot::of(&home.stat))
@@ -81,24 +102,34 @@ impl Store {
         let touched = journal.touched.iter().filter(|(id, _)| unfinished.contains(id));
         records.extend(touched.map(|(&id, &rewrite)| Record::Touch { id, rewrite }));
         // Once its original is visible again, a copy is an ordinary new file.
-        let copies = sources().filter(|copy| !finished.contains(&copy.path));
+        let ivs = ivs
+            .iter()
+            .filter_map(|(_, inode)| journal.copy_with_inode(*inode));
+        let copies = sources().chain(ivs).filter(|copy| !finished.contains(&copy.path));
         let copies: HashMap<String, _> = copies.map(|copy| (copy.number.to_string(), copy)).collect();
         records.extend(copies.values().map(|&copy| Record::Copy(copy.clone())));
 
         // The journal goes first: a hidden path without a file in the tree would count as a removal.
+        // Directories stay in it until they are gone, because a copy without a record would count as a change.
+        let unneeded = || {
+            survey
+                .stored
+                .iter()
+                .rev()
+                .filter(|(path, _)| !needed.contains(&**path))
+        };
+        let lasting = records.len();
+        let directories =
+            unneeded().filter_map(|(path, _)| entries.get(&**path).filter(|entry| !entry.hidden));
+        records.extend(directories.map(|&entry| Record::Entry(entry.clone())));
         if journal.bytes > 0 || !records.is_empty() {
+            self.release_reserve()?;
             self.replace_journal(&records).at(&self.path)?;
         }
-        for (path, _) in survey
-            .stored
-            .iter()
-            .rev()
-            .filter(|(path, _)| !needed.contains(&**path))
-        {
-            let stored = in_tree(path);
-            let (parent, name) = split(&stored);
-            let parent = self.layer.get(parent).at(path)?;
-            files::unnoticed(&parent.fd, || parent.remove(name)).at(path)?;
+
+        unneeded().try_for_each(|(path, _)| self.remove_stored(path))?;
+        if records.len() > lasting {
+            self.replace_journal(&records[..lasting]).at(&self.path)?;
         }
         for name in self.copies.names().at(&self.path)? {
             if !copies.contains_key(&*name.to_string_lossy()) {

@@ -17,11 +17,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{OFlags, Statx};
+use rustix::fs::{FallocateFlags, Mode, OFlags, Statx};
 use rustix::io::{self, Errno};
 
 use crate::files::{self, Item, errno};
-use crate::journal::{Entry, FileCopy, Initial, Journal, Record, Snapshot, split};
+use crate::journal::{Entry, FileCopy, FileId, Initial, Journal, Record, Snapshot, StoredPath, split};
+use crate::keep::plan::Phase;
 use crate::{At, Error};
 
 const FORMAT_PREFIX: &str = "afield scratch ";
@@ -30,6 +31,9 @@ const VERSION: &str = "1";
 /// Timeout for locking the copy-on-write store. Waiting helps because the store stays locked for a moment
 /// after a `--scratch` job has exited.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The least size of the file `reserve`, whose space lets a full store be trimmed or kept.
+const RESERVE_BYTES_MIN: u64 = 64 << 10;
 
 /// The opened directory in which a copy-on-write layer (`--scratch`) stores its changes.
 #[derive(Debug)]
@@ -44,9 +48,11 @@ pub struct Store {
     pub(crate) copies: Item,
     /// Home's root directory.
     pub(crate) home: Item,
-    journal_file: File,
+    pub(crate) journal_file: File,
     journal: RwLock<Journal>,
     next_number: AtomicU64,
+    /// The size of the reserve, or `u64::MAX` if none is maintained.
+    reserved_bytes: AtomicU64,
 }
 
 /// Maps an absolute path at home to that of its copy-on-write version: `/a/b` becomes `tree/a/b`. The result
@@ -139,11 +145,37 @@ impl Store {
     pub fn open_for_jobs(path: &Path) -> Result<Self, Error> {
         Self::create(path)?;
         let lock = lock(path)?;
+        Phase::check_none(path)?;
+
         create_directory(&path.join("layer/copies"))?;
         open_or_create(&path.join("layer/journal"))?;
         let store = Self::load(path, Some(lock.try_clone().at(path)?))?;
         store.prune(&[])?;
-        Self::load(path, Some(lock))
+
+        let store = Self::load(path, Some(lock))?;
+        store.reserved_bytes.store(0, Ordering::Relaxed);
+        store.reserve(store.journal().bytes);
+        Ok(store)
+    }
+
+    /// Reserves space for a plan and a new journal, as far as the file system allows.
+    fn reserve(&self, journal_bytes: u64) {
+        let bytes = (3 * journal_bytes + RESERVE_BYTES_MIN / 2).next_multiple_of(RESERVE_BYTES_MIN);
+        if self.reserved_bytes.fetch_max(bytes, Ordering::Relaxed) >= bytes {
+            return;
+        }
+
+        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = rustix::fs::openat(&self.layer.fd, "reserve", flags, Mode::RUSR | Mode::WUSR);
+        if let Err(errno) =
+            file.and_then(|file| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, 0, bytes))
+        {
+            tracing::debug!(path = ?self.path, "cannot reserve space in the scratch layer: {errno}");
+        }
+    }
+
+    pub(crate) fn release_reserve(&self) -> Result<(), Error> {
+        self.layer.remove("reserve".as_ref()).at(&self.path)
     }
 
     /// Opens the copy-on-write store at `path` to list its file changes. With `exclusive`, also locks it so
@@ -163,6 +195,7 @@ impl Store {
     pub fn discard_all(path: &Path) -> Result<(), Error> {
         if exists(path)? {
             let _lock = lock(path)?;
+            Phase::check_none(path)?;
             clear(path)?;
         }
         Ok(())
@@ -206,6 +239,7 @@ impl Store {
             journal_file,
             journal: RwLock::new(journal),
             next_number: AtomicU64::new(next_number),
+            reserved_bytes: AtomicU64::new(u64::MAX),
         })
     }
 
@@ -225,7 +259,52 @@ impl Store {
             .map_err(errno)?;
         journal.bytes += line.len() as u64;
         journal.insert(record);
+        self.reserve(journal.bytes);
         Ok(())
+    }
+
+    /// Records that `--keep` itself has changed home's file from `then` to `now`, which is no conflict.
+    pub(crate) fn accept(&self, then: &Snapshot, now: Snapshot) -> io::Result<()> {
+        if then.id == now.id && then.is_intact(&now) {
+            return Ok(());
+        }
+
+        let journal = self.journal();
+        let entries = journal
+            .entries()
+            .filter(|entry| journal.is_unchanged(&entry.original, then));
+        let copies = journal
+            .copy_of(&then.id)
+            .filter(|copy| journal.is_unchanged(&copy.original, then));
+        let records: Vec<_> = entries
+            .map(|entry| {
+                Record::Entry(Entry {
+                    original: now,
+                    ..entry.clone()
+                })
+            })
+            .chain(copies.map(|copy| {
+                Record::Copy(FileCopy {
+                    original: now,
+                    ..copy.clone()
+                })
+            }))
+            .collect();
+        drop(journal);
+        records.into_iter().try_for_each(|record| self.record(record))
+    }
+
+    /// Records that jobs have removed or replaced the file `id` at `path`, in case it is a renamed file of home's.
+    pub fn note_removal(&self, id: &FileId, path: &Path) -> io::Result<()> {
+        let journal = self.journal();
+        let renamed = journal.copy_of(id).filter(|copy| copy.path != path);
+        let entry = renamed.and_then(|copy| journal.entry(&copy.path)).cloned();
+        drop(journal);
+
+        entry.map_or(Ok(()), |entry| {
+            let moved_to = Some(StoredPath(path.to_owned()));
+            self.record(Record::Entry(Entry { moved_to, ..entry }))
+        })
     }
 
     /// Returns an `O_PATH` descriptor of the directory that stands for `/` in the copy-on-write store, or
@@ -250,6 +329,7 @@ impl Store {
             original,
             hidden: true,
             initial: None,
+            moved_to: None,
         }))
     }
 
@@ -317,6 +397,7 @@ impl Store {
             original: Snapshot::of(&original.stat),
             hidden: false,
             initial: Some(Initial::of(&copy.metadata())),
+            moved_to: None,
         }))?;
         let (parent, name) = match parent {
             Some(parent) => (parent, split(path).1),

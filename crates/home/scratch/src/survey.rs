@@ -1,8 +1,7 @@
 //! Finds the file changes of `--scratch` jobs by a three-way comparison: the file in the copy-on-write store,
 //! home's current file, and the recorded attributes of home's original.
 //!
-//! A path at which home already has the jobs' version is not a change. That makes `afield changes --keep`
-//! repeatable.
+//! A path at which home already has the jobs' version is not a change.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
@@ -12,8 +11,10 @@ use std::rc::Rc;
 use rustix::fs::{FileType, Statx};
 use rustix::io;
 
+use crate::encrypted::{iv_name, sidecar};
 use crate::files::{Item, Metadata};
-use crate::journal::{Entry, FileCopy, Initial, Journal, Snapshot, split, time};
+use crate::journal::{Entry, FileCopy, FileId, Initial, Journal, Snapshot, split, time};
+use crate::selection::below;
 use crate::store::in_tree;
 use crate::{At, Error, Store};
 
@@ -49,6 +50,12 @@ pub enum Conflict {
     Removed,
     #[error("has new entries at home")]
     NewEntries,
+    /// Holds the process, if it is visible.
+    #[error("open for writing at home{}", .0.map(|pid| format!(" by process {pid}")).unwrap_or_default())]
+    Open(Option<u32>),
+    /// The IV or sidecar is gone, and the store has no copy of it.
+    #[error("its encrypted name or directory was removed at home")]
+    Unreadable,
 }
 
 /// A file that `--scratch` jobs have added, changed or removed in their copy-on-write store, but not yet at
@@ -67,6 +74,8 @@ pub struct Change {
     /// changes were listed.
     pub(crate) home: Option<Snapshot>,
     pub(crate) source: Option<Source>,
+    /// True if home's directory stays, and only its attributes change.
+    pub(crate) merges: bool,
 }
 
 /// A job's new or modified version of a file in the copy-on-write store, which `afield changes --keep`
@@ -80,12 +89,33 @@ pub(crate) struct Source {
     /// The mode, owner and extended attributes that the file should have at home.
     pub metadata: Metadata,
     pub copy: Option<FileCopy>,
+    /// True for an unmodified copy of home's original, judging by its attributes.
+    pub is_pristine: bool,
 }
 
 impl Change {
     /// Returns true if the changed file is at or below one of `paths`, or if `paths` is empty.
     pub fn is_within(&self, paths: &[PathBuf]) -> bool {
         paths.is_empty() || paths.iter().any(|path| self.path.starts_with(path))
+    }
+
+    /// Returns true if home has a directory here that is removed or replaced.
+    pub(crate) fn removes_directory(&self) -> bool {
+        !self.merges && self.home.is_some_and(|home| home.is_directory())
+    }
+
+    /// Returns true for an edit that only the other hard links of a removed file receive.
+    pub(crate) fn is_unnamed(&self) -> bool {
+        self.source
+            .as_ref()
+            .is_some_and(|source| source.stored.starts_with("copies"))
+    }
+
+    /// Returns true if this file began as a copy of the one that home has at the path of `other`.
+    pub(crate) fn is_copy_of(&self, other: &Self) -> bool {
+        let copy = self.source.as_ref().and_then(|source| source.copy.as_ref());
+        copy.zip(other.home)
+            .is_some_and(|(copy, home)| copy.original.id.matches(&home.id))
     }
 
     /// Returns the changed file's inode number in the copy-on-write store, by which hard links are
@@ -126,6 +156,8 @@ struct Pair {
     /// Set when root commits a user's file to someone else's directory that is not world-writable. The file
     /// then belongs to the directory's owner, as after `sudo make install`.
     new_owner: Option<(u32, u32)>,
+    /// True if the parent is an encrypted directory at home.
+    is_encrypted: bool,
 }
 
 struct Surveyor<'a> {
@@ -133,8 +165,8 @@ struct Surveyor<'a> {
     /// The uid of the copy-on-write store's owner. Set only when root inspects another user's store.
     other_user: Option<u32>,
     survey: Survey,
-    /// Directories that no longer exist at home, but have an unmodified copy in the copy-on-write store. Such
-    /// a directory is included in the list of jobs' changes only if a job changed something inside it.
+    /// Directories and IVs that home no longer has, and of which the store has an unmodified copy. They count
+    /// as changes only if a job changed something in the directory.
     vanished: Vec<Change>,
 }
 
@@ -142,7 +174,9 @@ impl Store {
     /// Returns the files that `--scratch` jobs have added, changed or removed compared with home, sorted by
     /// path.
     pub fn changes(&self) -> Result<Vec<Change>, Error> {
-        Ok(self.survey()?.changes)
+        let mut changes = self.survey()?.changes;
+        self.mark_open_files(&mut changes)?;
+        Ok(changes)
     }
 
     pub(crate) fn survey(&self) -> Result<Survey, Error> {
@@ -162,6 +196,7 @@ impl Store {
             upper: self.layer.child("tree".as_ref()).at(&self.path)?,
             home: Some(Item::of(&self.home.fd).at(&self.path)?),
             new_owner: None,
+            is_encrypted: false,
         });
         let mut pending = Vec::new();
         loop {
@@ -176,7 +211,7 @@ impl Store {
                     .map(|name| (Rc::clone(&pair), pair.path.join(name))),
             );
             let Some((parent, path)) = pending.pop() else {
-                return Ok(surveyor.finish());
+                return surveyor.finish(self);
             };
             pair = Rc::new(surveyor.descend(&parent, &path).at(&path)?);
         }
@@ -193,9 +228,12 @@ impl Surveyor<'_> {
             }
             _ => parent.new_owner,
         };
+        let upper = child(&parent.upper)?;
         Ok(Pair {
             path: path.to_owned(),
-            upper: child(&parent.upper)?,
+            is_encrypted: upper.as_ref().is_some_and(Item::is_directory)
+                && iv(parent.home.as_ref())?.is_some(),
+            upper,
             home: child(&parent.home)?,
             new_owner,
         })
@@ -211,9 +249,9 @@ impl Surveyor<'_> {
             return Ok(());
         };
         self.survey.stored.push((pair.path.clone(), upper.stat.stx_ino));
-        let (source, is_pristine) = self.source(pair, upper, in_tree(&pair.path));
+        let source = self.source(pair, upper, in_tree(&pair.path));
         if upper.is_directory() {
-            return self.visit_directory(pair, upper, source, is_pristine);
+            return self.visit_directory(pair, upper, source);
         }
         let original = entry.map(|entry| &entry.original);
         let is_own_copy = original.is_some_and(|then| {
@@ -230,28 +268,48 @@ impl Surveyor<'_> {
             && pair.home.as_ref().is_some_and(|home| source.equals(upper, home))
         {
             self.survey.equal.insert(upper.stat.stx_ino, pair.path.clone());
-        } else if is_home_unchanged || !(is_own_copy && is_pristine) {
+        } else if is_home_unchanged || !(is_own_copy && source.is_pristine) {
             let change = self.change(pair, upper.file_type(), Some(source))?;
             self.survey.changes.push(change);
+        } else if pair.path.ends_with(iv_name())
+            && !pair.home.as_ref().is_some_and(|home| upper.has_same_data(home))
+        {
+            let change = self.change(pair, upper.file_type(), Some(source))?;
+            self.vanished.push(change);
         }
         Ok(())
     }
 
-    fn visit_directory(
-        &mut self,
-        pair: &Pair,
-        upper: &Item,
-        source: Source,
-        is_pristine: bool,
-    ) -> io::Result<()> {
-        let Some(home) = pair.home.as_ref().filter(|home| home.is_directory()) else {
-            let change = self.change(pair, FileType::Directory, Some(source))?;
+    fn visit_directory(&mut self, pair: &Pair, upper: &Item, source: Source) -> io::Result<()> {
+        let is_pristine = source.is_pristine;
+        let (own_iv, home_iv) = (iv(Some(upper))?, iv(pair.home.as_ref())?);
+        let has_other_iv = own_iv
+            .as_ref()
+            .zip(home_iv.as_ref())
+            .is_some_and(|(own, home)| !own.has_same_data(home));
+        let is_replaced = self.journal.entry(&pair.path).is_some_and(|entry| {
+            pair.home
+                .as_ref()
+                .is_none_or(|home| !entry.original.id.matches(&FileId::of(&home.stat)))
+        });
+        // Release 0.1 did not copy the IV.
+        let has_lost_iv = is_replaced && own_iv.is_none() && (pair.is_encrypted || home_iv.is_some());
+
+        let can_merge = |home: &&Item| home.is_directory() && !has_other_iv && !has_lost_iv;
+        let Some(home) = pair.home.as_ref().filter(can_merge) else {
+            let mut change = self.change(pair, FileType::Directory, Some(source))?;
+            if has_lost_iv {
+                change.conflict = Some(Conflict::Unreadable);
+            } else if has_other_iv && is_replaced {
+                change.conflict = Some(Conflict::Created);
+            }
             match is_pristine {
                 true => self.vanished.push(change),
                 false => self.survey.changes.push(change),
             }
             return Ok(());
         };
+
         let now = Snapshot::of(&home.stat);
         let then = self
             .journal
@@ -269,6 +327,7 @@ impl Surveyor<'_> {
             original,
             hidden: false,
             initial,
+            moved_to: None,
         };
         if source.metadata == home.metadata() {
             self.survey
@@ -288,6 +347,7 @@ impl Surveyor<'_> {
             conflict: (!is_intact).then_some(then.map_or(Conflict::Created, |_| Conflict::Changed)),
             home: Some(now),
             source: Some(source),
+            merges: true,
         });
         Ok(())
     }
@@ -305,11 +365,12 @@ impl Surveyor<'_> {
             upper: None,
             home: store.home.find(&copy.path)?,
             new_owner: None,
+            is_encrypted: false,
         };
-        let (source, is_pristine) = self.source(&pair, &upper, stored);
+        let source = self.source(&pair, &upper, stored);
         if let Some(home) = &pair.home
             && upper.stat.stx_nlink == 1
-            && !is_pristine
+            && !source.is_pristine
             && copy.original.id.matches(&Snapshot::of(&home.stat).id)
             && !source.equals(&upper, home)
         {
@@ -319,9 +380,8 @@ impl Surveyor<'_> {
         Ok(())
     }
 
-    /// Determines the metadata that `upper`, a job's version of a file, should get at home. Also returns true
-    /// if `upper` is an unmodified copy of home's original, judging by its attributes.
-    fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> (Source, bool) {
+    /// Determines the metadata that `upper`, a job's version of a file, should get at home.
+    fn source(&self, pair: &Pair, upper: &Item, stored: PathBuf) -> Source {
         let copy = self.journal.copy_with_inode(upper.stat.stx_ino);
         let entry = self.journal.entry(&pair.path).filter(|_| upper.is_directory());
         let origin = match copy {
@@ -337,13 +397,13 @@ impl Surveyor<'_> {
         } else if let Some(owner) = pair.new_owner {
             (metadata.uid, metadata.gid) = owner;
         }
-        let source = Source {
+        Source {
             stored,
             stat: upper.stat,
             metadata,
             copy: copy.cloned(),
-        };
-        (source, is_pristine)
+            is_pristine,
+        }
     }
 
     /// Builds the description of a job's change to one path. `source` is the job's version of the file, or
@@ -353,7 +413,7 @@ impl Surveyor<'_> {
         let conflict = match (&then, &pair.home) {
             (None, None) => None,
             (None, Some(_)) => Some(Conflict::Created),
-            // `--keep` itself removes a file before it puts a directory there, and the reverse.
+            // The job has removed it too, to put a directory in place of a file or the reverse.
             (Some(then), None) => {
                 (then.is_directory() == (file_type == FileType::Directory)).then_some(Conflict::Removed)
             }
@@ -376,20 +436,39 @@ impl Surveyor<'_> {
             conflict,
             home: pair.home.as_ref().map(|home| Snapshot::of(&home.stat)),
             source,
+            merges: false,
         })
     }
 
-    fn finish(mut self) -> Survey {
+    fn finish(mut self, store: &Store) -> Result<Survey, Error> {
         let changes = &mut self.survey.changes;
-        self.vanished.retain(|directory| {
-            changes
-                .iter()
-                .any(|change| change.path.starts_with(&directory.path))
+        changes.sort_by(|left, right| left.path.cmp(&right.path));
+        self.vanished.retain(|Change { path, file_type, .. }| {
+            let directory = if *file_type == FileType::Directory {
+                path
+            } else {
+                split(path).0
+            };
+            !below(changes, directory).is_empty()
         });
         changes.append(&mut self.vanished);
         changes.sort_by(|left, right| left.path.cmp(&right.path));
-        self.survey
+
+        for index in 0..changes.len() {
+            if let Some(path) = sidecar(&changes[index].path).filter(|_| changes[index].source.is_some())
+                && below(changes, &path).is_empty()
+                && store.home.find(&path).at(&path)?.is_none()
+            {
+                changes[index].conflict = Some(Conflict::Unreadable);
+            }
+        }
+        Ok(self.survey)
     }
+}
+
+/// Returns the IV file of an encrypted directory.
+fn iv(directory: Option<&Item>) -> io::Result<Option<Item>> {
+    directory.map_or(Ok(None), |directory| directory.child(iv_name()))
 }
 
 impl Source {
@@ -400,14 +479,4 @@ impl Source {
             && self.metadata == home.metadata()
             && upper.has_same_data(home)
     }
-}
-
-/// Checks that `--scratch` jobs changed a file at or below each of `paths`. This catches paths that the user
-/// has mistyped.
-pub(crate) fn check_selection(changes: &[Change], paths: &[PathBuf]) -> Result<(), Error> {
-    let is_unused = |path: &&PathBuf| !changes.iter().any(|change| change.path.starts_with(path));
-    paths
-        .iter()
-        .find(is_unused)
-        .map_or(Ok(()), |path| Err(Error::NoChange(path.clone())))
 }

@@ -8,9 +8,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use crate::files::Item;
-use crate::journal::Journal;
+use crate::journal::{Journal, Snapshot};
 use crate::store::in_tree;
-use crate::{Conflict, Error, Store, printable};
+use crate::{Conflict, Error, KeepOptions, Store, printable};
 
 /// Test fixture: a directory and its copy-on-write store, in on-disk format version 1.
 ///
@@ -124,11 +124,84 @@ fn version_1_is_listed_and_kept() {
     );
     let inode = |name| fs::metadata(sample.home.join(name)).unwrap().ino();
     let renamed = inode("old");
-    assert_eq!(store.keep(std::slice::from_ref(&sample.home), false).unwrap(), 5);
+    assert_eq!(
+        store
+            .keep(std::slice::from_ref(&sample.home), &KeepOptions::default())
+            .unwrap()
+            .changes
+            .len(),
+        5
+    );
     assert_eq!(fs::read(sample.home.join("edited")).unwrap(), b"after\n");
     assert_eq!(inode("new"), renamed);
     assert_eq!(fs::read_dir(&sample.home).unwrap().count(), 3);
     assert!(Store::open(&sample.store, false).unwrap().is_none());
+}
+
+/// `samples/record` wrote this layer with release 0.1.
+#[test]
+fn a_released_layer_is_listed_and_kept() {
+    let sample = Sample::new("released");
+    let archive = concat!(env!("CARGO_MANIFEST_DIR"), "/samples/format-1.tar.gz");
+    let mut tar = std::process::Command::new("tar");
+    tar.args(["--no-same-owner", "-xpzf", archive, "-C"])
+        .arg(&sample.root);
+    assert!(tar.status().unwrap().success());
+    let (home, path) = (
+        sample.root.join("tmp/sample/home"),
+        sample.root.join("tmp/sample/store"),
+    );
+
+    // An archive cannot restore identities, ctimes or owners.
+    let root = Item::directory(&sample.root).unwrap();
+    let mut journal = String::new();
+    for line in fs::read_to_string(path.join("layer/journal")).unwrap().lines() {
+        let mut record: serde_json::Value = serde_json::from_str(line).unwrap();
+        let fields = record.as_object_mut().unwrap().values_mut().next().unwrap();
+        let file = crate::journal::stored_path::deserialize(&fields["path"]).unwrap();
+        let now = serde_json::json!(Snapshot::of(&root.get(&file).unwrap().stat));
+        for part in ["original", "initial"] {
+            for key in ["id", "ctime", "uid", "gid"] {
+                if let Some(value) = fields[part].get_mut(key) {
+                    *value = now[key].clone();
+                }
+            }
+        }
+        journal += &format!("{record}\n");
+    }
+    fs::write(path.join("layer/journal"), journal).unwrap();
+
+    let mut store = Store::open(&path, true).unwrap().unwrap();
+    store.home = root;
+    let name = |path: &Path| printable(path.strip_prefix("/tmp/sample/home").unwrap());
+    let changes = store.changes().unwrap();
+    let listing: Vec<_> = changes
+        .iter()
+        .map(|change| format!("{} {}", change.kind, name(&change.path)))
+        .collect();
+    assert_eq!(
+        listing.join(", "),
+        "added added, removed directory, removed directory/file, changed edited, removed gone, \
+         removed gone/file, changed linked, changed mode, added moved, added moved/file, added new, \
+         removed old, added symlink, removed \"\\xff\""
+    );
+
+    let stat = |name| fs::metadata(home.join(name)).unwrap();
+    let renamed = stat("old").ino();
+    store.keep(&[], &KeepOptions::default()).unwrap();
+    let read = |name| fs::read_to_string(home.join(name)).unwrap();
+    assert_eq!(
+        ["added", "edited", "other", "moved/file", "symlink"].map(read),
+        [
+            "more\n",
+            "edited\nmore\n",
+            "linked\nmore\n",
+            "directory/file\n",
+            "old\n"
+        ]
+    );
+    assert_eq!((stat("new").ino(), stat("mode").mode()), (renamed, 0o100600));
+    assert_eq!(fs::read_dir(&home).unwrap().count(), 8);
 }
 
 #[test]
@@ -136,16 +209,19 @@ fn a_conflict_prevents_all_changes() {
     let sample = Sample::new("conflict");
     let edited = sample.home.join("edited");
     fs::write(&edited, "at home\n").unwrap();
-    let result = sample.open().keep(std::slice::from_ref(&sample.home), false);
+    let result = sample
+        .open()
+        .keep(std::slice::from_ref(&sample.home), &KeepOptions::default());
     assert!(matches!(result, Err(Error::Conflicts(list)) if list == [(edited.clone(), Conflict::Changed)]));
     assert_eq!(
-        sample.open().discard(&[edited, sample.home.join("old")]).unwrap(),
-        2
+        sample
+            .open()
+            .discard(&[edited, sample.home.join("old")], false)
+            .unwrap()
+            .len(),
+        3
     );
-    assert_eq!(
-        sample.listing(),
-        ["added added", "added new", "removed \"\\xff\""]
-    );
+    assert_eq!(sample.listing(), ["added added", "removed \"\\xff\""]);
 }
 
 #[test]

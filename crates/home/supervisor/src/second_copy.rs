@@ -21,7 +21,7 @@ use afield_home_sys::{proc, process};
 use afield_proto::messages::Request;
 use afield_proto::place::Place;
 use afield_sched::{SecondCopy, Site};
-use afield_scratch::Store;
+use afield_scratch::{KeepOptions, Store};
 use afield_view::{Scratch, View};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde::{Deserialize, Serialize};
@@ -317,15 +317,15 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;
-    // Two layers must not be applied to one directory at a time, because they use the same temporary name.
-    let all_copies = File::open(directory.join(".."))?;
-    all_copies.lock()?;
     // The original's changes and their undoing count as conflicts.
+    let options = KeepOptions {
+        force: true,
+        ..KeepOptions::default()
+    };
     store
         .ok_or(io::ErrorKind::NotFound)?
-        .keep(&[], true)
+        .keep(&[], &options)
         .map_err(io::Error::other)?;
-    drop(all_copies);
     afield_deputy::rerun::finish_messages(&messages);
     process::exit(0)
 }

@@ -90,7 +90,8 @@ fn conflicts_are_refused() {
           ./removed: changed at home
           ./swapped: changed at home
           ./vanished: removed at home
-        Compare them with `afield changes --diff PATH`, then use `--discard PATH` or `--keep --force PATH`.
+        Compare them with `afield changes --diff PATH`. To keep both versions, copy home's elsewhere, then use
+        `--keep --force PATH`. `--discard PATH` deletes the job's version.
         1
         created:home
         directory/new:home

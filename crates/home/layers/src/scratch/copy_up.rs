@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 
 use afield_export::chain::{File, Handle, Next, Result, host_file};
+use afield_gocryptfs::names::IV_FILE;
 use afield_scratch::files::{self, optional};
-use rustix::fs::{Access, OFlags};
+use rustix::fs::{Access, FileType, OFlags};
 use rustix::io::Errno;
 
 use super::Scratch;
@@ -156,11 +157,24 @@ impl Scratch {
                         parent.as_ref().map(AsFd::as_fd),
                     )?;
                     inode.upper.get_or_init(|| host_file(copy));
+                    self.copy_iv(next, inode)?;
                 }
                 Ok(())
             })?;
         }
         Ok(directory.current().clone())
+    }
+
+    /// Copies the IV of an encrypted directory, so that the names in the store can still be decrypted if the
+    /// directory is removed at home.
+    fn copy_iv(&self, next: Next<'_>, directory: &Arc<Inode>) -> Result<()> {
+        match self.find(next, directory, IV_FILE) {
+            Ok(iv) if iv.inode.is_covered && iv.inode.file_type == FileType::RegularFile => {
+                self.take_over(next, iv)
+            }
+            Ok(_) | Err(Errno::NOENT | Errno::ACCESS) => Ok(()),
+            Err(errno) => Err(errno),
+        }
     }
 
     /// Copies the file or directory tree `top` into the copy-on-write store, and hides home's originals from
@@ -180,8 +194,11 @@ impl Scratch {
                 } else {
                     let (parent, _) = inode.location().get().ok_or(Errno::NOENT)?;
                     let (copy, parent) = (self.copy_file(&inode, true)?, self.copy_directory(next, &parent)?);
-                    self.store
-                        .link_copy(&inode.path(), &original, copy.as_fd(), parent.as_fd())?;
+                    // An IV has just been copied with its directory.
+                    if !self.store.journal().is_hidden(&inode.path()) {
+                        self.store
+                            .link_copy(&inode.path(), &original, copy.as_fd(), parent.as_fd())?;
+                    }
                 }
             }
             let Some((names, directory, original)) = directories.last_mut() else {

@@ -38,7 +38,9 @@ impl Scratch {
         self.check_removal(next, parent, &victim.inode)?;
         self.before_removal(next, &victim, flags.contains(AtFlags::REMOVEDIR))?;
         let upper = self.copy_directory(next, parent)?;
-        if victim.at_home.is_none() || victim.inode.is_directory() {
+        // An IV is copied with its directory.
+        let is_stored = victim.at_home.is_none() || self.store.journal().is_hidden(&victim.inode.path());
+        if is_stored || victim.inode.is_directory() {
             next.remove(&Entry::new(&upper, name), flags)?;
         } else {
             next.as_service(|| next.set_attribute(&upper, Attribute::Times(&MODIFIED_NOW)))?;
@@ -117,6 +119,8 @@ impl Scratch {
     fn after_removal(&self, next: Next<'_>, Found { inode, at_home }: &Found) -> Result<()> {
         if let Some(original) = at_home {
             self.store.hide(&inode.path(), original)?;
+        } else {
+            self.store.note_removal(&inode.key.1, &inode.path())?;
         }
         if inode.is_directory() {
             inode.has_lower.store(false, Ordering::Release);

@@ -1,0 +1,194 @@
+//! Modifies a file at home in place, where replacing it would break hard links or change its owner, or where
+//! only its attributes change. The former data is first copied into the store.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+
+use rustix::fs::{FlockOperation, Mode, OFlags};
+use rustix::io::{self, Errno};
+use serde::{Deserialize, Serialize};
+
+use super::Saved;
+use super::plan::Plan;
+use crate::files::{self, Item, Metadata, as_owner};
+use crate::journal::{Snapshot, StoredPath, Time, stored_path, time};
+use crate::writers::Writers;
+use crate::{At, Error, Store};
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Update {
+    pub number: usize,
+    /// The file's path before the swaps.
+    #[serde(with = "stored_path")]
+    pub original: PathBuf,
+    /// The file's path after the swaps, which may be in a work directory.
+    #[serde(with = "stored_path")]
+    pub path: PathBuf,
+    pub old: Snapshot,
+    pub old_metadata: Metadata,
+    pub metadata: Metadata,
+    pub atime: Time,
+    pub mtime: Time,
+    /// The file in the store's `layer` with the new data, if the data changes.
+    pub data: Option<StoredPath>,
+}
+
+impl Update {
+    /// Returns the name of the backup, which records whether the rewrite has begun.
+    fn backup_name(&self, has_begun: bool) -> OsString {
+        format!("keep.{}.{}", self.number, if has_begun { "undo" } else { "copy" }).into()
+    }
+
+    fn mark(&self, store: &Store, has_begun: bool) -> io::Result<()> {
+        let layer = &store.layer.fd;
+        rustix::fs::renameat(
+            layer,
+            self.backup_name(!has_begun),
+            layer,
+            self.backup_name(has_begun),
+        )?;
+        store.layer.sync()
+    }
+
+    pub fn back_up(&self, store: &Store) -> io::Result<()> {
+        if self.data.is_none() {
+            return Ok(());
+        }
+        let home = store.home.get(&self.original)?;
+        let backup = home.create_like(&store.layer, &self.backup_name(false))?;
+        as_owner(&home.fd, || home.copy_data(&backup))?;
+        backup.sync()
+    }
+
+    pub fn remove_backup(&self, store: &Store) -> io::Result<()> {
+        store.layer.remove(&self.backup_name(false))?;
+        store.layer.remove(&self.backup_name(true))
+    }
+
+    /// Finds the file in its place, or where a swap has put it.
+    fn find(&self, store: &Store) -> io::Result<Option<Item>> {
+        for path in [&self.original, &self.path, &self.path.with_extension("old")] {
+            if let Some(file) = store
+                .home
+                .find(path)?
+                .filter(|file| file.stat.stx_ino == self.old.id.inode)
+            {
+                return Ok(Some(file));
+            }
+        }
+        Ok(None)
+    }
+
+    pub fn apply(&self, store: &Store, writers: Option<&Writers>) -> Result<(), Error> {
+        match self.write(store, writers) {
+            Err(Errno::AGAIN) => Err(Error::Raced(self.original.clone())),
+            result => result.at(&self.original),
+        }
+    }
+
+    /// Fails with `EAGAIN` if another process has changed the file or may be about to.
+    fn write(&self, store: &Store, writers: Option<&Writers>) -> io::Result<()> {
+        let home = self.find(store)?.ok_or(Errno::AGAIN)?;
+        if writers.is_some_and(|writers| writers.conflict(&home).is_some()) {
+            return Err(Errno::AGAIN);
+        }
+        // The lock excludes another `--keep`. Not all file systems have locks.
+        let open = |_| as_owner(&home.fd, || files::reopen(&home.fd, OFlags::WRONLY));
+        let lock = self.data.as_ref().map(open).transpose()?;
+        let is_locked =
+            |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::AGAIN);
+        if lock.as_ref().is_some_and(is_locked) && writers.is_some()
+            || !self.old.is_intact(&Snapshot::of(&files::stat(&home.fd)?))
+        {
+            return Err(Errno::AGAIN);
+        }
+
+        if let Some(StoredPath(data)) = &self.data {
+            let upper = store.layer.get(data)?;
+            self.mark(store, true)?;
+            as_owner(&upper.fd, || upper.copy_data(&home))?;
+        }
+        home.set_metadata(&self.metadata)?;
+        self.set_mtime(&home, self.mtime)
+    }
+
+    fn set_mtime(&self, home: &Item, mtime: Time) -> io::Result<()> {
+        if home.is_directory() {
+            return Ok(());
+        }
+        let mut stat = home.stat;
+        (stat.stx_atime.tv_sec, stat.stx_atime.tv_nsec) = self.atime;
+        (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec) = mtime;
+        match files::set_times(&home.fd, &stat) {
+            // Write permission on another user's file does not allow setting its times.
+            Err(Errno::PERM) => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Restores what the update has changed, except what another process has changed since. Can be repeated.
+    pub fn undo(&self, store: &Store, plan: &Plan) -> io::Result<Option<Saved>> {
+        let home = self.find(store)?;
+        let backup = store.layer.child(&self.backup_name(true))?;
+        if let (Some(backup), Some(StoredPath(data))) = (&backup, &self.data) {
+            let upper = store.layer.get(data)?;
+            match &home {
+                Some(home) if backup.has_same_data(home) => {}
+                // A rewrite empties the file and then writes it from the start.
+                Some(home) if upper.starts_with(home) || backup.starts_with(home) => {
+                    backup.copy_data(home)?
+                }
+                _ => return self.save(store, plan).map(Some),
+            }
+        }
+        let Some(home) = home else { return Ok(None) };
+
+        if self.explains(&home.metadata()) {
+            home.set_metadata(&self.old_metadata)?;
+        }
+        if backup.is_some() || self.data.is_none() && time(home.stat.stx_mtime) == self.mtime {
+            self.set_mtime(&home, self.old.mtime)?;
+        }
+        if backup.is_some() {
+            home.sync()?;
+            store.accept(&self.old, Snapshot::of(&files::stat(&home.fd)?))?;
+            self.mark(store, false)?;
+        }
+        Ok(None)
+    }
+
+    /// Returns whether a partial or complete update can have produced the attributes `now`.
+    fn explains(&self, now: &Metadata) -> bool {
+        let either = |test: &dyn Fn(&Metadata) -> bool| test(&self.old_metadata) || test(&self.metadata);
+        // A write clears the set-ID bits, and `as_owner` adds permissions.
+        let bits = |mode: u16| Mode::from_raw_mode(mode.into()) - Mode::SUID - Mode::SGID;
+        either(&|known| [bits(known.mode), bits(known.mode) | Mode::RWXU].contains(&bits(now.mode)))
+            && either(&|known| known.uid == now.uid)
+            && either(&|known| known.gid == now.gid)
+            && now
+                .xattrs
+                .iter()
+                .all(|(name, value)| either(&|known| known.xattrs.get(name) == Some(value)))
+    }
+
+    /// Moves the backup to where emptying the store does not delete it.
+    fn save(&self, store: &Store, plan: &Plan) -> io::Result<Saved> {
+        let saved_as = store.path.join(plan.saved_name(self.number));
+        rustix::fs::renameat(
+            &store.layer.fd,
+            self.backup_name(true),
+            rustix::fs::CWD,
+            &saved_as,
+        )?;
+        let path = self.original.clone();
+        Ok(Saved { path, saved_as })
+    }
+
+    /// Records that the completed update is no conflict for the changes that remain in the store.
+    pub fn accept(&self, store: &Store) -> io::Result<()> {
+        match self.find(store)?.map(|home| Snapshot::of(&home.stat)) {
+            Some(now) if now.mtime == self.mtime && !now.is_directory() => store.accept(&self.old, now),
+            _ => Ok(()),
+        }
+    }
+}
