@@ -1,6 +1,7 @@
 //! Tests the options that change how a job's files are stored: `--scratch` and `--encrypt`.
 
 mod encrypt;
+mod keep;
 mod scratch;
 mod workloads;
 
