@@ -21,6 +21,7 @@ mod jobs;
 mod languages;
 mod limits;
 mod link_faults;
+mod losses;
 mod mail_sockets;
 mod moved_groups;
 mod moved_programs;

@@ -192,6 +192,30 @@ fn the_silence_of_the_only_node_goes_unnoticed() {
 }
 
 #[test]
+fn an_abandoned_program_ends_when_its_node_is_back() {
+    let mut arena = cluster(1);
+    install(&arena, "[ -e go ] || { echo $$ > paused; exec sleep 1000; }");
+    let job = arena.start(&script(
+        &arena,
+        "$A run --on node --retry 1 ./program && touch done",
+    ));
+    let (pid, _) = until_paused(&arena);
+
+    arena.set_network_up(false);
+    arena.prepare("touch go");
+    until("the job", || arena.work().join("done").exists().then_some(()));
+
+    arena.set_network_up(true);
+    until("the guest to end", || {
+        session_with(&arena, |guest| guest.inner_pid == Some(pid))
+            .is_none()
+            .then_some(())
+    });
+    job.wait().expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
 fn a_killed_agent_goes_unnoticed() {
     let mut arena = cluster(1);
     let program = "set -e; mkdir new; echo one; echo two; pause; echo three";

@@ -564,13 +564,14 @@ impl Agent {
         let connecting = lock(&slot.connecting);
         if let Some(session) = &slot.session()
             && !session.is_over()
+            && !session.recovery.is_retired()
         {
             if connect::reachability::is_connected(session) || !session.all_deputies().is_empty() {
                 return Ok(Arc::clone(session));
             }
             // The disconnected session has no guests to resume, and a fresh connection shows at once whether
             // the node is reachable.
-            session.end(&SessionError::Abandoned);
+            recovery::retire(session, &SessionError::Abandoned);
         }
         let (connection, embedded, making) = match place {
             Place::Tcp { address, key } => {

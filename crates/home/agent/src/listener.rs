@@ -160,6 +160,12 @@ impl Agent {
                 );
                 Ok(())
             }
+            Request::ExitGate { tid, child } => Ok(crate::process::exit_gate::hold_parent(
+                pid,
+                tid,
+                child,
+                socket.into(),
+            )?),
             Request::Supersede { pid: program } => {
                 self.supersede(pid, program);
                 Ok(())

@@ -5,23 +5,27 @@
 //! rejects late requests from the abandoned guests.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
+use afield_abi::fuse::Opcode;
 use afield_coordination::events::Kind;
 use afield_export::chain::{Chain, Level};
-use afield_export::files::{Misprediction, Outcome};
+use afield_export::files::{DescriptorUsage, Misprediction, Outcome, status_reply};
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_proto::messages::ToDeputy;
-use afield_rerun::fence::Fence;
+use afield_rerun::fence::{self, Fence};
 use afield_rerun::files::{Recorder, RecordingLayer};
 use afield_rerun::{Journal, Severity};
 use afield_streams::table::Exit;
 use afield_view::View;
 
 use crate::connect::reachability;
+use crate::files::lost_writes::{self, Target};
 use crate::process::deputies::DeputyEntry;
+use crate::process::dying;
 use crate::session::event_loop::SHUTDOWN_TIMEOUT;
 use crate::session::requests::requester_pid;
 use crate::session::{Session, SessionError};
@@ -84,15 +88,19 @@ impl JobRecovery {
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
-    /// The pid and time of death of each recently killed deputy. Its guest may still be running, because the
-    /// node may not have been notified yet.
-    orphans: Mutex<Vec<(u32, Instant)>>,
+    /// Whether the session only waits for its node to return and end the abandoned guests.
+    is_retired: AtomicBool,
     /// The undo-log writer of each guest whose file changes are recorded, by pid. Entries expire with their
     /// job.
     recorders: Arc<Mutex<HashMap<u32, Weak<Recorder>>>>,
 }
 
 impl Recovery {
+    /// Returns whether the session takes no more jobs.
+    pub fn is_retired(&self) -> bool {
+        self.is_retired.load(Ordering::Relaxed)
+    }
+
     /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs let home undo
     /// those file changes after a node fails.
     pub fn record(&self, mut chain: Chain) -> Chain {
@@ -159,13 +167,16 @@ fn jobs(session: &Session) -> impl Iterator<Item = Arc<Job>> + use<> {
 /// `--spread` jobs that cannot restart fail after a timeout. All other jobs keep waiting for the node. Call
 /// this periodically.
 pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
-    fence_orphans(session);
+    dying::settle(session);
     let Some(silent) = reachability::silence(session) else {
         for job in jobs(session) {
             confirm_closes(session, &job);
             confirm_kill(session, &job);
         }
         confirm_evictions(session);
+        if session.recovery.is_retired() && session.deputies.count() == 0 {
+            retire(session, &SessionError::Abandoned);
+        }
         return Ok(());
     };
     for job in jobs(session) {
@@ -178,6 +189,16 @@ pub(crate) fn watch(session: &Arc<Session>) -> Result<(), SessionError> {
         }
     }
     Ok(())
+}
+
+/// Ends a session that has no deputies. If its node still runs abandoned guests, the session first keeps
+/// reconnecting to have them killed. The node would otherwise keep them for the whole grace period.
+pub(crate) fn retire(session: &Session, why: &SessionError) {
+    let has_abandoned = !session.guests.dying.is_empty() || !session.recovery.fence.evicted().is_empty();
+    match has_abandoned && !crate::views::ends_with_job(session.confinement.view()) {
+        true => session.recovery.is_retired.store(true, Ordering::Relaxed),
+        false => session.end(why),
+    }
 }
 
 /// Triggers job restarts after the connection to a node has ended for good. Home declares the guests of
@@ -214,15 +235,18 @@ pub(crate) fn check_prediction(session: &Session, request: &[u8], reply: &[u8]) 
     let pid = requester_pid(request);
     match session.files.check_prediction(request, reply) {
         Some(Misprediction::Harmless(text)) => session.notice_once(pid, text)?,
-        Some(Misprediction::Fatal(why)) => {
-            if let Some(deputy) = session.deputy(pid) {
-                session.journal.record(Kind::Link, deputy.job, why.clone());
-                end_everywhere(session, &deputy.job_record, &why);
-            }
-        }
+        Some(Misprediction::Fatal(why)) => end_job_of(session, pid, &why),
         None => {}
     }
     Ok(())
+}
+
+/// Ends the job of guest `pid` as if its node were lost, unless the guest has been killed.
+pub(crate) fn end_job_of(session: &Session, pid: u32, why: &str) {
+    if let Some(deputy) = session.deputy(pid).filter(|deputy| !deputy.is_dead()) {
+        session.journal.record(Kind::Link, deputy.job, why.to_owned());
+        end_everywhere(session, &deputy.job_record, why);
+    }
 }
 
 /// Disconnects all of a job's guests from home, on every node. Then notifies their deputies that the guests
@@ -272,6 +296,7 @@ fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>> {
 /// the connection to their node. If the node reconnects, it is asked to kill those guests.
 fn dismiss(session: &Session, deputies: &[Arc<DeputyEntry>], why: &str) -> Result<(), SessionError> {
     for deputy in deputies {
+        deputy.open_exit_gate();
         // If the message does not fit into the socket, the deputy sees the end of the channel instead.
         let _ = deputy.send_message(0, &ToDeputy::SessionEnded(why.to_owned()), None);
         let _ = rustix::net::shutdown(deputy.channel(), rustix::net::Shutdown::Both);
@@ -372,29 +397,6 @@ fn confirm_kill(session: &Arc<Session>, job: &Job) {
     });
 }
 
-/// Records that the deputy of guest `pid` was killed. The deputy's death releases the guest's file locks, but
-/// on an unreachable node the guest may keep running. In that case, home rejects the guest's later file
-/// changes.
-pub(crate) fn deputy_killed(session: &Session, pid: u32) {
-    lock(&session.recovery.orphans).push((pid, Instant::now()));
-    fence_orphans(session);
-}
-
-fn fence_orphans(session: &Session) {
-    let silent = session
-        .writer
-        .status()
-        .map_or(Duration::ZERO, |status| status.silent);
-    let is_connected = reachability::is_connected(session);
-    let mut orphans = lock(&session.recovery.orphans);
-    if !is_connected {
-        orphans
-            .drain(..)
-            .for_each(|(pid, _)| session.recovery.fence.exclude(pid));
-    }
-    orphans.retain(|(_, killed)| killed.elapsed() <= silent);
-}
-
 /// Returns whether a guest is still on its node and may therefore migrate home. If the guest is gone, the
 /// node may have failed, and the deputy may already be restarting the program.
 ///
@@ -426,12 +428,47 @@ pub(crate) fn refusal(session: &Session, pid: u32) -> Option<String> {
 /// A request to change a file fails with `EIO` if the guest is fenced. Home fences a guest that it presumes
 /// dead, or that held a distributed lock whose lease has expired.
 pub(crate) fn serve_file(session: &Session, request: &[u8], reply: &mut Vec<u8>) -> Outcome {
+    if let Some((header, opcode, first)) = fence::parse(request) {
+        let (pid, target) = (header.pid, Target::Inode(header.node));
+        let errno = match opcode {
+            _ if fence::is_change(opcode, first as i32) && dying::is_visibly_dead(session, pid) => {
+                Some(libc::EIO)
+            }
+            Opcode::Write | Opcode::Sync if !lost_writes::is_behind(opcode, request) => session
+                .guests
+                .lost_writes
+                .deliver(pid, target, opcode == Opcode::Sync),
+            // An open that the node has already acknowledged may use the reserve.
+            Opcode::Open | Opcode::OpenDirectory | Opcode::Create | Opcode::TemporaryFile
+                if !session.files.is_in_order(request) =>
+            {
+                session
+                    .lacks_descriptors(pid, DescriptorUsage::NoFiles)
+                    .then_some(libc::EMFILE)
+            }
+            _ => None,
+        };
+        if let Some(errno) = errno {
+            reply.extend_from_slice(&status_reply(header.unique, errno));
+            return Outcome::Reply;
+        }
+    }
+
     session
         .recovery
         .fence
         .serve(&session.files, request, reply, |pid| {
             session.deputy(pid).is_some()
         })
+}
+
+/// Returns whether home rejects the changes of guest `pid`.
+pub(crate) fn is_fenced(session: &Session, pid: u32) -> bool {
+    session
+        .recovery
+        .fence
+        .blocks(pid, |pid| session.deputy(pid).is_some())
+        || dying::is_visibly_dead(session, pid)
 }
 
 /// Returns whether to reject a guest's operation on a descriptor held at home.
@@ -448,7 +485,7 @@ pub(crate) fn refuses(session: &Session, op: HandleOp, header: &HandleHeader) ->
     matches!(
         op,
         HandleOp::Write | HandleOp::Append | HandleOp::Allocate | HandleOp::SetAttributes
-    ) && fence.blocks(pid, |pid| session.deputy(pid).is_some())
+    ) && is_fenced(session, pid)
         && !session.deputy(pid).is_some_and(is_exempt)
 }
 

@@ -220,7 +220,9 @@ impl Agent {
         });
         let is_urgent = in_use.views.keys().any(ends_with_job);
         drop((slots, in_use));
-        ended.iter().for_each(|session| session.end(&SessionError::Idle));
+        ended
+            .iter()
+            .for_each(|session| crate::recovery::retire(session, &SessionError::Idle));
         is_urgent.then_some(JOB_CHECK_INTERVAL)
     }
 }
@@ -228,6 +230,6 @@ impl Agent {
 /// Returns whether a connection to a node must close as soon as its jobs end, given their settings `view`.
 /// This keeps an idle connection from holding on to encryption keys, the `--scratch` lock or a private
 /// `/tmp`.
-fn ends_with_job(view: &View) -> bool {
+pub(crate) fn ends_with_job(view: &View) -> bool {
     view.exclusive.is_some() || view.scratch.is_some() || !view.encrypt.is_empty()
 }

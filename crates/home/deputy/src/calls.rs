@@ -33,6 +33,10 @@ impl Deputy {
                 self.fail_call(id, libc::EINVAL);
                 return Ok(());
             }
+            Ok(call) if call.opens() && self.is_out_of_descriptors() => {
+                self.fail_call(id, libc::EMFILE);
+                return Ok(());
+            }
             Ok(call) => call,
             Err(error) => {
                 self.log(error.to_string());

@@ -38,6 +38,7 @@
 
 mod calls;
 mod confinement;
+pub mod exit_gate;
 mod forks;
 mod handles;
 mod high_fds;
@@ -67,6 +68,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, RwLock};
 
+use afield_export::files::DescriptorUsage;
 use afield_home_sys::call::Prepared;
 use afield_home_sys::thread::lock;
 use afield_link::frame::Kind;
@@ -293,6 +295,11 @@ impl Deputy {
         }
         let message = FromDeputy::Signal(info.to_vec());
         channel::send_control(self.channel.as_fd(), 0, &message, None)
+    }
+
+    /// Returns whether the remaining descriptors are needed for the deputy's own work.
+    fn is_out_of_descriptors(&self) -> bool {
+        DescriptorUsage::measure(&self.channel) == DescriptorUsage::NoProcesses
     }
 
     fn log(&self, text: String) {

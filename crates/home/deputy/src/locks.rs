@@ -80,7 +80,8 @@ impl Deputy {
                 }
                 None => match locks.files.get(&key) {
                     Some(file) => Arc::clone(file),
-                    None => return self.send_message(id, &FromDeputy::Locked(Err(libc::EBADF))),
+                    // The descriptor table was full when the agent sent the file.
+                    None => return self.send_message(id, &FromDeputy::Locked(Err(libc::ENOLCK))),
                 },
             }
         };

@@ -27,6 +27,8 @@ use crate::{Deputy, Loss, terminal};
 #[derive(Debug)]
 pub struct MainLoop {
     pub(crate) incoming: Incoming,
+    /// The agent's pid. A child's channel does not show it, because its parent created the socket pair.
+    pub(crate) agent: Option<u32>,
     title: Option<Title>,
     pub(crate) mirror: Mirror,
     /// The state of a migration to home, if one is in progress.
@@ -49,6 +51,7 @@ impl MainLoop {
     pub fn new(incoming: Incoming) -> Self {
         Self {
             incoming,
+            agent: None,
             title: Title::of_this_process(),
             mirror: Mirror::default(),
             restore: Restore::default(),
@@ -59,6 +62,7 @@ impl MainLoop {
     pub(crate) fn for_child(&mut self) -> Self {
         Self {
             incoming: Incoming::default(),
+            agent: self.agent,
             title: self.title.take(),
             // The node reports a child's descriptors from scratch, as for a new process.
             mirror: Mirror::default(),
@@ -71,6 +75,8 @@ impl MainLoop {
     /// If the node or home's daemon is lost, this function can return, but only in the deputy of the job's
     /// first process. Other deputies exit.
     pub fn serve(mut self, mut deputy: Arc<Deputy>) -> Loss {
+        self.offer_exit_gate(&deputy);
+
         loop {
             match self.step(&deputy) {
                 Ok(Next::Same) => {}
@@ -79,6 +85,7 @@ impl MainLoop {
                     // Leak the state copied from the parent: its destructors must not close descriptors here.
                     std::mem::forget(std::mem::replace(&mut deputy, child));
                     std::mem::forget(std::mem::replace(&mut self, *lead));
+                    self.offer_exit_gate(&deputy);
                 }
                 Err(error) => {
                     let text = self.close_reason(&deputy).unwrap_or_else(|| {
@@ -92,6 +99,12 @@ impl MainLoop {
                     return Loss::new(deputy, text);
                 }
             }
+        }
+    }
+
+    fn offer_exit_gate(&self, deputy: &Deputy) {
+        if let Some(Err(error)) = self.agent.map(|agent| deputy.offer_exit_gate(agent)) {
+            deputy.log(format!("no exit gate: {error}"));
         }
     }
 
@@ -147,6 +160,7 @@ impl MainLoop {
         if !deputy.substitute_paths(&mut frame) {
             return Ok(Next::Same);
         }
+        self.mirror.shrink(deputy);
         match frame.kind {
             Kind::Call => deputy.begin_call(frame.id, &frame.payload)?,
             Kind::Handle => deputy.begin_operation(frame.id, frame.payload)?,
@@ -209,9 +223,11 @@ impl MainLoop {
                 offset,
                 is_open,
             } => {
-                let file = self.incoming.take_descriptor()?;
-                let flags = (!is_open).then_some(flags);
-                deputy.open(id, handle, (flags, offset), file);
+                let file = self.incoming.try_take_descriptor()?;
+                match file.filter(|_| is_open || !deputy.is_out_of_descriptors()) {
+                    Some(file) => deputy.open(id, handle, ((!is_open).then_some(flags), offset), file),
+                    None => deputy.answer_operation(id, Err(libc::EMFILE), &[]),
+                }
             }
             ToDeputy::Confine(view) => deputy.confine(*view),
             ToDeputy::Resolved { name } => deputy.resolved.add(id, self.incoming.take_descriptor()?, name),
@@ -234,7 +250,7 @@ impl MainLoop {
             }
             ToDeputy::Lock(request) => {
                 let file = match request.descriptor {
-                    true => Some(self.incoming.take_descriptor()?),
+                    true => self.incoming.try_take_descriptor()?,
                     false => None,
                 };
                 effects::irreversible("it has used record locks");
@@ -263,6 +279,12 @@ impl MainLoop {
                 };
                 deputy.build_and_send(id, answer, object.as_ref().map(|object| &*object.file));
             }
+            ToDeputy::CancelReadAhead { handle } => {
+                let object = lock(&deputy.handles).get(handle);
+                if let Some(object) = object.filter(|object| !object.is_writable_non_socket()) {
+                    deputy.readiness.take_back(handle, object.file.as_fd());
+                }
+            }
             ToDeputy::Take { handle } => {
                 let file = self.incoming.take_descriptor()?;
                 let mut handles = lock(&deputy.handles);
@@ -287,7 +309,7 @@ impl MainLoop {
             ToDeputy::Descriptors(changes) => self.mirror.change(deputy, &changes),
             ToDeputy::PathFd(found) => {
                 let way = match found {
-                    true => Some(self.incoming.take_descriptor()?),
+                    true => self.incoming.try_take_descriptor()?,
                     false => None,
                 };
                 self.mirror.handle_path_reply(deputy, way);

@@ -103,6 +103,17 @@ impl Mirror {
         }
     }
 
+    /// Closes the informational descriptors once the guest's own files approach the limit.
+    pub fn shrink(&mut self, deputy: &Deputy) {
+        let used = lock(&deputy.handles).count() + self.placeholders.len();
+        if !self.placeholders.is_empty()
+            && used > RESERVED_DESCRIPTORS
+            && used as u64 > process::limit(libc::RLIMIT_NOFILE).0 / 4 * 3
+        {
+            self.placeholders.clear();
+        }
+    }
+
     /// Returns whether the deputy can spare another descriptor for showing a guest's file to `lsof`. Such
     /// descriptors count against `RLIMIT_NOFILE`, so they must not crowd out the guest's real opens.
     fn has_capacity(&self, deputy: &Deputy) -> bool {

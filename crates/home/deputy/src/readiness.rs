@@ -223,6 +223,12 @@ impl Readiness {
         lock(&self.delegated).insert(handle);
     }
 
+    /// Undoes [`delegate`](Self::delegate). Reports every event from now on, since the guest may already be waiting.
+    pub fn take_back(&self, handle: u64, file: BorrowedFd<'_>) {
+        lock(&self.delegated).remove(&handle);
+        self.arm(&mut lock(&self.watched), handle, file, watched_events(), true);
+    }
+
     /// Removes a guest's file from the deputy's epoll set. Call before closing the file.
     pub fn forget(&self, handle: u64, file: BorrowedFd<'_>) {
         lock(&self.delegated).remove(&handle);

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::sockets;
+use afield_export::files::DescriptorUsage;
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::message::{
     OutgoingMessage, ReceiveBuffers, attach_filter, has_timeout, receive, send, take_descriptors,
@@ -465,7 +466,13 @@ impl ReceiveState {
         if flags & libc::MSG_TRUNC as u32 != 0 && discards(operation.file()) {
             letter.data.clear();
         }
-        let files = take_descriptors(&mut letter.control, self.objects.len());
+        let mut files = take_descriptors(&mut letter.control, self.objects.len());
+        if !files.is_empty() && DescriptorUsage::measure(operation.file()) == DescriptorUsage::NoProcesses {
+            // The deputy needs its last descriptors, so act as the kernel does when the table is full.
+            files.clear();
+            letter.control.clear();
+            letter.flags |= libc::MSG_CTRUNC as u32;
+        }
         for file in files {
             let handle = wanted
                 .handles

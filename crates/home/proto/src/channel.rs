@@ -16,8 +16,8 @@ use afield_link::wire;
 use rustix::buffer::spare_capacity;
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage,
-    SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags,
 };
 use serde::Serialize;
 use thiserror::Error;
@@ -49,6 +49,9 @@ pub enum ChannelError {
     /// A message arrived without the descriptor it declares.
     #[error("channel: a message came without its descriptor")]
     MissingDescriptor,
+    /// The kernel dropped a message's descriptor, because the receiver's table was full. The channel stays usable.
+    #[error("too many open files at home; raise the hard limit (`ulimit -Hn`)")]
+    DescriptorLimit,
 }
 
 impl From<Errno> for ChannelError {
@@ -78,8 +81,8 @@ pub struct Incoming {
     range: Range<usize>,
     /// A partially received frame that is larger than `buffer`. The rest is read directly into its payload.
     oversized: Option<(Head, Vec<u8>)>,
-    /// Received descriptors not yet claimed by a message, oldest first.
-    descriptors: VecDeque<OwnedFd>,
+    /// Received descriptors not yet claimed by a message, oldest first; `None` if the kernel dropped one.
+    descriptors: VecDeque<Option<OwnedFd>>,
 }
 
 impl Incoming {
@@ -111,16 +114,20 @@ impl Incoming {
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut buffer = [IoSliceMut::new(&mut self.buffer[self.range.end..])];
         let got = retry_on_intr(|| rustix::net::recvmsg(socket, &mut buffer, &mut control, flags));
-        let count = match got {
-            Ok(message) => message.bytes,
+        let (count, is_truncated) = match got {
+            Ok(message) => (message.bytes, message.flags.contains(ReturnFlags::CTRUNC)),
             Err(Errno::AGAIN) => return Ok(Received::WouldBlock),
-            Err(Errno::CONNRESET) => 0,
+            Err(Errno::CONNRESET) => (0, false),
             Err(errno) => return Err(errno.into()),
         };
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                self.descriptors.extend(descriptors);
+                self.descriptors.extend(descriptors.map(Some));
             }
+        }
+        // A read ends at the first frame with a descriptor, so exactly one is missing.
+        if is_truncated {
+            self.descriptors.push_back(None);
         }
         if self.descriptors.len() > DESCRIPTORS_PENDING_MAX {
             return Err(ChannelError::TooManyDescriptors);
@@ -180,11 +187,16 @@ impl Incoming {
 
     /// Returns the received descriptors that no message has claimed yet.
     pub fn descriptors(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        self.descriptors.iter().map(AsFd::as_fd)
+        self.descriptors.iter().flatten().map(AsFd::as_fd)
     }
 
     /// Takes the descriptor of the message just read. Call only if that message declares one.
     pub fn take_descriptor(&mut self) -> Result<OwnedFd, ChannelError> {
+        self.try_take_descriptor()?.ok_or(ChannelError::DescriptorLimit)
+    }
+
+    /// Like [`take_descriptor`](Self::take_descriptor), but returns `None` if the descriptor table was full.
+    pub fn try_take_descriptor(&mut self) -> Result<Option<OwnedFd>, ChannelError> {
         self.descriptors
             .pop_front()
             .ok_or(ChannelError::MissingDescriptor)

@@ -141,6 +141,14 @@ pub enum Request {
     /// Record the job's side effects in the attached memfd, so that the job can be restarted if its node is
     /// lost. Must be sent before [`Run`](Self::Run).
     Journal,
+    /// Delay the report of the client's death until its child has ended. See [`FromDeputy::ExitGate`]; the thread
+    /// exits when the agent closes the connection.
+    ExitGate {
+        /// The thread that the agent may trace.
+        tid: i32,
+        /// The job's first process, which dies with the client.
+        child: u32,
+    },
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
     /// Terminate a slow program because a duplicate of it has finished first on another machine. Ignored
@@ -564,6 +572,11 @@ pub enum ToDeputy {
     /// Close the inherited files that the guest has already closed. The deputy kept them open in case the
     /// node was lost and the program had to be restarted.
     CloseRetained,
+    /// The agent could not receive the descriptor for read-ahead, so the deputy must report readiness again.
+    CancelReadAhead {
+        /// The id of the open file.
+        handle: u64,
+    },
 }
 
 /// A request to acquire, test or release a POSIX record lock.
@@ -650,6 +663,14 @@ pub enum FromDeputy {
     /// The deputy has created an epoll instance, because its guest has started polling files at home. The
     /// epoll descriptor is attached; it is readable while readiness events are pending.
     EpollCreated,
+    /// Offers a thread that the agent may trace, to control when the deputy's death is reported. The thread exits
+    /// when the attached descriptor is closed.
+    ExitGate {
+        /// The thread's id.
+        tid: i32,
+    },
+    /// Stores to a mapped file could not be written. Holds a message for the user.
+    StoresLost(String),
     /// The deputy has continued after a stop.
     Continued,
     /// A file that the deputy polls for its guest has become ready for I/O.
@@ -728,6 +749,7 @@ impl FromDeputy {
                 | Self::ReadAhead(_)
                 | Self::EventCounter
                 | Self::EpollCreated
+                | Self::ExitGate { .. }
                 | Self::Prepared(Ok(_))
         )
     }

@@ -31,8 +31,17 @@ struct State {
     /// The guests that may not change home's files because they or an ancestor held a lock that has expired.
     /// Maps each pid to that of the lock's former holder.
     expired: HashMap<u32, u32>,
-    /// Maps the FUSE handle of each writable or locked open file to its guest's pid and the file's inode ID.
-    handles: HashMap<u64, (u32, u64)>,
+    /// The writable or locked open files, by FUSE handle.
+    handles: HashMap<u64, OpenFile>,
+}
+
+#[derive(Debug)]
+struct OpenFile {
+    /// The guest that opened the file or, once that is gone, another guest of its job.
+    owner: u32,
+    node: u64,
+    /// Whether the access mode allows shared writable mappings.
+    is_mappable: bool,
 }
 
 impl Fence {
@@ -45,9 +54,9 @@ impl Fence {
         let handles: Vec<_> = {
             let mut state = lock(&self.0);
             state.evicted.insert(pid);
-            state.handles.extract_if(|_, (owner, _)| *owner == pid).collect()
+            state.handles.extract_if(|_, file| file.owner == pid).collect()
         };
-        for (handle, (_, node)) in handles {
+        for (handle, OpenFile { node, .. }) in handles {
             let header = RequestHeader {
                 length: (size_of::<RequestHeader>() + size_of::<ReleaseRequest>()) as u32,
                 opcode: Opcode::Release as u32,
@@ -70,6 +79,27 @@ impl Fence {
     /// share them.
     pub fn exclude(&self, pid: u32) {
         lock(&self.0).evicted.insert(pid);
+    }
+
+    /// Assigns the files that stay open after guest `pid` has left to `heir`.
+    pub fn reassign(&self, pid: u32, heir: u32) {
+        for file in lock(&self.0)
+            .handles
+            .values_mut()
+            .filter(|file| file.owner == pid)
+        {
+            file.owner = heir;
+        }
+    }
+
+    /// Returns a guest of each job that may have a shared writable mapping of inode `node`.
+    pub fn mappers(&self, node: u64) -> Vec<u32> {
+        let state = lock(&self.0);
+        let files = state
+            .handles
+            .values()
+            .filter(|file| file.node == node && file.is_mappable);
+        files.map(|file| file.owner).collect()
     }
 
     /// Returns the pids of the guests that have lost their deputies. They may still be running on the node,
@@ -138,7 +168,7 @@ impl Fence {
         let changes = is_change(opcode, first as i32);
         let pid = match (opcode, header.pid) {
             // The kernel writes mapped pages back on behalf of no process.
-            (Opcode::Write, 0) => lock(&self.0).handles.get(&first).map_or(0, |(owner, _)| *owner),
+            (Opcode::Write, 0) => lock(&self.0).handles.get(&first).map_or(0, |file| file.owner),
             (_, pid) => pid,
         };
         if changes && self.blocks(pid, has_deputy) {
@@ -168,7 +198,14 @@ impl Fence {
             _ => None,
         };
         if let Some((handle, node)) = held {
-            lock(&self.0).handles.entry(handle).or_insert((pid, node));
+            let is_lock = matches!(opcode, Opcode::SetLock | Opcode::SetLockWait);
+            let is_mappable = !is_lock && first as i32 & libc::O_ACCMODE == libc::O_RDWR;
+            let file = OpenFile {
+                owner: pid,
+                node,
+                is_mappable,
+            };
+            lock(&self.0).handles.entry(handle).or_insert(file);
         }
         outcome
     }
@@ -176,14 +213,14 @@ impl Fence {
 
 /// Returns a FUSE request's header, its opcode and the first 8 bytes of its body. Depending on the opcode,
 /// those bytes hold a file handle or `open` flags.
-fn parse(request: &[u8]) -> Option<(RequestHeader, Opcode, u64)> {
+pub fn parse(request: &[u8]) -> Option<(RequestHeader, Opcode, u64)> {
     let (header, body) = RequestHeader::read_from_prefix(request).ok()?;
     let first = body.first_chunk().map_or(0, |word| u64::from_le_bytes(*word));
     Some((header, Opcode::from_wire(header.opcode)?, first))
 }
 
 /// Returns whether a FUSE request can change a file. `flags` matters only for an open.
-fn is_change(opcode: Opcode, flags: i32) -> bool {
+pub fn is_change(opcode: Opcode, flags: i32) -> bool {
     use Opcode::*;
     match opcode {
         Open => flags & (libc::O_ACCMODE | libc::O_TRUNC) != 0,

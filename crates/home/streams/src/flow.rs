@@ -637,7 +637,7 @@ impl Flow {
         let tells = |reported: ReportedState| {
             is_slow || !self.is_drained() || reported.limit.saturating_sub(self.spent) < reported.credit / 2
         };
-        Ok(self.reported.is_some_and(tells))
+        Ok(self.failed.is_some() || self.reported.is_some_and(tells))
     }
 
     /// Buffers data that a guest has written, until home's kernel can accept it.

@@ -50,6 +50,8 @@ pub struct Output {
     file_bytes: usize,
     /// The time at which a write to this file last blocked on the disk.
     slow_since: Option<Instant>,
+    /// Whether a write to a regular file has failed, which ends write-behind.
+    pub(crate) has_failed: bool,
     /// Records the data that guests write to this file, so that the output is not repeated if the program is
     /// restarted after losing its node.
     pub(crate) tap: Tap,
@@ -85,6 +87,7 @@ impl Output {
             flags,
             file_bytes: FILE_BYTES,
             slow_since: None,
+            has_failed: false,
             tap: Tap::default(),
         };
         Some((output, file))
@@ -123,7 +126,7 @@ impl Output {
         written: u64,
         is_limited: impl Fn() -> bool,
     ) -> Option<u64> {
-        if self.is_slow() {
+        if self.is_slow() || self.has_failed {
             return None;
         }
         let credit = match self.sort {
@@ -158,7 +161,10 @@ impl Output {
                 Ok(count) => written += count,
                 Err(Errno::INTR) => {}
                 Err(_) if written > 0 && self.sort != OutputKind::File => break,
-                Err(errno) => return Err(errno.raw_os_error()),
+                Err(errno) => {
+                    self.has_failed = self.sort == OutputKind::File;
+                    return Err(errno.raw_os_error());
+                }
             }
         }
         if began.is_some_and(|began| began.was_slow()) {

@@ -26,6 +26,24 @@ pub struct Connection {
     outgoing: Outgoing,
 }
 
+/// Has the agent delay the report of this process's death until `child` has ended too.
+pub fn offer_exit_gate(spread: &Spread, child: u32) -> std::io::Result<()> {
+    let (socket, _) = start::connect(&spread.runtime, None).map_err(std::io::Error::other)?;
+    let (agent, _) = afield_home_sys::process::peer_of(socket.as_fd())?;
+
+    afield_deputy::exit_gate::offer(agent, |tid| {
+        let mut connection = Connection {
+            socket,
+            incoming: Incoming::default(),
+            outgoing: Outgoing::default(),
+        };
+        connection
+            .begin(&Request::ExitGate { tid, child })
+            .map_err(|error| std::io::Error::other(error.to_string()))?;
+        Ok(connection.socket)
+    })
+}
+
 impl Connection {
     /// Connects to home's afield daemon, starting the daemon if necessary, and subscribes to its reports
     /// about the job's nodes.

@@ -227,6 +227,13 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
         }
     };
     let (child, ours, _) = InheritedSignals::fork(ours, first)?;
+    if let Err(error) = agent::offer_exit_gate(&spread, child)
+        && spread.verbose
+    {
+        afield_proto::print_notice(format!(
+            "after SIGKILL, the job may briefly outlive its pid: {error}"
+        ));
+    }
     let job = Supervised::Guest(child, ReturnChannel::new(ours.into()));
     serve(spread, (child, job), pass, None)
 }

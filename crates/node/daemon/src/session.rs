@@ -193,6 +193,13 @@ fn serve_until_end(
     terms: SessionOptions,
 ) -> Result<(), SessionError> {
     afield_guests::sys::signals::block_all()?;
+    // The session holds descriptors for every job, and a login's soft limit is usually 1024.
+    let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    files.current = files.maximum;
+    if let Err(errno) = rustix::process::setrlimit(rustix::process::Resource::Nofile, files) {
+        tracing::warn!("cannot raise the limit on open files: {errno}");
+    }
+
     reader.set_timeout(Some(HANDSHAKE_LIMIT))?;
     let hello = match greet(&mut reader) {
         Ok(hello) => hello,

@@ -191,6 +191,17 @@ impl Spawner {
     ) -> Result<(), SpawnError> {
         let step = |step: &'static str| move |error: std::io::Error| failed(step, &error);
         let (mut ours, theirs) = UnixStream::pair().map_err(step("socketpair"))?;
+        // Running guests need the rest, since the session inspects them through `/proc`.
+        let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile)
+            .current
+            .unwrap_or(u64::MAX);
+        if std::os::fd::AsRawFd::as_raw_fd(&ours) as u64 > limit / 8 * 7 {
+            return Err(failure(
+                "it needs a higher `ulimit -Hn` for more programs",
+                libc::EMFILE,
+            ));
+        }
+
         sockets::pass_credentials(&ours).map_err(step("SO_PASSCRED"))?;
         self.sandbox
             .spawn(spawn, seekable, &theirs)

@@ -80,11 +80,13 @@ impl StoppedProcess {
             .then(|| maps::vdso_of(pid).ok().flatten())
             .flatten();
         let vdso = vdso.map_or(0..0, |vdso| vdso.start..vdso.end);
+        // A traced zombie stays in the list.
+        let mut exited = Vec::new();
         // Repeat, because threads that still run may create more.
         loop {
             let mut none = true;
             for tid in procfs::threads(pid).step("looking for its threads")? {
-                if self.threads.iter().any(|thread| thread.outer == tid) {
+                if exited.contains(&tid) || self.threads.iter().any(|thread| thread.outer == tid) {
                     continue;
                 }
                 none = false;
@@ -92,7 +94,10 @@ impl StoppedProcess {
                 match ptrace::seize(tid, 0) {
                     Ok(()) => {}
                     // A thread that has just exited gives `EPERM`; `ESRCH` comes only after it is reaped.
-                    Err(_) if tid != pid && is_vanishing(tid) => continue,
+                    Err(_) if tid != pid && is_vanishing(tid) => {
+                        exited.push(tid);
+                        continue;
+                    }
                     Err(_) => return Err(diagnose_attach_failure(pid).into()),
                 }
                 let inner = procfs::status(tid)?.inner_id;
@@ -177,11 +182,15 @@ impl StoppedProcess {
     }
 }
 
-/// Returns whether a thread is gone or about to disappear. Returns false for a traced zombie, which remains
-/// until its tracer reaps it.
+/// Returns whether a thread is gone or about to disappear. Returns false for a zombie that another process
+/// traces, which would block an `execve` until that process reaps it.
 fn is_vanishing(tid: i32) -> bool {
     match procfs::status(tid) {
-        Ok(status) => status.has_ended && status.tracer == 0,
+        Ok(status) => {
+            status.has_ended
+                && (status.tracer == 0
+                    || std::path::Path::new(&format!("/proc/self/task/{}", status.tracer)).exists())
+        }
         Err(_) => fs::exists(format!("/proc/{tid}")).is_ok_and(|exists| !exists),
     }
 }

@@ -97,6 +97,8 @@ pub struct EntryStatus {
     /// Whether home's daemon expects the deputy to exit. Only an unexpected exit makes home ask the node to
     /// kill the guest.
     pub ending: bool,
+    /// Keeps the deputy's death from being reported to its parent.
+    pub exit_gate: Option<super::exit_gate::ExitGate>,
     /// Whether the node has yet to report the `execve` that starts the job. The event log omits that
     /// `execve`, since it already has a start event for the job.
     pub awaits_first_exec: bool,
@@ -368,7 +370,12 @@ impl DeputyEntry {
 
     /// Returns whether the deputy is about to exit, or has exited without the event loop noticing yet.
     pub fn is_leaving(&self) -> bool {
-        lock(&self.status).ending || is_ready(&self.channel, PollFlags::empty())
+        lock(&self.status).ending || self.is_dead()
+    }
+
+    /// Returns whether the deputy has closed its channel.
+    pub fn is_dead(&self) -> bool {
+        is_ready(&self.channel, PollFlags::empty())
     }
 
     /// Stores the eventfd with which the deputy announces signals for its guest. The deputy increments the

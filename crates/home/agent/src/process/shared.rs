@@ -133,7 +133,7 @@ pub(crate) fn store(
             lock(&deputy.status).lent.insert(handle);
             session.complete_operation(id)
         }
-        (Ok(()), None) => session.fail_operation(id, libc::EBADF),
+        (Ok(()), None) => session.fail_operation(id, libc::ETOOMANYREFS),
         (Err(errno), _) => session.fail_operation(id, errno),
     }
 }

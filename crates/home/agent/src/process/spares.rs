@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use afield_abi::syscalls::nr;
+use afield_export::files::DescriptorUsage;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{CallHeader, HandleHeader, HandleOp};
 use afield_proto::messages::ToDeputy;
@@ -169,6 +170,10 @@ fn order_forks(
     spares: &HashMap<u32, Spare>,
     owner: &Arc<DeputyEntry>,
 ) -> Result<(), SessionError> {
+    if DescriptorUsage::measure(owner.channel()) > DescriptorUsage::Low {
+        return Ok(());
+    }
+
     let depth = depth_of(spares, owner.pid);
     let mut own: Vec<_> = spares
         .values()

@@ -18,7 +18,7 @@ use afield_streams::table::canonical;
 use super::requests::changes_rights;
 use super::{Outstanding, Ready, Session, SessionError};
 use crate::connect::reachability;
-use crate::files::record_locks;
+use crate::files::{lost_writes, record_locks};
 use crate::process::deputies::DeputyEntry;
 use crate::process::group_signals;
 use crate::process::shared;
@@ -36,6 +36,9 @@ const UNFINISHED_PERIOD: Duration = Duration::from_millis(1);
 /// keep home's mounts busy.
 const TRIM_PERIOD: Duration = Duration::from_secs(5);
 
+/// Interval between checks that the disks of inherited files still have room for write-behind.
+const SPACE_PERIOD: Duration = Duration::from_secs(1);
+
 /// Maximum time to wait during cleanup after a node's guests are lost. It covers finishing their file
 /// requests and notifying their deputies.
 pub(crate) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,10 +55,11 @@ impl Session {
         let mut watched = Instant::now();
         let mut trimmed = Instant::now();
         let mut owned = Instant::now();
+        let mut space_checked = Instant::now();
         while !self.is_over() {
             let period = match self.deputies.count() {
                 _ if self.streams.is_unfinished() => UNFINISHED_PERIOD,
-                0 => TRIM_PERIOD,
+                0 if self.guests.dying.is_empty() => TRIM_PERIOD,
                 _ => WATCH_PERIOD,
             };
             let result = self.poll_once(period).and_then(|()| {
@@ -79,6 +83,10 @@ impl Session {
                 }
                 false => Ok(()),
             });
+            if space_checked.elapsed() >= SPACE_PERIOD {
+                space_checked = Instant::now();
+                self.streams.recheck_files();
+            }
             if trimmed.elapsed() >= TRIM_PERIOD {
                 trimmed = Instant::now();
                 self.files.trim();
@@ -143,6 +151,7 @@ impl Session {
             if spares::handle_death(self, deputy)? {
                 return Ok(());
             }
+            self.guests.dying.add(deputy);
             self.unregister_this(deputy);
             return self.handle_deputy_death(deputy);
         }
@@ -160,8 +169,8 @@ impl Session {
                         Err(error) => return self.drop_deputy(deputy, &error.into()),
                     };
                     let descriptor = match message.has_descriptor() {
-                        true => match incoming.take_descriptor() {
-                            Ok(descriptor) => Some(descriptor),
+                        true => match incoming.try_take_descriptor() {
+                            Ok(descriptor) => descriptor,
                             Err(error) => return self.drop_deputy(deputy, &error),
                         },
                         false => None,
@@ -176,6 +185,7 @@ impl Session {
     /// Drops a deputy that sent invalid data, which indicates tampering.
     fn drop_deputy(&self, deputy: &Arc<DeputyEntry>, error: &ChannelError) -> Result<(), SessionError> {
         tracing::warn!(pid = deputy.pid, %error, "dropping a deputy");
+        self.guests.dying.add(deputy);
         self.unregister_this(deputy);
         self.handle_deputy_death(deputy)
     }
@@ -235,6 +245,12 @@ impl Session {
             FromDeputy::Signal(info) => group_signals::forward(self, deputy, info)?,
             FromDeputy::EventCounter => deputy.set_announced(descriptor),
             FromDeputy::EpollCreated => deputy.set_watching(descriptor),
+            FromDeputy::ExitGate { tid } => {
+                if let Some(pipe) = descriptor {
+                    deputy.close_exit_gate(tid, pipe);
+                }
+            }
+            FromDeputy::StoresLost(text) => lost_writes::end_job(self, pid, &text),
             FromDeputy::EventsFlushed => {
                 deputy.events_forwarded();
                 // Stream updates may have been waiting for this.
@@ -318,7 +334,12 @@ impl Session {
                 made = Some(child);
                 Ok(pid)
             }
-            (Ok(_), None) => Err(libc::EAGAIN),
+            (Ok(pid), None) => {
+                self.send_message(parent, 0, &ToDeputy::Unfork { pid }, None)?;
+                Err(libc::EAGAIN)
+            }
+            // `fork` has no error for a lack of descriptors.
+            (Err(libc::EMFILE | libc::ENFILE), _) => Err(libc::EAGAIN),
             (Err(errno), _) => Err(errno),
         };
         // Request spares before the guest resumes, since its next call may be a wait for children.
@@ -434,6 +455,7 @@ impl Session {
         // Closing the files releases locks, which waiting requests must not acquire.
         self.pending.interrupt_lock_waits();
         self.files.close_all();
+        self.guests.dying.clear();
         crate::recovery::session_ended(self, self.end_state.reason().is_some_and(|reason| reason.stopped));
         for deputy in self.all_deputies() {
             self.dismiss(&deputy);

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use super::killed::KilledDeputies;
+use crate::files::lost_writes::LostWrites;
 use crate::files::unlocks::Unlocks;
 use crate::files::write_protection::ProtectedPrograms;
+use crate::process::dying::Dying;
 use crate::process::exiting::Exiting;
 use crate::process::facts::Facts;
 use crate::process::placeholders::Placeholders;
@@ -28,4 +30,6 @@ pub(crate) struct GuestTables {
     /// Record locks that guests have released and their deputies have yet to release.
     pub(crate) unlocks: Unlocks,
     pub(crate) killed: KilledDeputies,
+    pub(crate) dying: Dying,
+    pub(crate) lost_writes: LostWrites,
 }

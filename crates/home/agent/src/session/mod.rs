@@ -8,6 +8,7 @@
 mod admission;
 pub(crate) mod confinement;
 mod deputy_table;
+mod descriptors;
 mod end;
 pub(crate) mod event_loop;
 mod guest_tables;
@@ -29,7 +30,7 @@ use afield_coordination::events;
 use afield_dial::nodes::Connection;
 use afield_export::coherence::Coherence;
 use afield_export::files::prefetch::PrefetchBudget;
-use afield_export::files::{FileService, status_reply};
+use afield_export::files::{DescriptorUsage, FileService, status_reply};
 use afield_home_sys::thread::lock;
 use afield_hub::Journal;
 use afield_link::control::{HOME_INTERFACE, Load, NODE_INTERFACE, NodeClient};
@@ -343,7 +344,13 @@ impl Session {
         lock(&entry.status).command = words.join(" ");
         crate::stats::events::placed(self, &entry, &request);
         let entry = Arc::new(entry);
-        if let Some(why) = recovery::refusal(self, pid) {
+        // A program of a spread job can run at home instead.
+        let is_full = self.reclaim_descriptors()
+            >= match entry.job_record.supervisor {
+                Some(_) => DescriptorUsage::High,
+                None => DescriptorUsage::NoFiles,
+            };
+        if let Some(why) = recovery::refusal(self, pid).or_else(|| is_full.then(descriptors::limit_message)) {
             let _ = entry.send_message(0, &ToDeputy::Refused(why), None);
             return Ok(());
         }
@@ -500,6 +507,7 @@ impl Session {
     pub(crate) fn remove_migrated(&self, entry: &DeputyEntry) {
         self.deputies.lock().remove(entry.pid);
         self.streams.left(entry.pid);
+        crate::process::dying::reassign_files(self, entry);
     }
 
     /// Removes deputy `pid` from home's table for this node, and returns the deputy's entry.
@@ -528,6 +536,7 @@ impl Session {
     fn take_out(&self, deputies: &mut LockedDeputies<'_>, pid: u32) -> Option<Arc<DeputyEntry>> {
         let entry = deputies.remove(pid)?;
         self.streams.left(pid);
+        self.guests.lost_writes.forget(pid);
         crate::stats::events::removed(self, &entry);
         self.files.capability_overrides().forget(pid);
         self.ended_jobs
@@ -629,8 +638,9 @@ impl Session {
         if lock(&entry.status).dumps {
             let _ = std::fs::remove_dir_all(self.runtime.dump_of(entry.pid));
         }
-        if !lock(&entry.status).ending {
-            recovery::deputy_killed(self, entry.pid);
+        if lock(&entry.status).ending {
+            entry.open_exit_gate();
+        } else {
             self.node.kill(entry.pid)?;
         }
         for (id, what) in self.pending.remove_all_of(entry) {
@@ -726,6 +736,7 @@ impl Session {
         let started = {
             let mut status = lock(&entry.status);
             status.ending = true;
+            status.exit_gate = None;
             status.started
         };
         let text = self.gone(&why);

@@ -25,12 +25,14 @@ use super::admission;
 use super::confinement::reporting;
 use super::server::Server;
 use super::{Outstanding, Session, SessionError};
+use crate::files::lost_writes::{self, Target};
 use crate::files::prefetch;
 use crate::files::record_locks::{self, PendingLock};
 use crate::migration::home_calls;
 use crate::migration::native;
 use crate::placement::rendezvous;
 use crate::process::deputies::DeputyEntry;
+use crate::process::dying;
 use crate::process::shared;
 use crate::process::spares;
 use crate::recovery;
@@ -64,6 +66,7 @@ impl Session {
         })?;
         let validity = self.files.update_validity(&request.payload, validity);
         self.serving.finish();
+        lost_writes::check_file(self, &request.payload, reply)?;
         self.count_file(&request, reply);
         prefetch::for_request(self, &request.payload, reply)?;
         let (id, asker) = (request.id, requester_pid(&request.payload));
@@ -126,6 +129,7 @@ impl Session {
                 })?;
                 self.serving.finish();
                 recovery::check_prediction(self, &frame.payload, &reply)?;
+                lost_writes::check_file(self, &frame.payload, &reply)?;
                 self.count_file(&frame, &reply);
                 record_locks::finish_file(
                     self,
@@ -287,6 +291,18 @@ impl Session {
         let (header, data) = wire::split::<HandleHeader>(&frame.payload, "operation")?;
         let op = HandleOp::from_wire(header.op.get());
         let handle = header.handle.get();
+        let (pid, target) = (header.pid.get(), Target::Handle(handle));
+        let is_writeback = op == Some(HandleOp::Write) && header.size.get() == 1;
+        match op {
+            Some(HandleOp::Close) => lost_writes::closed(self, pid, target),
+            Some(op @ (HandleOp::Write | HandleOp::Sync)) if !is_writeback => {
+                if let Some(errno) = self.guests.lost_writes.deliver(pid, target, op == HandleOp::Sync) {
+                    return self.fail_operation(frame.id, errno);
+                }
+            }
+            _ => {}
+        }
+
         match op {
             Some(op) if recovery::refuses(self, op, header) => {
                 return match op.is_answered() {
@@ -317,6 +333,9 @@ impl Session {
                 let writer = writer.map(|writer| writer.pid);
                 let appended = self.streams.append(handle, writer, data);
                 if appended.map_err(|error| SessionError::Violation(error.to_string()))? {
+                    if let Some((path, errno)) = self.streams.take_lost_write(handle) {
+                        lost_writes::record(self, pid, target, &path, errno)?;
+                    }
                     self.send_stream_updates()?;
                 }
                 return Ok(());
@@ -421,6 +440,9 @@ impl Session {
         if answered {
             self.pending
                 .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
+        }
+        if is_writeback {
+            lost_writes::expect_writeback(self, deputy.job, frame.id);
         }
         // A guest whose exec failed closes its descriptors before its deputy can be confined.
         if op == Some(HandleOp::Close) {
@@ -561,11 +583,11 @@ impl Session {
         let Exit { pid, status, usage } = exit;
         let Some(deputy) = self.deputy(pid) else {
             // The deputy is already gone, but its parent may be waiting for the resource usage.
-            let killed = self.guests.killed.take(pid);
-            return match killed {
-                Some((parent, children)) => self.send_usage(parent, pid, usage, &children).map(drop),
-                None => Ok(()),
-            };
+            if let Some((parent, children)) = self.guests.killed.take(pid) {
+                self.send_usage(parent, pid, usage, &children)?;
+            }
+            dying::exited(self, pid);
+            return Ok(());
         };
         let (mut total, children) = {
             let mut own = lock(&deputy.status);
@@ -593,6 +615,10 @@ impl Session {
         spares::forget_owner(self, pid)?;
         // Release the guest's streams before its exit becomes visible.
         self.streams.left(pid);
+        dying::reassign_files(self, &deputy);
+        // The deputy may have been killed just now.
+        dying::exited(self, pid);
+        deputy.open_exit_gate();
         self.send_message(&deputy, 0, &ToDeputy::Exit { status }, None)
     }
 

@@ -42,6 +42,13 @@ impl Home for Server<'_> {
         let Some(deputy) = self.session.deputy(pid) else {
             return Ok(answer.send(&Err(libc::ESRCH))?);
         };
+        if self
+            .session
+            .lacks_descriptors(pid, afield_export::files::DescriptorUsage::NoProcesses)
+        {
+            return Ok(answer.send(&Err(libc::EAGAIN))?);
+        }
+
         deputy.count_home_call(Operation::Fork, 0);
         let wants_spares = alone && !sibling && spares::record_miss(self.session, &deputy);
         let what = Outstanding::Fork {
@@ -132,6 +139,7 @@ impl Home for Server<'_> {
             status & !CORE_DUMPED
         };
         self.session.files.layers_for(pid).exited();
+        crate::files::lost_writes::exiting(self.session, pid);
         self.session.exit(Exit { pid, status, usage })
     }
 

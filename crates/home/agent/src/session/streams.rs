@@ -62,6 +62,10 @@ impl Session {
     /// Asks a deputy for a duplicate of its open file `handle`, so that home's daemon can read ahead and
     /// buffer writes on it for the guest.
     pub(crate) fn want_stream(&self, deputy: &Arc<DeputyEntry>, handle: u64) -> Result<(), SessionError> {
+        if self.reclaim_descriptors() > afield_export::files::DescriptorUsage::Low {
+            return Ok(());
+        }
+
         let id = self
             .pending
             .insert_unnumbered(Outstanding::Stream(Arc::clone(deputy), handle))?;
@@ -81,7 +85,7 @@ impl Session {
             Some(Outstanding::Stream(of, handle)) if Arc::ptr_eq(of, deputy) => Some(*handle),
             _ => None,
         });
-        let (Some(handle), Some(file)) = (handle, file) else {
+        let Some(handle) = handle else {
             warn!(
                 pid = deputy.pid,
                 id, "a deputy shared an object that was not requested"
@@ -89,6 +93,10 @@ impl Session {
             return Ok(());
         };
         self.pending.remove(id);
+        let Some(file) = file else {
+            return self.send_message(deputy, 0, &ToDeputy::CancelReadAhead { handle }, None);
+        };
+
         let pipe = input::is_input(file.as_fd()).then(|| file.try_clone());
         self.streams.begin(handle, file, course);
         let looked = pipe.map(|pipe| self.look_for_readers(handle, pipe?));

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use afield_home_sys::interrupt::Flag;
 use afield_home_sys::stream::ready_for;
-use afield_home_sys::{object, signals};
+use afield_home_sys::{object, proc, signals};
 use afield_link::wire;
+use afield_proto::messages::FromDeputy;
 use rustix::event::PollFlags;
 use rustix::fs::OFlags;
 
@@ -18,7 +19,18 @@ impl Deputy {
     pub(super) fn begin_write(self: &Arc<Self>, operation: Operation) {
         if operation.size == 1 {
             // Write inline, so that the data is in the file before any later message takes effect.
-            return self.reply_with_readiness(&operation, write_back_mapped(&operation));
+            let outcome = write_back_mapped(&operation);
+            if let Err(errno) = outcome.result {
+                let (path, error) = (
+                    proc::shown_path(operation.file()),
+                    std::io::Error::from_raw_os_error(errno),
+                );
+                self.send_message(
+                    0,
+                    &FromDeputy::StoresLost(format!("cannot write {path:?}: {error}")),
+                );
+            }
+            return self.reply_with_readiness(&operation, outcome);
         }
         let delivered = operation.delivered;
         if operation.handle.kind == FileKind::Terminal || delivered > 0 {

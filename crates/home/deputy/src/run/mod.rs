@@ -606,6 +606,7 @@ impl RootDeputySetup {
         deputy.retained.enable(self.handle_first);
         deputy.report_inherited();
         let mut lead = MainLoop::new(self.incoming);
+        lead.agent = Some(process::peer_of(deputy.channel.as_fd())?.0);
         lead.set_title(&deputy, &self.title.name, &self.title.arguments);
         let loss = lead.serve(deputy);
         loss.resume_from_checkpoint();

@@ -47,6 +47,7 @@ impl FileService {
     /// exceed what they could consume. Always false if prefetching is disabled.
     pub(super) fn has_ample_space(&self, directory: u64) -> bool {
         self.is_prefetch_enabled()
+            && !self.inodes.budget.was_near_limit()
             && self
                 .descriptor(directory)
                 .and_then(|directory| rustix::fs::fstatfs(&*directory))
@@ -230,7 +231,7 @@ impl FileService {
     }
 
     /// Tells the node to drop everything that it has cached for `inode`.
-    fn invalidate(&self, inode: u64) {
+    pub(super) fn invalidate(&self, inode: u64) {
         if let Some(session) = self.coherence() {
             session.notify_other(&*self.inodes, Change::Contents { inode });
         }
@@ -238,7 +239,7 @@ impl FileService {
 
     /// Returns an inode's path for display, with `name` appended if given. If the inode's path is unknown,
     /// the result is just `name`.
-    fn shown_path(&self, node: u64, name: Option<&CStr>) -> PathBuf {
+    pub fn shown_path(&self, node: u64, name: Option<&CStr>) -> PathBuf {
         let path = self
             .descriptor(node)
             .and_then(|descriptor| self.layers().path(&descriptor.file));

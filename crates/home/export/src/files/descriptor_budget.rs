@@ -3,9 +3,10 @@
 //!
 //! While descriptors are plentiful, any cache may grow to its own maximum. When descriptors become scarce,
 //! every cache is limited to an equal share. Otherwise, hundreds of nodes could exhaust the limit. Close to
-//! the limit, caches shrink to a minimum, and nodes may no longer keep unused files open.
+//! the limit, caches shrink to a minimum, and nodes may no longer keep unused files open. The last
+//! descriptors are reserved for serving what is already open: see [`DescriptorUsage`].
 
-use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rustix::process::{Resource, getrlimit};
@@ -16,6 +17,35 @@ const SHARE_MIN: usize = 16;
 
 static CACHES: AtomicUsize = AtomicUsize::new(0);
 static OPEN_IN_ALL_CACHES: AtomicUsize = AtomicUsize::new(0);
+
+/// How much of its `RLIMIT_NOFILE` the calling process uses. Each level includes the measures of those before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DescriptorUsage {
+    /// Less than three quarters.
+    Low,
+    /// Caches are emptied, and optimizations that need a descriptor are skipped.
+    High,
+    /// Jobs cannot start, and guests cannot open files.
+    NoFiles,
+    /// Guests cannot fork. A program that has run out of files can thus still start a process.
+    NoProcesses,
+}
+
+impl DescriptorUsage {
+    /// Finds the lowest free number by duplicating `any`, which must not be a file with record locks.
+    pub fn measure(any: impl AsFd) -> Self {
+        let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let used = rustix::io::fcntl_dupfd_cloexec(any, 0).map_or(limit, |copy| copy.as_raw_fd() as u64);
+        let reserve = (limit / 16).min(256);
+
+        match limit.saturating_sub(used) {
+            free if free <= reserve / 2 => Self::NoProcesses,
+            free if free <= reserve => Self::NoFiles,
+            free if free <= limit / 4 => Self::High,
+            _ => Self::Low,
+        }
+    }
+}
 
 /// Counts and limits the `O_PATH` descriptors that home's file server keeps open for one node's inodes.
 #[derive(Debug)]
@@ -54,6 +84,10 @@ impl DescriptorBudget {
         OPEN_IN_ALL_CACHES.fetch_add(1, Ordering::Relaxed);
     }
 
+    pub fn was_near_limit(&self) -> bool {
+        self.was_near_limit.load(Ordering::Relaxed)
+    }
+
     pub fn record_close(&self) {
         self.open.fetch_sub(1, Ordering::Relaxed);
         OPEN_IN_ALL_CACHES.fetch_sub(1, Ordering::Relaxed);
@@ -65,7 +99,7 @@ impl DescriptorBudget {
 
     /// Returns the number of `O_PATH` descriptors that home may currently cache for this node's inodes.
     pub fn limit(&self) -> usize {
-        if self.was_near_limit.load(Ordering::Relaxed) {
+        if self.was_near_limit() {
             return self.own_max.min(SHARE_MIN);
         }
         // An idle cache does not shrink at once, so the shares must apply well before all descriptors are taken.

@@ -662,6 +662,11 @@ impl InodeTable {
         }
     }
 
+    /// Closes every cached `O_PATH` descriptor that can be reopened by name.
+    pub fn evict_all(&self) {
+        self.candidates(u64::MAX).iter().for_each(|(_, node)| close(node));
+    }
+
     /// Closes an inode's cached `O_PATH` descriptor, unless the inode is pinned. A descriptor left open by a
     /// mere lookup would prevent unmounting.
     pub fn release_descriptor(&self, node: &Inode) {

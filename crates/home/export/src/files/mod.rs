@@ -81,6 +81,7 @@ pub use attributes::file_system_of;
 use credentials::Credentials;
 use decode::{Reply, Request};
 pub use deferred::Misprediction;
+pub use descriptor_budget::DescriptorUsage;
 use devices::Devices;
 pub use inodes::PathDescriptor;
 use inodes::{Identity, InodeTable};

@@ -150,6 +150,8 @@ impl AsFd for Open {
 pub struct Handles {
     table: RwLock<HashMap<u64, Slot, Mixing>>,
     next: AtomicU64,
+    /// The node has already been asked to stop caching the handles below this one.
+    recalled: AtomicU64,
 }
 
 /// A handle table entry: an open file, or one that was closed while idle and is reopened on its next use.
@@ -174,6 +176,7 @@ impl Handles {
         Self {
             table: RwLock::default(),
             next: AtomicU64::new(1),
+            recalled: AtomicU64::new(0),
         }
     }
 
@@ -258,6 +261,27 @@ struct SuspendedHandle {
 }
 
 impl FileService {
+    /// Closes cached descriptors, and makes the node close the files that it keeps open for reuse.
+    pub fn release_caches(&self) {
+        self.inodes.evict_all();
+
+        let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
+        let next = self.handles.next.load(Ordering::Relaxed);
+        let recalled = self.handles.recalled.swap(next, Ordering::Relaxed);
+        let cached = table.iter().filter(|&(&handle, slot)| {
+            handle >= recalled
+                && match slot {
+                    Slot::Open(Open::File(file)) => file.cached && !file.writes,
+                    Slot::Open(Open::Directory(directory)) => directory.cached,
+                    Slot::Suspended(_) => true,
+                }
+        });
+        let inodes: Vec<u64> = cached.map(|(_, slot)| slot.node()).collect();
+        drop(table);
+
+        inodes.into_iter().for_each(|inode| self.invalidate(inode));
+    }
+
     /// Returns the open file or directory for a handle, reopening it if it was closed while idle.
     pub(super) fn open_any(&self, handle: u64, node: u64) -> Result<Open> {
         let resting = match self.handles.find(handle, node)? {

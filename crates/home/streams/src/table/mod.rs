@@ -308,6 +308,29 @@ impl Streams {
         }
     }
 
+    /// Schedules a check of the free space for each regular file with write credit, which never expires by itself.
+    pub fn recheck_files(&self) {
+        let table = &mut *lock(&self.table);
+        for (&handle, entry) in &table.entries {
+            let output = entry.flow.as_ref().and_then(|flow| flow.output.as_ref());
+            if output.is_some_and(|output| !output.is_pollable()) {
+                table.dirty.entry(handle).or_default();
+                self.unfinished.store(true, Ordering::Release);
+            }
+        }
+    }
+
+    /// Returns the path and errno if the last [`append`](Self::append) to a regular file has failed. The caller
+    /// must report the error.
+    pub fn take_lost_write(&self, handle: u64) -> Option<(std::path::PathBuf, i32)> {
+        let mut table = lock(&self.table);
+        let flow = table.entries.get_mut(&handle)?.flow.as_mut()?;
+        flow.output.as_ref().filter(|output| output.has_failed)?;
+
+        let errno = flow.take_failure()?;
+        Some((afield_home_sys::proc::shown_path(flow.file.as_fd()), errno))
+    }
+
     /// Keeps the socket, pipe, terminal or file `handle` open on behalf of `holder`: a guest, a child being
     /// forked, or home's afield daemon.
     pub fn hold(&self, handle: u64, holder: Holder) {

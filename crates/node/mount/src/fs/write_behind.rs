@@ -1,8 +1,8 @@
 //! Write-behind: lets a guest's file writes return before home has executed them.
 //!
 //! Home executes such a write before any later request from this node, so any process that learns of the
-//! write sees its data. If the write fails, home reports the error before any later reply. Each open file of
-//! the inode then returns the error once, from a write, `fsync` or `close`.
+//! write sees its data. If the write fails, home reports the error before any later reply, and the inode's
+//! open files become synchronous. Home then fails the writer's next write or `fsync`, or ends its job.
 //!
 //! Write-behind requires a lease, which home grants per open file. A lease lasts for `LEASE_DURATION`, and
 //! writes can renew it. All leases expire when home reports low free space or a slow write.
@@ -11,9 +11,8 @@
 //! new writes wait for home. Writeback of mapped pages is exempt, because the kernel never has many such
 //! writes pending.
 //!
-//! During a lease, `close` does not wait for home, so only `fsync` reliably reports disk errors. Without a
-//! lease, `close` waits until the file's writes are confirmed. `fsync` always waits, as do writes with
-//! `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
+//! During a lease, `close` does not wait for home. Without a lease, it waits until the file's writes are
+//! confirmed. `fsync` always waits, as do writes with `O_SYNC`, `O_DSYNC`, `O_DIRECT` or their `RWF` forms.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Mutex;
@@ -22,7 +21,7 @@ use std::time::{Duration, Instant};
 use afield_abi::fuse::{
     RequestHeader, SetAttributesRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, set_flag, write_flag,
 };
-use tracing::debug;
+use afield_link::deferred::ASSIGNED;
 use zerocopy::{FromBytes, IntoBytes};
 
 use super::{Request, lock};
@@ -125,6 +124,8 @@ struct State {
     confirmed: u64,
     /// Number of open files that allow shared writable mappings.
     mappable: usize,
+    /// Number of open files that were created without waiting for home.
+    deferred: usize,
     /// The asynchronous writes sent since the last acknowledgement request, as `(bytes, count)`. When either
     /// value reaches its threshold, the node asks home for another acknowledgement.
     since_ack_request: (usize, usize),
@@ -138,9 +139,6 @@ struct File {
     lease_until: Option<Instant>,
     /// Whether the node is waiting for home to renew this file's write-behind lease.
     is_renewing: bool,
-    /// The inode's count of failed writes, as last seen through this open file. If the inode's count is now
-    /// higher, this open file has a write error to report.
-    reported_failures: u64,
     /// The file is opened read-write, which allows shared writable mappings.
     is_mappable: bool,
 }
@@ -154,13 +152,6 @@ struct Inode {
     /// The sequence number of this inode's latest asynchronous write, plus one. Writes to all files share one
     /// sequence. Once home has acknowledged this many writes, the inode has none outstanding.
     last: u64,
-    /// Number of failed writes to the inode.
-    failures: u64,
-    /// The errno of the last failed write.
-    errno: i32,
-    /// True once a guest has received the error of this inode's latest failed write. Until then, a new open
-    /// of the file also inherits the error.
-    is_reported: bool,
 }
 
 #[derive(Debug)]
@@ -191,14 +182,7 @@ impl State {
         self.confirmed + self.sent.len() as u64
     }
 
-    fn fail(&mut self, node: u64, errno: i32) {
-        if let Some(state) = self.nodes.get_mut(&node) {
-            state.failures += 1;
-            state.errno = errno;
-            state.is_reported = false;
-        } else {
-            debug!("a write to inode {node}, which is no longer open, failed: errno {errno}");
-        }
+    fn fail(&mut self, node: u64) {
         for file in self.files.values_mut().filter(|file| file.node == node) {
             // Writes through this file are synchronous from now on.
             file.lease_until = None;
@@ -217,19 +201,6 @@ impl State {
 
     fn is_full(&self, bytes: usize) -> bool {
         self.sent_bytes + bytes > WINDOW_BYTES || self.sent.len() >= WINDOW_WRITES
-    }
-
-    /// Returns the errno of the last failed asynchronous write to the file open as `handle`. Each failure is
-    /// returned at most once per handle.
-    fn take_error(&mut self, handle: u64) -> Option<i32> {
-        let file = self.files.get_mut(&handle)?;
-        let node = self.nodes.get_mut(&file.node)?;
-        if file.reported_failures == node.failures {
-            return None;
-        }
-        file.reported_failures = node.failures;
-        node.is_reported = true;
-        Some(node.errno)
     }
 
     fn answered(&mut self, handle: u64, is_ample: bool, now: Instant) {
@@ -268,17 +239,15 @@ impl WriteBehind {
         let entry = state.nodes.entry(node).or_default();
         entry.files += 1;
         entry.mappable += usize::from(is_mappable);
-        // A new open file inherits an error that has not been reported yet.
-        let reported = entry.failures - u64::from(entry.failures > 0 && !entry.is_reported);
         let lease = may.then(|| now + LEASE_DURATION);
         let file = File {
             node,
             lease_until: lease,
             is_renewing: false,
-            reported_failures: reported,
             is_mappable,
         };
-        state.files.insert(handle, file);
+        let is_new = state.files.insert(handle, file).is_none();
+        state.deferred += usize::from(is_new && handle & ASSIGNED != 0);
     }
 
     /// Unregisters an open file that has been released.
@@ -288,6 +257,7 @@ impl WriteBehind {
             return;
         };
         state.mappable -= usize::from(file.is_mappable);
+        state.deferred -= usize::from(handle & ASSIGNED != 0);
         if let Some(node) = state.nodes.get_mut(&file.node) {
             node.files -= 1;
             node.mappable -= usize::from(file.is_mappable);
@@ -295,6 +265,11 @@ impl WriteBehind {
                 state.nodes.remove(&file.node);
             }
         }
+    }
+
+    /// Returns the number of open files that were created without waiting for home.
+    pub fn deferred_count(&self) -> usize {
+        lock(&self.state).deferred
     }
 
     /// Returns whether any open file allows shared writable mappings.
@@ -327,20 +302,12 @@ impl WriteBehind {
 
     /// Decides whether a guest's file write returns at once or waits for home. Sets the flags of the FUSE
     /// `request` to match. Returns `None` if the file handle is not registered.
-    ///
-    /// # Errors
-    ///
-    /// If an earlier asynchronous write to the file failed, returns that errno. The caller must report it as
-    /// the result of the current write.
     pub fn write(&self, request: &mut Request<'_>, now: Instant) -> Result<Option<WriteCompletion>, i32> {
         let record: WriteRequest = request.record()?;
         let unique = request.header.unique;
         let bytes = record.size as usize;
         let mut state = lock(&self.state);
         let of_cache = record.write_flags & write_flag::CACHE != 0;
-        if !of_cache && let Some(errno) = state.take_error(record.handle) {
-            return Err(errno);
-        }
         let is_full = state.is_full(bytes);
         let is_due = state.since_ack_request.0 >= ACK_INTERVAL_BYTES
             || state.since_ack_request.1 >= ACK_INTERVAL_WRITES;
@@ -440,7 +407,7 @@ impl WriteBehind {
     ///
     /// The `close` waits in these cases:
     ///
-    /// - An earlier write failed, and the guest has not seen the error yet.
+    /// - An earlier write has failed.
     /// - Home has not permitted asynchronous writes to the file. Home permits them only on file systems where
     ///   `close` itself reports no errors.
     /// - That permission has expired, and home has not yet acknowledged all writes to the file.
@@ -452,9 +419,6 @@ impl WriteBehind {
         let (Some(until), Some(node)) = (file.lease_until, state.nodes.get(&file.node)) else {
             return CloseMode::Waits;
         };
-        if node.failures != file.reported_failures {
-            return CloseMode::Waits;
-        }
         match node.last <= state.confirmed {
             true => CloseMode::Settled,
             false if now < until => CloseMode::Behind,
@@ -478,21 +442,7 @@ impl WriteBehind {
         lock(&self.state).sent.iter().any(|sent| sent.node == node)
     }
 
-    /// Handles home's reply to a FUSE `FLUSH` or `FSYNC`. Returns the errno of an earlier failed write to the
-    /// file, so that the guest learns of the failure. Returns `None` if there is none, or if the reply is
-    /// itself an error.
-    pub fn settled(&self, settling: SyncPoint, error: i32) -> Option<i32> {
-        let mut state = lock(&self.state);
-        state.confirm(settling.through);
-        if error == 0 {
-            state.take_error(settling.handle)
-        } else {
-            None
-        }
-    }
-
-    /// Handles home's reply to an asynchronous FUSE `FLUSH`, which confirms all earlier writes. The guest's
-    /// `close` has already returned, so any write error is left for the next system call on the file.
+    /// Handles home's reply to a FUSE `FLUSH` or `FSYNC`, which confirms all earlier writes.
     pub fn confirmed(&self, settling: SyncPoint) {
         lock(&self.state).confirm(settling.through);
     }
@@ -522,7 +472,7 @@ impl WriteBehind {
         let &UnconfirmedWrite { node, handle, .. } = state.sent.front()?;
         state.confirm(place + 1);
         if error != 0 {
-            state.fail(node, error.saturating_neg());
+            state.fail(node);
             state.answered(handle, false, now);
             Some(WriteResult::Failed { node })
         } else {
@@ -547,12 +497,11 @@ mod tests {
         next: u64,
     }
 
-    /// Whether a simulated guest write returns at once, waits for home, or fails.
+    /// Whether a simulated guest write returns at once or waits for home.
     #[derive(Debug, PartialEq)]
     enum Written {
         Accepted { unique: u64, asks: bool },
         Waits { asks: bool },
-        Failed(i32),
     }
 
     impl Fixture {
@@ -588,10 +537,7 @@ mod tests {
                 bytes: &mut bytes,
                 data: None,
             };
-            let course = match self.write_behind.write(&mut request, self.now) {
-                Err(errno) => return (Written::Failed(errno), None),
-                Ok(course) => course.unwrap(),
-            };
+            let course = self.write_behind.write(&mut request, self.now).unwrap().unwrap();
             let flags = request.record::<WriteRequest>().unwrap().write_flags;
             let asks = flags & write_flag::WANTS_REPLY != 0;
             let is_behind = flags & write_flag::BEHIND != 0;
@@ -622,10 +568,6 @@ mod tests {
 
         fn closing(&self, handle: u64) -> CloseMode {
             self.write_behind.closing(handle, self.now)
-        }
-
-        fn closes(&self, handle: u64) -> Option<i32> {
-            self.write_behind.settled(self.write_behind.sync_point(handle), 0)
         }
     }
 
@@ -727,41 +669,17 @@ mod tests {
     }
 
     #[test]
-    fn error_is_reported_once_per_open_file() {
+    fn failed_write_makes_all_open_files_synchronous() {
         let mut fixture = Fixture::new();
         fixture.open(1, true);
         fixture.open(2, true);
         let unique = fixture.is_behind(1, 10).unwrap();
         fixture.fails(unique, libc::ENOSPC);
-        assert_eq!(fixture.write(1, 10, 0).0, Written::Failed(libc::ENOSPC));
-        // Writes through this file are now synchronous.
-        assert!(matches!(fixture.write(1, 10, 0).0, Written::Waits { .. }));
-        assert_eq!(fixture.closes(1), None);
-        assert_eq!(fixture.closing(2), CloseMode::Waits);
-        assert_eq!(fixture.closes(2), Some(libc::ENOSPC));
-        // The error has been reported, so a new open file does not see it.
-        fixture.open(3, true);
-        assert_eq!(fixture.closes(3), None);
-        let unique = fixture.is_behind(3, 10).unwrap();
-        fixture.fails(unique, libc::EIO);
-        fixture.write_behind.released(3);
-        fixture.open(4, true);
-        assert_eq!(
-            fixture.closes(4),
-            Some(libc::EIO),
-            "no notification had been sent"
-        );
-    }
+        for handle in [1, 2] {
+            assert_eq!(fixture.is_behind(handle, 10), None);
+            assert_eq!(fixture.closing(handle), CloseMode::Waits);
+        }
 
-    #[test]
-    fn a_close_that_succeeds_at_home_may_still_fail() {
-        let mut fixture = Fixture::new();
-        fixture.open(1, true);
-        let unique = fixture.is_behind(1, 10).unwrap();
-        let settling = fixture.write_behind.sync_point(1);
-        fixture.fails(unique, libc::ENOSPC);
-        assert_eq!(fixture.write_behind.settled(settling, 0), Some(libc::ENOSPC));
-        assert_eq!(fixture.write_behind.settled(settling, 0), None);
         // Replies that match no unconfirmed write are ignored.
         assert_eq!(
             fixture.write_behind.replied(unique, -libc::EIO, &[], fixture.now),

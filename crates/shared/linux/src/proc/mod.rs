@@ -50,6 +50,14 @@ pub fn resolve(entry: &str) -> (BorrowedFd<'static>, CString) {
     (directory, CString::new(path).unwrap_or_default())
 }
 
+/// Returns the path of an open file, for a message.
+pub fn shown_path(file: impl std::os::fd::AsRawFd) -> std::path::PathBuf {
+    use std::os::unix::ffi::OsStringExt;
+
+    let path = link(&format!("thread-self/fd/{}", file.as_raw_fd()));
+    std::ffi::OsString::from_vec(path.unwrap_or_else(|_| b"an inherited file".to_vec())).into()
+}
+
 /// Reads the symbolic link `/proc/{entry}`.
 pub fn link(entry: &str) -> io::Result<Vec<u8>> {
     let (directory, path) = resolve(entry);

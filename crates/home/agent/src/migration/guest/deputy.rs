@@ -76,6 +76,11 @@ impl Migration<'_> {
     /// Waits until home has flushed a migrating guest's buffered output. Otherwise the guest's writes after
     /// the migration, which go through the deputy, could overtake the buffered data.
     pub(super) fn drain_streams(&self) -> Result<(), Refusal> {
+        crate::files::lost_writes::await_writebacks(self.source, self.deputy.pid);
+        if let Some(text) = self.source.guests.lost_writes.undelivered(self.deputy.pid) {
+            return Err(Refusal::temporary(format!("it has yet to get an error: {text}")));
+        }
+
         let until = Instant::now() + DRAIN_TIMEOUT;
         while !self.source.streams.are_drained(self.deputy.pid) {
             if Instant::now() >= until {
@@ -155,6 +160,7 @@ impl Migration<'_> {
         self.source.streams.leaves(self.deputy.pid);
         lock(&self.deputy.status).departure = Some(crate::stats::events::Departure::Home);
         self.source.unregister_this(&self.deputy);
+        crate::process::dying::reassign_files(self.source, &self.deputy);
         self.notify_parent();
     }
 

@@ -276,6 +276,7 @@ impl InboundMigration<'_> {
         stopped::detach(&self.deputy);
         ptrace::seize(pid, Restore::TRACE_OPTIONS)
             .map_err(|error| format!("its deputy cannot be stopped: {error}"))?;
+        self.deputy.open_exit_gate();
         let sent = self
             .source
             .send_message(&self.deputy, 0, &ToDeputy::CommitRestore, None);

@@ -258,7 +258,7 @@ fn maps(tid: i32, node: u64) -> bool {
     Maps::of(tid).is_ok_and(|maps| maps.iter().any(|entry| entry.inode == node))
 }
 
-/// Handles home's reply to the writeback of mapped pages, and saves any error.
+/// Handles home's reply to the writeback of mapped pages. If that failed, home has ended the job.
 pub(super) fn writeback_completed(
     shared: &Shared,
     (pid, handle): (u32, u64),
@@ -268,9 +268,7 @@ pub(super) fn writeback_completed(
     let handles = &shared.files.handles;
     handles.mapped.arrived(pid, length);
     if result != length as i64 {
-        let errno = i32::try_from(-result).ok().filter(|errno| *errno > 0);
         debug!("storing into object {handle}: {result} of {length}");
-        handles.change(handle, |known| known.failed = errno.unwrap_or(libc::ENOSPC));
     }
     if let Some((unique, size)) = waited {
         shared.files.reply(&written(unique, size));

@@ -14,7 +14,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::super::{data_reply, error_reply};
 use super::open::open_reply;
-use super::table::{ObjectState, poll_events};
+use super::table::poll_events;
 use super::{OperationKind, PendingOperation, mapped, poll_reply, readiness_of};
 use crate::leases::SharedBuffer;
 use crate::session::{Correction, STAT_BYTES, Shared, TracerCommand};
@@ -203,11 +203,7 @@ pub fn replied(
             let found = data.get(..size_of::<FileLock>()).ok_or_else(malformed)?;
             data_reply(unique, &[found])
         }
-        // Earlier writeback has been acknowledged by now, so report any error from it.
-        OperationKind::Lock { test: false } | OperationKind::Plain => {
-            let failed = |known: &mut ObjectState| std::mem::take(&mut known.failed);
-            error_reply(unique, files.handles.change(request.handle, failed).unwrap_or(0))
-        }
+        OperationKind::Lock { test: false } | OperationKind::Plain => error_reply(unique, 0),
         OperationKind::Store { .. } => return Ok(()),
         OperationKind::Ioctl {
             command,

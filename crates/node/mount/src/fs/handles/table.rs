@@ -42,8 +42,6 @@ pub(super) struct ObjectState {
     pub(super) size: u64,
     /// The pid of a process that has the file mapped. Its deputy performs the writeback.
     pub(super) mapper: u32,
-    /// The errno of a failed writeback of mapped pages, or 0.
-    pub(super) failed: i32,
     /// True if the open file at home is a terminal, so that job control (`SIGTTIN`, `SIGTTOU`) applies to
     /// operations on it.
     pub(super) terminal: bool,

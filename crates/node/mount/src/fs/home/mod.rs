@@ -314,7 +314,7 @@ impl Home {
                 // Both records begin with the handle.
                 let handle = request.record::<u64>().unwrap_or(0);
                 let settling = shared.files.write_behind.sync_point(handle);
-                Some(PendingRequest::Settle(settling))
+                Some(PendingRequest::Flushed(settling))
             }
             opcode => (self.owners.is_some() && Owners::reply_has_owners(opcode))
                 .then_some(PendingRequest::Owner { opcode }),
@@ -511,9 +511,6 @@ impl Home {
             if !matches!(course, Ok(Some(WriteCompletion::Wait(_)) | None)) {
                 // The caller does not wait for home's reply.
                 shared.files.coherent.untrack(unique);
-            }
-            if course.is_err() {
-                shared.files.coherent.forget_attributes(request.header.node);
             }
             match course? {
                 Some(WriteCompletion::Answer(reply)) => answer = Some(reply),

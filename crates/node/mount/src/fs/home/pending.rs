@@ -12,7 +12,7 @@ use super::early_locks::PendingCreate;
 use crate::fs::coherent::opens::OpenKey;
 use crate::fs::page_snapshots::PageFill;
 use crate::fs::write_behind::SyncPoint;
-use crate::fs::{RESERVED_BITS, contents, data_reply, dev, error_reply, lock, proc};
+use crate::fs::{RESERVED_BITS, contents, data_reply, dev, lock, proc};
 use crate::leases::SharedBuffer;
 use crate::session::{Correction, Shared, TracerCommand};
 
@@ -51,11 +51,7 @@ pub enum PendingRequest {
         /// Keeps the shared memory buffer with the write's data allocated until home has executed the write.
         _data: Option<SharedBuffer>,
     },
-    /// A FUSE `FLUSH` or `FSYNC`. Home's reply also reports errors from earlier writes that the guest did not
-    /// wait for.
-    Settle(SyncPoint),
-    /// A FUSE `FLUSH` whose `close` has already returned. Its reply confirms that home has executed the
-    /// earlier writes.
+    /// A FUSE `FLUSH` or `FSYNC`. Its reply confirms that home has executed the earlier writes.
     Flushed(SyncPoint),
     /// A read whose data can be added to the content cache.
     Read(contents::CachedRead),
@@ -234,12 +230,6 @@ pub fn replied(
             .files
             .write_behind
             .waited(settling, error, body, Instant::now()),
-        PendingRequest::Settle(settling) => {
-            if let Some(errno) = shared.files.write_behind.settled(settling, error) {
-                let unique = ReplyHeader::read_from_prefix(reply).map_or(0, |(header, _)| header.unique);
-                *reply = error_reply(unique, errno);
-            }
-        }
         PendingRequest::Flushed(settling) => shared.files.write_behind.confirmed(settling),
         PendingRequest::Read(reading) => {
             if let Some(contents) = &shared.files.contents {

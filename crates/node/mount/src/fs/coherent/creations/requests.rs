@@ -33,6 +33,10 @@ use crate::session::Shared;
 /// but home has not confirmed yet. At this limit, guests wait for home's reply.
 const UNCONFIRMED_MAX: usize = 1024;
 
+/// Maximum number of open files that were created without waiting for home. Each takes descriptors at home,
+/// and a program that keeps all its files open must be able to get `EMFILE`.
+const OPEN_MAX: usize = 32;
+
 /// The parameters of a `CREATE`, `MKDIR` or `SYMLINK` request.
 struct Creation<'a> {
     name: &'a [u8],
@@ -270,6 +274,8 @@ impl Coherence {
         }
         let (node, now) = (request.header.node, Instant::now());
         let is_open = shared.files.write_behind.knows(node, node);
+        let is_at_limit =
+            request.opcode == Opcode::Create && shared.files.write_behind.deferred_count() >= OPEN_MAX;
         let mut state = lock(&self.state);
         let creations = &mut state.creations;
         if request.opcode.changes_names() {
@@ -281,7 +287,7 @@ impl Coherence {
                 creations.creators.set_time(caller);
             }
         }
-        if creations.unconfirmed.len() >= UNCONFIRMED_MAX {
+        if is_at_limit || creations.unconfirmed.len() >= UNCONFIRMED_MAX {
             return None;
         }
         let allowed = creations.creators.deferrable(caller);

@@ -1,0 +1,213 @@
+//! Handles writes that fail at home after the node has reported their success.
+//!
+//! The user is notified at once, and the writer's next synchronous write or `fsync` of the file returns the error. If
+//! the writer closes the file or exits first, its job ends with status 125. Few programs check `close`, and their
+//! next step may be to rename the file over the last good copy. Home sees these events in order, so nothing that
+//! follows them takes effect. Lost stores to a mapping end the job at once, as `SIGBUS` would.
+
+use std::collections::HashMap;
+use std::io;
+use std::path::Path;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use afield_abi::fuse::{
+    Opcode, ReplyHeader, RequestHeader, SetAttributesRequest, WriteRequest, set_flag, write_flag,
+};
+use afield_coordination::events::Kind;
+use afield_home_sys::thread::lock;
+use afield_proto::text::strip_os_error_codes;
+use zerocopy::FromBytes;
+
+use crate::recovery;
+use crate::session::{Session, SessionError};
+
+/// Maximum number of errors that wait for delivery in one session. Any further one ends its job at once.
+const UNDELIVERED_MAX: usize = 4096;
+
+/// Maximum time that an exit or a move waits for deputies to write back mapped pages.
+const WRITEBACK_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How the node refers to a written file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum Target {
+    /// A file that a guest has opened by name.
+    Inode(u64),
+    /// An inherited file, which the deputy holds.
+    Handle(u64),
+}
+
+/// The errors that one session's guests have yet to receive.
+#[derive(Debug, Default)]
+pub(crate) struct LostWrites {
+    /// The errno and message, by writer and file.
+    undelivered: Mutex<HashMap<(u32, Target), (i32, String)>>,
+    /// The job and request id of each writeback of mapped pages that a deputy may still be executing.
+    writebacks: Mutex<Vec<(u32, u64)>>,
+}
+
+impl LostWrites {
+    /// Returns the errno with which a synchronous write or `fsync` must fail. An `fsync` also covers the writes of
+    /// other processes.
+    pub fn deliver(&self, pid: u32, target: Target, is_fsync: bool) -> Option<i32> {
+        let mut all = lock(&self.undelivered);
+        let own = all.remove(&(pid, target)).map(|(errno, _)| errno);
+        own.or_else(|| {
+            all.iter()
+                .find_map(|((_, file), (errno, _))| (is_fsync && *file == target).then_some(*errno))
+        })
+    }
+
+    /// Returns the message of an error that guest `pid` has yet to receive.
+    pub fn undelivered(&self, pid: u32) -> Option<String> {
+        lock(&self.undelivered)
+            .iter()
+            .find_map(|((writer, _), (_, text))| (*writer == pid).then(|| text.clone()))
+    }
+
+    pub fn forget(&self, pid: u32) {
+        lock(&self.undelivered).retain(|(writer, _), _| *writer != pid);
+    }
+}
+
+/// Returns whether the node has answered a FUSE request by itself, under a write-behind lease.
+pub(crate) fn is_behind(opcode: Opcode, request: &[u8]) -> bool {
+    match opcode {
+        Opcode::Write => {
+            body(request).is_some_and(|write: WriteRequest| write.write_flags & write_flag::BEHIND != 0)
+        }
+        Opcode::SetAttributes => {
+            body(request).is_some_and(|set: SetAttributesRequest| set.valid & set_flag::BEHIND != 0)
+        }
+        _ => false,
+    }
+}
+
+/// Examines an executed FUSE request for a lost write, or a close after one. Call before sending the reply.
+pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Result<(), SessionError> {
+    let Some((header, opcode, _)) = afield_rerun::fence::parse(request) else {
+        return Ok(());
+    };
+    let errno = ReplyHeader::read_from_prefix(reply).map_or(0, |(reply, _)| -reply.error);
+    let (target, path) = (Target::Inode(header.node), || {
+        session.files.shown_path(header.node, None)
+    });
+
+    match opcode {
+        Opcode::Flush => closed(session, header.pid, target),
+        _ if errno == 0 => {}
+        // The kernel does not say whose stores it writes back.
+        Opcode::Write
+            if body(request)
+                .is_some_and(|write: WriteRequest| write.write_flags & write_flag::CACHE != 0) =>
+        {
+            for pid in session.recovery.fence.mappers(header.node) {
+                end_job(session, pid, &describe(&path(), errno));
+            }
+        }
+        _ if is_behind(opcode, request) => record(session, header.pid, target, &path(), errno)?,
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Records that a write of guest `pid` has failed.
+pub(crate) fn record(
+    session: &Session,
+    pid: u32,
+    target: Target,
+    path: &Path,
+    errno: i32,
+) -> Result<(), SessionError> {
+    let text = describe(path, errno);
+    if session.deputy(pid).is_none() {
+        return Ok(());
+    }
+
+    let mut all = lock(&session.guests.lost_writes.undelivered);
+    let is_full = all.len() >= UNDELIVERED_MAX;
+    let is_new = !is_full && all.insert((pid, target), (errno, text.clone())).is_none();
+    drop(all);
+
+    if is_full {
+        end_job(session, pid, &text);
+    } else if is_new && !recovery::is_fenced(session, pid) {
+        session.journal.record(Kind::Link, pid, text.clone());
+        session.notice_once(pid, text)?;
+    }
+    Ok(())
+}
+
+/// Ends the job if guest `pid` closes a file whose error it has not received.
+pub(crate) fn closed(session: &Session, pid: u32, target: Target) {
+    let lost = lock(&session.guests.lost_writes.undelivered).remove(&(pid, target));
+    if let Some((_, text)) = lost {
+        end_job(session, pid, &text);
+    }
+}
+
+/// Ends the job if guest `pid` exits without having received an error.
+pub(crate) fn exiting(session: &Session, pid: u32) {
+    await_writebacks(session, pid);
+    if let Some(text) = session.guests.lost_writes.undelivered(pid) {
+        end_job(session, pid, &text);
+    }
+}
+
+/// Records that request `id` makes a deputy of `job` write back mapped pages.
+pub(crate) fn expect_writeback(session: &Session, job: u32, id: u64) {
+    let mut all = lock(&session.guests.lost_writes.writebacks);
+    if all.len() == all.capacity() {
+        all.retain(|&(_, id)| is_pending(session, id));
+    }
+    all.push((job, id));
+}
+
+/// Waits until the deputies of a guest's job have written back its mapped pages, or reported that they cannot.
+pub(crate) fn await_writebacks(session: &Session, pid: u32) {
+    let job = session.deputy(pid).map(|deputy| deputy.job);
+    let is_busy = || {
+        let mut all = lock(&session.guests.lost_writes.writebacks);
+        all.retain(|&(_, id)| is_pending(session, id));
+        all.iter().any(|&(of, _)| Some(of) == job)
+    };
+
+    let deadline = Instant::now() + WRITEBACK_TIMEOUT;
+    while is_busy() && Instant::now() < deadline {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Ends the job of guest `pid`, unless home has refused the write on purpose.
+pub(crate) fn end_job(session: &Session, pid: u32, text: &str) {
+    if !recovery::is_fenced(session, pid) {
+        let why = format!(
+            "{}; the program was ended, because it could no longer get this error",
+            strip_os_error_codes(text)
+        );
+        // The first deputy prints the reason. If that has left, only a supervisor can.
+        let is_orphan = session
+            .deputy(pid)
+            .is_some_and(|deputy| session.deputy(deputy.job).is_none());
+        if is_orphan && let Err(error) = session.notice_once(pid, why.clone()) {
+            session.end(&error);
+        }
+        recovery::end_job_of(session, pid, &why);
+    }
+}
+
+fn is_pending(session: &Session, id: u64) -> bool {
+    session.pending.with(id, |request| request.is_some())
+}
+
+fn describe(path: &Path, errno: i32) -> String {
+    strip_os_error_codes(&format!(
+        "cannot write {path:?}: {}",
+        io::Error::from_raw_os_error(errno)
+    ))
+}
+
+fn body<T: FromBytes>(request: &[u8]) -> Option<T> {
+    let (record, _) = T::read_from_prefix(request.get(size_of::<RequestHeader>()..)?).ok()?;
+    Some(record)
+}

@@ -1,0 +1,146 @@
+//! Tracks guests whose deputies were killed, until they can no longer affect home.
+//!
+//! The node reports a guest's exit after its last writes and closes, so that report opens the deputy's
+//! [exit gate](super::exit_gate). No acknowledged write is lost, and a lock that a surviving child shares stays
+//! held. If the node does not answer, home [fences](afield_rerun::fence) the guest instead.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+
+use super::deputies::DeputyEntry;
+use super::group_signals;
+use crate::connect::reachability;
+use crate::session::Session;
+use crate::session::event_loop::SHUTDOWN_TIMEOUT;
+
+/// Maximum time to wait for the node to report the exit of a killed guest.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The killed deputies of one session whose deaths have not been reported to their parents.
+#[derive(Debug, Default)]
+pub(crate) struct Dying(Mutex<Vec<Killed>>);
+
+#[derive(Debug, Clone)]
+struct Killed {
+    deputy: Arc<DeputyEntry>,
+    since: Instant,
+    /// Whether the node has reported the guest's exit.
+    has_exited: bool,
+}
+
+impl Dying {
+    /// Call before unregistering the deputy, so that requests and the exit report always find it.
+    pub fn add(&self, deputy: &Arc<DeputyEntry>) {
+        if !lock(&deputy.status).ending {
+            lock(&self.0).push(Killed {
+                deputy: Arc::clone(deputy),
+                since: Instant::now(),
+                has_exited: false,
+            });
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        lock(&self.0).is_empty()
+    }
+
+    /// Reports all deaths, once the session has closed its files.
+    pub fn clear(&self) {
+        let all = std::mem::take(&mut *lock(&self.0));
+        all.iter().for_each(|killed| killed.deputy.open_exit_gate());
+    }
+
+    fn get(&self, pid: u32) -> Option<Arc<DeputyEntry>> {
+        let all = lock(&self.0);
+        all.iter()
+            .find(|killed| killed.deputy.pid == pid)
+            .map(|killed| Arc::clone(&killed.deputy))
+    }
+}
+
+/// Returns whether guest `pid` must change nothing more, because other processes may already rely on its death:
+/// its deputy had no exit gate, or held record locks, which the kernel has released.
+pub(crate) fn is_visibly_dead(session: &Session, pid: u32) -> bool {
+    session
+        .deputy(pid)
+        .or_else(|| session.guests.dying.get(pid))
+        .is_some_and(|deputy| {
+            let status = lock(&deputy.status);
+            (status.exit_gate.is_none() || !status.lock_files.is_empty()) && deputy.is_dead()
+        })
+}
+
+/// Handles the node's report that guest `pid` has exited.
+pub(crate) fn exited(session: &Session, pid: u32) {
+    if let Some(deputy) = session.guests.dying.get(pid) {
+        reassign_files(session, &deputy);
+    }
+    for killed in lock(&session.guests.dying.0).iter_mut() {
+        killed.has_exited |= killed.deputy.pid == pid;
+    }
+    settle(session);
+}
+
+/// Assigns the files that stay open after a guest has left the node to another guest of its job.
+pub(crate) fn reassign_files(session: &Session, deputy: &DeputyEntry) {
+    if let Some(heir) = relatives(session, deputy).next() {
+        session.recovery.fence.reassign(deputy.pid, heir.pid);
+    }
+}
+
+/// Reports the deaths that are complete or overdue. Call periodically.
+pub(crate) fn settle(session: &Session) {
+    let all = lock(&session.guests.dying.0).clone();
+
+    for Killed {
+        deputy,
+        since,
+        has_exited,
+    } in &all
+    {
+        let is_overdue = since.elapsed() >= EXIT_TIMEOUT || !reachability::is_connected(session);
+        if !is_overdue && (!has_exited || deputy.pid == deputy.job && is_job_dying(session, deputy)) {
+            continue;
+        }
+
+        // Without a gate, the pid may already belong to another guest.
+        if !has_exited && session.deputy(deputy.pid).is_none() {
+            session.recovery.fence.exclude(deputy.pid);
+            // Only the node knows which files the surviving processes share.
+            if relatives(session, deputy).next().is_none() {
+                session
+                    .serving
+                    .wait_idle(*since + EXIT_TIMEOUT + SHUTDOWN_TIMEOUT);
+                session.recovery.fence.evict(deputy.pid, &session.files);
+            }
+        }
+
+        lock(&deputy.status).executes = None;
+        deputy.open_exit_gate();
+        lock(&session.guests.dying.0).retain(|killed| !Arc::ptr_eq(&killed.deputy, deputy));
+    }
+}
+
+/// Returns whether other processes of the job have been killed but still run on the node. A parent that kills the
+/// group can wait only for the job's first process.
+fn is_job_dying(session: &Session, first: &DeputyEntry) -> bool {
+    let is_killed = |deputy: Arc<DeputyEntry>| {
+        let sigkill = afield_home_sys::signals::only(libc::SIGKILL);
+        group_signals::pending(deputy.pid).is_some_and(|signals| signals & sigkill != 0) || deputy.is_dead()
+    };
+
+    relatives(session, first).any(is_killed)
+        || lock(&session.guests.dying.0)
+            .iter()
+            .any(|killed| killed.deputy.job == first.job && !killed.has_exited)
+}
+
+/// Returns the deputies of the job's other guests on this node.
+fn relatives(session: &Session, deputy: &DeputyEntry) -> impl Iterator<Item = Arc<DeputyEntry>> {
+    session
+        .all_deputies()
+        .into_iter()
+        .filter(|other| other.job == deputy.job && other.pid != deputy.pid && !lock(&other.status).ending)
+}

@@ -1,0 +1,179 @@
+//! Delays the report of a deputy's death until its guest is gone too.
+//!
+//! `SIGKILL` ends a deputy at once, while its guest still runs and the agent holds its files, locks and pipes. The
+//! parent's `wait` must not return in that state. Linux reports a process's death only when all its threads have
+//! been reaped, and only the tracer can reap a traced thread. So each deputy starts a thread that exits as soon as
+//! the agent has attached to it. That zombie is the *gate*, and reaping it opens the gate. It takes no part in
+//! signals or stops, and the kernel reaps it if the agent dies.
+//!
+//! `execve` also waits for the gate.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, LazyLock, Weak};
+use std::time::{Duration, Instant};
+
+use afield_home_sys::thread::lock;
+use afield_home_sys::{proc, process};
+use afield_image::sys::ptrace::{self, Resume};
+use rustix::process::{Pid, PidfdFlags, WaitId, WaitIdOptions, pidfd_open, waitid};
+
+use super::deputies::DeputyEntry;
+
+/// Interval between checks on threads that have yet to exit.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+/// A gate opens by itself one or two such periods after its deputy's death, in case the session is stuck.
+const SWEEP_PERIOD: Duration = Duration::from_secs(4);
+
+/// The queue of the thread that traces all gates. It holds at most two commands per deputy.
+static TRACER: LazyLock<Sender<Command>> = LazyLock::new(|| {
+    let (sender, commands) = channel();
+    if let Err(error) = crate::spawn("exit gates", move || trace(&commands)) {
+        tracing::warn!("cannot start the thread for exit gates: {error}");
+    }
+    sender
+});
+
+enum Command {
+    /// Attach to a thread, and then close the descriptor to let it exit.
+    Attach(i32, Weak<DeputyEntry>, OwnedFd),
+    Reap(i32),
+}
+
+/// A closed gate, which opens when dropped.
+#[derive(Debug)]
+pub struct ExitGate(i32);
+
+impl Drop for ExitGate {
+    fn drop(&mut self) {
+        if TRACER.send(Command::Reap(self.0)).is_err() {
+            tracing::warn!(tid = self.0, "the thread for exit gates is gone");
+        }
+    }
+}
+
+impl DeputyEntry {
+    /// Makes a gate of the deputy's thread `tid`, which waits for `pipe` to be closed.
+    pub(crate) fn close_exit_gate(self: &Arc<Self>, tid: i32, pipe: OwnedFd) {
+        // A jailed deputy is not trusted.
+        let is_own = tid as u32 != self.pid
+            && std::path::Path::new(&format!("/proc/{}/task/{tid}", self.pid)).exists();
+
+        let mut status = lock(&self.status);
+        if is_own
+            && !status.ending
+            && status.exit_gate.is_none()
+            && TRACER
+                .send(Command::Attach(tid, Arc::downgrade(self), pipe))
+                .is_ok()
+        {
+            status.exit_gate = Some(ExitGate(tid));
+        }
+    }
+
+    /// Lets the deputy's exit or `execve` complete.
+    pub(crate) fn open_exit_gate(&self) {
+        lock(&self.status).exit_gate = None;
+    }
+}
+
+/// Makes a gate of thread `tid` of a supervisor until its `child` has ended. Users know such a job by the
+/// supervisor's pid. The thread waits for `connection` to be closed.
+pub(crate) fn hold_parent(supervisor: u32, tid: i32, child: u32, connection: OwnedFd) -> io::Result<()> {
+    let child = Pid::from_raw(child.min(i32::MAX as u32) as i32).ok_or(io::ErrorKind::InvalidInput)?;
+    let child = pidfd_open(child, PidfdFlags::empty())?;
+
+    // The gate opens when this thread exits.
+    let hold = move || -> io::Result<()> {
+        ptrace::seize(tid, 0)?;
+        drop(connection);
+        while !run_to_exit(tid, false)? && !process::ends_within(&child, POLL_INTERVAL) {}
+
+        let mut was_dead = false;
+        while !process::ends_within(&child, SWEEP_PERIOD) && !was_dead {
+            was_dead = proc::stat_field(supervisor, 3).is_none_or(|state| state == "Z");
+        }
+        Ok(())
+    };
+    crate::spawn("exit gate", move || {
+        if let Err(error) = hold() {
+            tracing::debug!(supervisor, "no exit gate: {error}");
+        }
+    })
+}
+
+fn trace(commands: &Receiver<Command>) {
+    // For each closed gate, its deputy and whether that was dead at the last sweep.
+    let mut closed: HashMap<i32, (Weak<DeputyEntry>, bool)> = HashMap::new();
+    let mut unsettled = Vec::new();
+    let mut swept = Instant::now();
+
+    loop {
+        let timeout = match (unsettled.is_empty(), closed.is_empty()) {
+            (false, _) => POLL_INTERVAL,
+            (true, false) => SWEEP_PERIOD,
+            (true, true) => Duration::MAX,
+        };
+        match commands.recv_timeout(timeout) {
+            Ok(Command::Attach(tid, deputy, _pipe)) => match ptrace::seize(tid, 0) {
+                Ok(()) => {
+                    closed.insert(tid, (deputy, false));
+                    unsettled.push(tid);
+                }
+                Err(error) => {
+                    tracing::debug!(tid, "no exit gate: {error}");
+                    deputy.upgrade().inspect(|deputy| deputy.open_exit_gate());
+                }
+            },
+            Ok(Command::Reap(tid)) if closed.remove(&tid).is_some() && !unsettled.contains(&tid) => {
+                unsettled.push(tid)
+            }
+            Ok(Command::Reap(_)) | Err(_) => {}
+        }
+
+        unsettled.retain(|&tid| match run_to_exit(tid, !closed.contains_key(&tid)) {
+            Ok(has_exited) => !has_exited,
+            // The thread was killed during a stop if it cannot be resumed, and is gone after any other error.
+            Err(error) => error.raw_os_error() == Some(libc::ESRCH),
+        });
+
+        if swept.elapsed() >= SWEEP_PERIOD {
+            swept = Instant::now();
+            for (deputy, was_dead) in closed.values_mut() {
+                if let Some(deputy) = deputy.upgrade()
+                    && std::mem::replace(was_dead, deputy.is_dead())
+                {
+                    deputy.open_exit_gate();
+                }
+            }
+        }
+    }
+}
+
+/// Resumes a traced thread if a signal has stopped it. Returns whether it has exited.
+fn run_to_exit(tid: i32, reaps: bool) -> io::Result<bool> {
+    let thread = WaitId::Pid(Pid::from_raw(tid).ok_or(io::ErrorKind::InvalidInput)?);
+    match waitid(
+        thread,
+        WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT,
+    )? {
+        None => return Ok(false),
+        Some(status) if !reaps && !status.trapped() && !status.stopped() => return Ok(true),
+        Some(_) => {}
+    }
+
+    match ptrace::try_wait(tid)? {
+        Some(status) if libc::WIFSTOPPED(status) => {
+            let signal = if status >> 16 == 0 {
+                libc::WSTOPSIG(status)
+            } else {
+                0
+            };
+            ptrace::resume(tid, Resume::Run, signal).map(|()| false)
+        }
+        status => Ok(status.is_some()),
+    }
+}

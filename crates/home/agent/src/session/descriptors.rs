@@ -1,0 +1,40 @@
+//! Refuses new files and processes before the agent runs out of descriptors, so that existing ones keep working.
+
+use std::sync::Weak;
+
+use afield_export::files::DescriptorUsage;
+
+use super::Session;
+
+/// Tells the user why a program reaches a limit earlier than it would natively.
+pub(super) fn limit_message() -> String {
+    format!(
+        "the agent has reached its limit of {} open files; raise the hard limit (`ulimit -Hn`) and run `afield agent stop`",
+        afield_home_sys::daemon::files_max()
+    )
+}
+
+impl Session {
+    /// Returns how many descriptors the agent uses. If they are scarce, all sessions first release their caches.
+    pub(crate) fn reclaim_descriptors(&self) -> DescriptorUsage {
+        let measure = || DescriptorUsage::measure(self.streams.event_fds()[0]);
+        if measure() == DescriptorUsage::Low {
+            return DescriptorUsage::Low;
+        }
+
+        let agent = self.agent.get().and_then(Weak::upgrade);
+        for session in agent.iter().flat_map(|agent| agent.sessions()) {
+            session.files.release_caches();
+        }
+        measure()
+    }
+
+    /// Returns whether a request of guest `pid` must fail because usage has reached `level`. If so, tells the user.
+    pub(crate) fn lacks_descriptors(&self, pid: u32, level: DescriptorUsage) -> bool {
+        let is_refused = self.reclaim_descriptors() >= level;
+        if is_refused && let Err(error) = self.notice_once(pid, limit_message()) {
+            self.end(&error);
+        }
+        is_refused
+    }
+}

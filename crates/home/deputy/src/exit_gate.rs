@@ -1,0 +1,61 @@
+//! Offers the agent a thread with which it can delay the report of this process's death. The agent's module of the
+//! same name explains why.
+
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+
+use afield_home_sys::{process, signals};
+use afield_proto::messages::FromDeputy;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+
+use crate::Deputy;
+
+/// Maximum time to wait for the agent to attach.
+const ATTACH_TIMEOUT: Timespec = Timespec {
+    tv_sec: 5,
+    tv_nsec: 0,
+};
+
+/// The thread counts against `RLIMIT_NPROC`. Below this limit, the program's own processes come first.
+const PROCESSES_MIN: u64 = 1024;
+
+const STACK_BYTES: usize = 64 << 10;
+
+/// Runs a thread until process `agent` has attached to it. `send` tells the agent the thread's id, and returns a
+/// descriptor that hangs up afterwards.
+pub fn offer<F: AsFd>(agent: u32, send: impl FnOnce(i32) -> io::Result<F> + Send) -> io::Result<()> {
+    if process::limit(libc::RLIMIT_NPROC).0 < PROCESSES_MIN {
+        return Ok(());
+    }
+
+    signals::allow_tracer(agent);
+    let wait = || {
+        let file = send(process::thread_id())?;
+        rustix::io::retry_on_intr(|| {
+            poll(
+                &mut [PollFd::new(&file, PollFlags::empty())],
+                Some(&ATTACH_TIMEOUT),
+            )
+        })?;
+        Ok(())
+    };
+
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new()
+            .stack_size(STACK_BYTES)
+            .spawn_scoped(scope, wait)?;
+        thread
+            .join()
+            .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+impl Deputy {
+    pub(crate) fn offer_exit_gate(&self, agent: u32) -> io::Result<()> {
+        offer(agent, |tid| {
+            let (reader, writer) = io::pipe()?;
+            self.send_message_with_fd(0, &FromDeputy::ExitGate { tid }, Some(&OwnedFd::from(writer)));
+            Ok(reader)
+        })
+    }
+}

@@ -1,0 +1,36 @@
+//! Full disks, killed programs and exhausted descriptors.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Case, Mode, cases, check_with};
+
+/// Builds a case whose `script` runs at home, next to a file `test.py` that holds `source`.
+fn with_python(source: &str, script: &str) -> Case {
+    Case::home_bash(script)
+        .setup(&format!("cat > test.py <<'END'\n{source}END"))
+        .tools(&["python3", "unshare"])
+        .seconds(180)
+}
+
+cases! {
+    a_lost_write_is_no_success: with_python(
+        include_str!("../programs/lost_writes.py"),
+        r#"mkdir disk; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Urm sh -c '
+           ulimit -c 0; mount -t tmpfs none disk && python3 test.py && $BIN/afield agent stop --force > /dev/null 2>&1' && rm -r own"#,
+    );
+    killed_from_home: Case::home("$BIN/killed $AF").with_program("killed");
+    killed_by_a_guest: Case::program("killed");
+    out_of_descriptors: with_python(
+        include_str!("../programs/descriptor_limit.py"),
+        "mkdir old; touch old/{0..400}; ulimit -n 400; $AF python3 -S test.py 2>&1 | grep -v 'agent has reached its limit of 400'; rm -r old new",
+    );
+}
+
+/// Where only ancestors may trace a process, the pid of a job on a distant node is that of its supervisor.
+#[test]
+fn killed_through_its_supervisor() {
+    let case = Case::home("AFIELD_PTRACE_SCOPE=1 $BIN/killed ${AF:+$BIN/afield run --on node}")
+        .with_program("killed");
+    let delay = |arena: &mut Arena| arena.start_delay(Duration::from_millis(10));
+    check_with("killed", &case, Mode::TCP, delay, |_| Vec::new());
+}
