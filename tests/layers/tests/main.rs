@@ -7,6 +7,7 @@ mod configuration;
 mod leaks;
 mod moves;
 mod private_tmp;
+mod repositories;
 mod restricted;
 mod spread;
 mod storage;

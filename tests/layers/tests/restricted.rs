@@ -239,3 +239,17 @@ fn a_checkpoint_cannot_lift_a_restriction() {
         fails 'would not be confined' afield checkpoint $job; ask hidden; finish"#,
     );
 }
+
+#[test]
+fn a_job_with_periodic_checkpoints_never_reaches_a_restricted_node() {
+    check(
+        &[],
+        r#"
+        reader afield run --on node2 --checkpoint-every 1h sh -c '"$@"; :' -; ask visible
+        for pid in $job $(pgrep -P $job); do fails 'with --checkpoint-every' afield move $pid node; done
+        AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config afield node drain; ask visible
+        fails 'with --checkpoint-every' afield move $job node; ask visible; finish
+        : > other.toml
+        fails 'with --checkpoint-every' afield --config other.toml run --on node --checkpoint-every 1h true"#,
+    );
+}

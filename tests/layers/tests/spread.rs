@@ -11,7 +11,7 @@ use crate::restricted::{LOCAL_IPC, check, check_as};
 /// The job first waits for the node to be ready, by repeating a probe command until afield runs it there. The
 /// probe checks for afield's runtime directory, which is visible only at home.
 const SPREAD: &str = r#"
-cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=sh,python3,cat,chmod,mkfifo,make,grep
+cp /bin/dash remote; export AFIELD_GO=remote AFIELD_STAY=afield,sh,python3,cat,chmod,mkfifo,make,grep
 spread() {
     afield run --spread --on ${ON:-node} sh -ec "while ./remote -c 'test -e $AFIELD_RUNTIME_DIR'; do :; done; $1"
 }

@@ -104,7 +104,43 @@ pub fn describe(view: &mut View, options: &StorageOptions, settings: &Settings) 
             "a password was given, but nothing is encrypted: add `--encrypt DIR`",
         ));
     }
-    Ok(())
+    refuse_plain_outputs(view)
+}
+
+/// Fails if a file that is written without passing through the layers lies in an encrypted directory.
+fn refuse_plain_outputs(view: &View) -> Result<(), Failure> {
+    if view.encrypt.is_empty() {
+        return Ok(());
+    }
+
+    // The mode of such a link shows how the descriptor was opened.
+    let links = fs::read_dir("/proc/self/fd")
+        .map_err(Failure::internal)?
+        .flatten();
+    let inherited = links
+        .filter(|link| link.metadata().is_ok_and(|link| !link.permissions().readonly()))
+        .flat_map(|link| link.path().read_link())
+        .filter(|path| path.is_file());
+    let store = view.scratch.iter().map(|scratch| scratch.store.clone());
+    let is_encrypted = |path: &PathBuf| {
+        view.encrypt.iter().any(|tree| path.starts_with(&tree.directory))
+            || path
+                .with_file_name(OsStr::from_bytes(IV_FILE.to_bytes()))
+                .exists()
+    };
+
+    match inherited
+        .chain(store)
+        .chain(view.audit.clone())
+        .find(is_encrypted)
+    {
+        Some(path) => Err(Failure::internal(format!(
+            "{} would be plaintext in an encrypted directory; choose another place, or let the job open it, as \
+             in `sh -c 'COMMAND > FILE'`",
+            path.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Creates the directory that stores a job's copy-on-write changes (`--scratch`), and obtains the keys of its

@@ -97,6 +97,7 @@ struct Node {
     hide: Entry<Vec<ConfiguredPath>>,
     network: Entry<bool>,
     signals: Entry<bool>,
+    hooks: Entry<bool>,
 }
 
 /// The position of a wrong key or value, and what is wrong with it.
@@ -221,6 +222,7 @@ impl Node {
             hide: paths(&self.hide)?,
             network: flag(&self.network)?,
             signals: flag(&self.signals)?,
+            hooks: flag(&self.hooks)?,
         };
         Ok((self.restrict == Some(true)).then_some(rights))
     }

@@ -59,6 +59,7 @@ pub struct NodeRights {
     pub hide: Vec<ConfiguredPath>,
     pub network: bool,
     pub signals: bool,
+    pub hooks: bool,
 }
 
 /// Writes each field of `table` as a `key = value` line in TOML syntax.
@@ -112,6 +113,7 @@ impl Settings {
             hide: paths(&rights.hide),
             network: rights.network,
             signals: rights.signals,
+            hooks: rights.hooks,
             protected: self.protected(),
         })
     }

@@ -311,7 +311,7 @@ impl Agent {
         // Do not wait if the pid is invalid, so that the migration reports it immediately.
         if matches!(place, Place::Shell(_)) && afield_home_sys::proc::stat_field(pid, 3).is_some() {
             let view = self.view_after_move(pid, place, environment);
-            if !view.devices.is_empty() {
+            if !view.devices.is_empty() || self.check_unscheduled(pid, &view).is_err() {
                 return Ok(());
             }
             let session = self.session_with(
@@ -436,6 +436,9 @@ impl Agent {
         let jailed = jailer.as_ref().and_then(|jailer| jailer.jailed.as_ref());
         if jailed.is_none() {
             self.apply_view(pid, &mut request);
+            if let Err(refusal) = self.check_unscheduled(pid, &request.view) {
+                return refuse(refusal.why);
+            }
             if request.view.is_restricted() {
                 // The node can change the job's files from now on, even if it never starts the job.
                 let confine = ToDeputy::Confine(Box::new(request.view.clone()));

@@ -14,11 +14,14 @@ use std::time::{Duration, Instant};
 
 use afield_confine::grant::{Grant, Origin};
 use afield_home_sys::thread::lock;
+use afield_link::migration::Refusal;
 use afield_proto::messages::{RunRequest, SANDBOXES_MAX};
 use afield_proto::place::Place;
 use afield_view::{CONFINED_VARIABLE, TemporaryNames, View};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::Agent;
+use crate::placement::spread::ANCESTORS_MAX;
 use crate::session::SessionError;
 
 /// Idle timeout for a node connection that was opened for jobs with isolation options, such as `--hide`.
@@ -141,6 +144,30 @@ impl Agent {
         self.view_on(place, view, &[], || None) != *view
     }
 
+    /// Fails if `view` would restrict process `pid` of a job with periodic checkpoints. The job would resume
+    /// without the restriction, on files that the node has written.
+    pub(crate) fn check_unscheduled(&self, pid: u32, view: &View) -> Result<(), Refusal> {
+        let Some(restriction) = view.restrictions.last() else {
+            return Ok(());
+        };
+
+        let job = self.find_guest(pid).map(|(deputy, _)| deputy.job);
+        let lineage = std::iter::successors(Some(pid), |&pid| afield_supervisor::parent(pid));
+        if lineage
+            .take(ANCESTORS_MAX)
+            .chain(job)
+            .any(|pid| self.schedules.covers(pid))
+        {
+            return Err(format!(
+                "node {} is restricted, and a job with --checkpoint-every would not be confined after it resumes; \
+                 choose another node",
+                restriction.node
+            )
+            .into());
+        }
+        Ok(())
+    }
+
     /// Adds the target node's configured limits on access to home to a new job's `request`.
     ///
     /// If the job has such limits or any other isolation, this also forbids starting it as an ordinary
@@ -162,6 +189,9 @@ impl Agent {
         };
         if !request.view.is_plain() {
             (request.may_start_at_home, request.may_have_parent) = (false, false);
+        }
+        if !request.view.encrypt.is_empty() {
+            forbid_core_dumps(pid, request);
         }
         if request.view.private_tmp.is_some() {
             let environment = &mut request.spawn.environment;
@@ -224,6 +254,29 @@ impl Agent {
             .iter()
             .for_each(|session| crate::recovery::retire(session, &SessionError::Idle));
         is_urgent.then_some(JOB_CHECK_INTERVAL)
+    }
+}
+
+/// Keeps the plaintext and keys of a job with `--encrypt` out of core dumps: those of its guests, its deputies,
+/// the agent, and the embedded node that the agent starts for it.
+fn forbid_core_dumps(deputy: u32, request: &mut RunRequest) {
+    // Unlike 0, a limit of one byte also stops dumps to a pipe.
+    let lowered = |hard: Option<u64>| hard.unwrap_or(1).min(1);
+    let Some((soft, hard)) = request.spawn.limits.get_mut(libc::RLIMIT_CORE as usize) else {
+        return;
+    };
+    *hard = lowered(Some(*hard));
+    *soft = *hard;
+
+    // Other jobs' guests on the embedded node need the agent's hard limit.
+    for (pid, maximum) in [
+        (Pid::from_raw(deputy as i32), Some(*hard)),
+        (None, getrlimit(Resource::Core).maximum),
+    ] {
+        let current = Some(lowered(maximum));
+        if let Err(errno) = prlimit(pid, Resource::Core, Rlimit { current, maximum }) {
+            tracing::warn!(?pid, "cannot disable core dumps: {errno}");
+        }
     }
 }
 

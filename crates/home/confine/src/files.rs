@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use afield_export::chain::{Entry, File, Intent, NewFile, Result};
 use afield_export::files::FileService;
 use afield_link::identity::Anchor;
+use afield_link::repositories::is_marker;
 use afield_view::{Access, Denial, Guard};
 use rustix::fs::{self, AtFlags, FileType, Mode, OFlags};
 use rustix::io::Errno;
@@ -180,6 +181,10 @@ impl Files<'_> {
             .resolve(self.pid, parent.as_os_str().as_bytes(), true)?;
         let path = layers.path(&directory)?.join(name);
         self.check(&path, Access::Write)?;
+        // The deputy creates the entry later, when it might complete a bare repository.
+        if is_marker(name.as_bytes()) && !self.guard.permits_repository(&path) {
+            return Err(Errno::ROFS);
+        }
         if !self.guard.view().is_layered(&path) {
             return Ok((
                 layers.expose(&directory, Intent::Inspect)?,

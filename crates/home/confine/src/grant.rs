@@ -11,6 +11,7 @@ use std::{fs, io};
 use afield_view::{Access, Restriction, Rules, View};
 
 use crate::paths::{SYSTEM, protection, resolve};
+use crate::repositories::survey;
 
 /// The entries of home's `/dev` that are visible to an untrusted node (`restrict = true`). The node can see
 /// `pts`, but cannot open the terminals in it.
@@ -51,6 +52,8 @@ pub struct Grant {
     pub hide: Vec<PathBuf>,
     pub network: bool,
     pub signals: bool,
+    /// Lets the node create repositories, and write their hooks and configuration.
+    pub hooks: bool,
     /// Rules that deny access to afield's own sockets, keys and configuration, whatever else is allowed.
     pub protected: Rules,
 }
@@ -88,7 +91,7 @@ impl Origin {
         create_private(self.path("TMPDIR").filter(|path| is_own_temporary(path))?).ok()
     }
 
-    fn path(&self, name: &str) -> Option<PathBuf> {
+    pub(crate) fn path(&self, name: &str) -> Option<PathBuf> {
         variable(&self.environment, name)
             .map(PathBuf::from)
             .filter(|path| path.is_absolute())
@@ -168,6 +171,7 @@ impl Grant {
             temporary: Vec::new(),
             network: self.network,
             signals: self.signals,
+            repositories: None,
         };
         let devices = DEVICES.split(' ').map(|name| Path::new("/dev").join(name));
         for path in devices.chain(["/proc", "/sys/devices/system"].map(PathBuf::from)) {
@@ -176,6 +180,10 @@ impl Grant {
         restriction.rules.raise("/dev/mqueue".as_ref(), Access::Traverse);
         if let Some(origin) = origin {
             self.add_job(&mut restriction, origin);
+            if !self.hooks {
+                let trees = searched_trees(&restriction.rules, origin);
+                restriction.repositories = Some(survey(origin, &trees, &self.write));
+            }
         }
         view.restrictions.push(restriction);
     }
@@ -255,26 +263,27 @@ impl Grant {
             );
         }
         hide_private("/etc".as_ref(), 2, rules, &self.read);
-        for path in tree.map(git_settings).unwrap_or_default() {
-            if !self.write.contains(&path) {
-                rules.set(path, Access::Read);
-            }
-        }
         self.hide.iter().for_each(|path| rules.hide(&resolve(path).path));
     }
 }
 
-/// Returns the paths of a git repository's configuration and hooks. A job that could change them could make
-/// the user's next `git` command run any program.
-fn git_settings(tree: &Path) -> Vec<PathBuf> {
-    let git = tree.join(".git");
-    match git.symlink_metadata() {
-        Ok(status) if status.is_dir() => ["config", "config.worktree", "commondir", "hooks"]
-            .map(|name| git.join(name))
-            .into(),
-        Ok(_) => vec![git],
-        Err(_) => Vec::new(),
-    }
+/// Returns the writable trees that are searched for repositories. A whole home directory would take too long,
+/// and a node that may write there can already change files such as `~/.profile`.
+pub(crate) fn searched_trees(rules: &Rules, origin: &Origin) -> Vec<PathBuf> {
+    let shared = origin.shared_directories();
+    let mut trees: Vec<_> = rules
+        .within(Path::new("/"))
+        .filter(|(tree, access)| {
+            *access == Access::Write && !shared.iter().any(|path| path.starts_with(tree))
+        })
+        .map(|(tree, _)| tree)
+        .chain(origin.working_tree())
+        .map(Path::to_owned)
+        .collect();
+
+    trees.sort();
+    trees.dedup();
+    trees
 }
 
 /// Adds rules that hide files under `directory` unless they are world-readable. An example is `/etc/shadow`.

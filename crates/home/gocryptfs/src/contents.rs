@@ -65,7 +65,7 @@ fn context(id: &FileId, number: u64) -> [u8; 24] {
 }
 
 /// The plaintext of an encrypted file. A write reads and rewrites whole blocks, so the caller must not let
-/// it overlap any other operation on the same inode.
+/// it overlap another change to the same inode. A read that it overlaps may fail with `EIO`.
 pub struct Plaintext<'a> {
     /// The ciphers of the directory tree that contains the file.
     pub cipher: &'a Cipher,
@@ -149,16 +149,18 @@ impl Plaintext<'_> {
 
     /// Writes whole encrypted blocks at `offset`.
     ///
-    /// The bytes beyond the end of the file are written first, and are removed again if that write fails. A
-    /// full disk therefore cannot leave an existing block half overwritten.
+    /// A partly written block is unreadable, so a failed write is undone. Preallocation would not suffice:
+    /// some file systems lack it, and others need new space for every write.
     fn store(&self, blocks: &[u8], offset: u64) -> Result<()> {
         let end = self.storage.size()?;
-        let (inside, beyond) = blocks.split_at(end.saturating_sub(offset).min(blocks.len() as u64) as usize);
-        if let Err(errno) = self.storage.write(beyond, offset + inside.len() as u64) {
-            self.storage.set_size(end)?;
-            return Err(errno);
-        }
-        self.storage.write(inside, offset)
+        let mut old = vec![0; end.saturating_sub(offset).min(blocks.len() as u64) as usize];
+        self.storage.read(&mut old, offset)?;
+
+        self.storage.write(blocks, offset).or_else(|errno| {
+            let truncated = self.storage.set_size(end);
+            // If this fails too, it does so where the first write stopped.
+            self.storage.write(&old, offset).and(truncated).and(Err(errno))
+        })
     }
 
     /// Pads a file of `size` bytes to a whole number of blocks, because only the last block may be short.

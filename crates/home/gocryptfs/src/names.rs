@@ -52,6 +52,14 @@ pub fn sidecar_of(entry: &CStr) -> Option<CString> {
     is_hashed.then(|| c_string(format!("{entry}{SIDECAR_SUFFIX}")).ok())?
 }
 
+/// Returns whether the directory entry `entry` is one of the format's own files.
+pub fn is_metadata(entry: &CStr) -> bool {
+    let name = entry.to_string_lossy();
+    entry == IV_FILE
+        || name == crate::CONFIG_FILE
+        || name.starts_with(HASHED_PREFIX) && name.ends_with(SIDECAR_SUFFIX)
+}
+
 /// Returns the length of a symbolic link's plaintext target, given the length of the stored one.
 pub fn plain_target_size(stored: u64) -> u64 {
     (stored.saturating_mul(3) / 4).saturating_sub(OVERHEAD_BYTES as u64)

@@ -175,6 +175,23 @@ fn a_full_disk_preserves_the_last_block() {
 }
 
 #[test]
+fn a_full_disk_leaves_sparse_files_unchanged() {
+    let cipher = &Cipher::new(&[7; 32]);
+    for seed in 0..50 {
+        let (storage, mut below) = (&Memory::default(), generator(seed));
+        let file = Plaintext { cipher, storage };
+        file.write(b"first", below(9000)).unwrap();
+        file.set_size(20_000).unwrap();
+        let before = read_all(&file).unwrap();
+
+        let (offset, length) = (below(20_000), 1 + below(9000));
+        storage.capacity.set(Some((offset + below(length)) as usize));
+        assert_eq!(file.write(&vec![1; length as usize], offset), Err(Errno::NOSPC));
+        assert!(read_all(&file) == Ok(before), "seed {seed}");
+    }
+}
+
+#[test]
 fn arbitrary_names_are_rejected_or_canonical() {
     let (cipher, mut below) = (Cipher::new(&[7; 32]), generator(1));
     for length in (0..400).chain([2752]).chain([22; 4000]) {

@@ -9,6 +9,7 @@ mod encrypt;
 mod hide;
 mod private_tmp;
 mod read_only;
+mod repositories;
 mod scratch;
 mod tree;
 
@@ -28,6 +29,7 @@ pub fn chain(guard: &Arc<Guard>) -> io::Result<Chain> {
     let mut chain = shared_layers(guard.view())?;
     hide::register(&mut chain, guard);
     read_only::register(&mut chain, guard);
+    repositories::register(&mut chain, guard);
     Ok(chain)
 }
 
@@ -52,7 +54,7 @@ fn shared_layers(view: &View) -> io::Result<Chain> {
     let mut chain = Chain::default();
     audit::register(&mut chain, view)?;
     private_tmp::register(&mut chain, view)?;
-    encrypt::register(&mut chain, view);
+    encrypt::register(&mut chain, view)?;
     scratch::register(&mut chain, view)?;
     in_use.push((key, chain.downgrade()));
     Ok(chain)

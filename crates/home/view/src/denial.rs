@@ -8,6 +8,8 @@ use std::path::PathBuf;
 pub enum Denial {
     Read(PathBuf),
     Write(PathBuf),
+    /// A guest tried to create a repository, or to change its hooks or configuration.
+    Repository(PathBuf),
     Network,
     /// A guest tried to signal a process outside its job.
     Signal,
@@ -24,6 +26,10 @@ impl Denial {
         let (action, remedy) = match self {
             Self::Read(path) => (format!("read {path:?}"), format!("set `read = [{path:?}]`")),
             Self::Write(path) => (format!("write {path:?}"), format!("set `write = [{path:?}]`")),
+            Self::Repository(path) => (
+                format!("write {path:?}, which may configure a repository"),
+                "set `hooks = true`".to_owned(),
+            ),
             Self::Network => ("use the network".to_owned(), "set `network = true`".to_owned()),
             Self::Signal => (
                 "signal processes outside the job".to_owned(),

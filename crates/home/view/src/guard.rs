@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::{Access, Denial, Restriction, TemporaryNames, View, procfs};
+use crate::{Access, Denial, Restriction, Role, TemporaryNames, View, procfs};
 
 /// A callback for requests denied by a node's access limits. It receives the node's name and the denied
 /// action.
@@ -76,10 +76,12 @@ impl Guard {
         }
         // Report only what a wider grant would allow.
         if self.ceiling(path) >= wanted {
-            let denial = if wanted == Access::Write {
-                Denial::Write
-            } else {
-                Denial::Read
+            let denial = match wanted {
+                Access::Write if self.view.repositories().any(|roles| roles.protects(path)) => {
+                    Denial::Repository
+                }
+                Access::Write => Denial::Write,
+                _ => Denial::Read,
             };
             self.permits(
                 |restriction| self.granted(restriction, path) >= wanted,
@@ -96,13 +98,40 @@ impl Guard {
     /// Checks that `path` may be the source or target of a rename. Fails with `EBUSY` if a path below it is
     /// hidden or read-only, since the rename could expose or replace that file.
     pub fn check_rename(&self, path: &Path) -> Result<(), i32> {
+        if self.is_metadata(path) && self.access(path) == Access::Read && path.is_dir() {
+            return Err(libc::EBUSY);
+        }
         self.check(path, Access::Write)?;
+
         let mut below = self.view.rule_sets().flat_map(|rules| rules.within(path));
-        if below.any(|(_, access)| access < Access::Write) {
+        if below.any(|(_, access)| access < Access::Write)
+            || self
+                .view
+                .repositories()
+                .any(|roles| roles.below(path).next().is_some())
+        {
             Err(libc::EBUSY)
         } else {
             Ok(())
         }
+    }
+
+    /// Returns whether `path` is in a protected directory such as `.git`.
+    pub fn is_metadata(&self, path: &Path) -> bool {
+        !self.view.is_private(path)
+            && self
+                .view
+                .repositories()
+                .any(|roles| matches!(roles.role(path), Some((Role::Metadata(_), _))))
+    }
+
+    /// Returns whether the job may create `path` if that completes a bare repository, and reports a denial.
+    pub fn permits_repository(&self, path: &Path) -> bool {
+        let allows = |restriction: &Restriction| {
+            let roles = restriction.repositories.as_ref();
+            roles.is_none_or(|roles| matches!(roles.role(path), Some((Role::Allowed, _))))
+        };
+        self.view.is_private(path) || self.permits(allows, || Denial::Repository(path.to_owned()))
     }
 
     /// Returns whether a job may perform an action at home. The job is bound by the access limits of every
@@ -137,7 +166,7 @@ impl Guard {
 
     fn granted(&self, restriction: &Restriction, path: &Path) -> Access {
         let has_created = |creator: &Restriction| self.temporary.belongs_to(path, &creator.node);
-        match restriction.rules.access(path) {
+        let access = match restriction.rules.access(path) {
             Access::Hidden
                 if !restriction.temporary.is_empty()
                     && !restriction.rules.hides(path)
@@ -146,6 +175,11 @@ impl Guard {
                 Access::Write
             }
             access => access,
+        };
+
+        match &restriction.repositories {
+            Some(roles) if access == Access::Write && roles.protects(path) => Access::Read,
+            _ => access,
         }
     }
 

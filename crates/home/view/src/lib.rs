@@ -9,6 +9,7 @@ mod guard;
 mod path_bytes;
 mod private_tmp;
 mod procfs;
+mod repositories;
 mod rules;
 mod temporary;
 
@@ -19,6 +20,7 @@ use serde::{Deserialize, Serialize};
 pub use denial::Denial;
 pub use guard::Guard;
 pub use private_tmp::PrivateTmp;
+pub use repositories::{Repositories, Role};
 pub use rules::{Access, Rules};
 pub use temporary::TemporaryNames;
 
@@ -106,6 +108,8 @@ pub struct Restriction {
     pub network: bool,
     /// Whether the node may signal processes outside the job.
     pub signals: bool,
+    /// The hooks and configuration that are read-only despite `rules`. `None` if the node may write them.
+    pub repositories: Option<Repositories>,
 }
 
 impl View {
@@ -172,6 +176,13 @@ impl View {
         self.private_tmp
             .as_ref()
             .is_some_and(|private| private.covers(path))
+    }
+
+    /// Returns the protected hooks and configuration for each restricted node that has any.
+    pub fn repositories(&self) -> impl Iterator<Item = &Repositories> {
+        self.restrictions
+            .iter()
+            .flat_map(|restriction| &restriction.repositories)
     }
 
     /// Returns all sets of file access rules that apply to the job. Besides its own, the job has one set for

@@ -67,6 +67,7 @@ pub mod prefetch;
 pub mod promotion;
 pub mod recreate;
 pub mod rendezvous;
+pub mod repositories;
 pub mod resume;
 pub mod secure;
 pub mod shared_reader;

@@ -60,3 +60,56 @@ fn passwords_and_mistakes() {
         1";
     transcript(EMBEDDED_USER, &["gocryptfs", "expect"], script, expected);
 }
+
+/// Runs a function of `programs/encrypt.sh`. The embedded node's disk is home's disk.
+fn scenario(call: &str, expected: &str) {
+    let script = [include_str!("../../programs/encrypt.sh"), call].concat();
+    transcript(EMBEDDED_USER, &["gocryptfs"], &script, expected);
+}
+
+#[test]
+fn renames_and_links_at_home_expose_no_plaintext() {
+    scenario("renames_and_links", "0\n0\n0\n2\n3");
+}
+
+#[test]
+fn second_mounts_expose_no_plaintext() {
+    scenario("with_mounts second_mounts", "0\n0\n2\nfirst\nsecond\nsub");
+}
+
+#[test]
+fn a_full_disk_leaves_files_readable() {
+    scenario(
+        "with_mounts full_disk",
+        "dd: error writing 'vault/image': No space left on device\nend",
+    );
+}
+
+#[test]
+fn memory_is_not_frozen_dumped_or_cached_to_disk() {
+    scenario("memory", "0\nit uses --encrypt\n134\nvault");
+}
+
+#[test]
+fn plain_outputs_are_refused_and_stray_names_are_logged() {
+    let expected = r#"
+        afield: ./project/vault/log would be plaintext in an encrypted directory
+        afield: ./project/vault/audit would be plaintext in an encrypted directory
+        do not see them: ["log"]"#;
+    scenario("stray_files", expected);
+}
+
+#[test]
+fn jobs_of_different_views_and_agents_share_files() {
+    scenario("concurrent_jobs", "600\n30");
+}
+
+/// The first release wrote the sample, which must never be regenerated.
+#[test]
+fn a_released_directory_opens() {
+    let sample = include_bytes!("../../samples/encrypted-1.tar.gz").map(|byte| format!("\\{byte:o}"));
+    scenario(
+        &format!("sample='{}'; stored_sample", sample.concat()),
+        "long\nnumbers",
+    );
+}

@@ -167,6 +167,11 @@ impl Agent {
         {
             return Err(why);
         }
+        if let Destination::Node(place, _, environment, _) = &to {
+            self.check_unscheduled(pid, &self.view_on(place, &View::default(), environment, || None))
+                .map_err(|refusal| refusal.why)?;
+        }
+
         let mut driver = Driver {
             pid,
             force,

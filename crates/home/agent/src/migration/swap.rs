@@ -48,6 +48,9 @@ pub(crate) fn swap_out(agent: &Agent, pid: u32) -> Result<u64, String> {
     if let Some(why) = crate::placement::devices::obstacle(&session) {
         return Err(why);
     }
+    if !session.confinement.view().encrypt.is_empty() {
+        return Err("it uses --encrypt, and its memory would put plaintext on home's disk".to_owned());
+    }
     if let Some(file) = file_of(&deputy) {
         return Ok(file.bytes);
     }

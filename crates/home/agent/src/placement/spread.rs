@@ -31,7 +31,7 @@ use crate::stats::explain::Job;
 use crate::{Agent, now_ms, recovery};
 
 /// Maximum number of ancestors to search for the process that schedules a `--spread` job.
-const ANCESTORS_MAX: usize = 256;
+pub(crate) const ANCESTORS_MAX: usize = 256;
 
 /// Maximum number of bytes queued for the process that schedules a `--spread` job. That process may be
 /// stopped and not reading. Messages beyond the limit are dropped.

@@ -105,6 +105,8 @@ pub(super) fn reporting<T>(
     let grants = &session.confinement.view().restrictions;
     let is_harmless = match &denial {
         Denial::Read(path) | Denial::Write(path) if OPTIONAL.iter().any(|name| path.ends_with(name)) => true,
+        // Tools try to remove a directory such as `.hg` in case it is empty.
+        Denial::Repository(path) => path.is_dir(),
         // `tmpfile` tries `O_TMPFILE` on `/tmp` before it creates a name there.
         Denial::Write(path) => grants.iter().any(|grant| grant.temporary.contains(path)),
         _ => false,

@@ -8,24 +8,32 @@
 //! * Landlock, dropped capabilities and a seccomp filter block other escapes (`privileges`, `filter`).
 //! * The job reaches home's daemon only through a dedicated socket. The daemon distrusts that socket's
 //!   clients, and gives them no descriptor that leads out of the mount namespace (`descriptors`).
+//! * Repositories that the job has created are disabled when it ends (`quarantine`).
 
 mod descriptors;
 mod filter;
 mod mounts;
 mod privileges;
+mod quarantine;
 mod sys;
 
 use std::collections::BTreeSet;
 use std::ffi::CString;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_view::View;
 use rustix::fs::Dir;
 use rustix::process::{getegid, geteuid};
 
 use crate::paths::resolve;
+use quarantine::Quarantine;
+
+/// How long deputies that are about to exit may outlive their job before the user is warned.
+const EXIT_TIME_MAX: Duration = Duration::from_secs(2);
 
 /// A sandbox at home for a job whose programs run both there and on untrusted nodes. Such a node can write
 /// code into the job's working tree, and the programs at home might then execute that code.
@@ -114,13 +122,27 @@ impl Jail {
         self.view.restrictions.first().map_or("", |grant| &grant.node)
     }
 
+    /// Returns a process that remains in the sandbox after its job has ended.
+    fn survivor(&self) -> Option<u32> {
+        let begun = Instant::now();
+        loop {
+            let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+            let mut pids = entries.flat_map(|entry| entry.file_name().to_string_lossy().parse());
+            let pid = pids.find(|&pid| self.contains(pid))?;
+            if begun.elapsed() > EXIT_TIME_MAX {
+                return Some(pid);
+            }
+            std::thread::sleep(EXIT_TIME_MAX / 100);
+        }
+    }
+
     /// Returns a cleanup function for the job's sandbox. When the job ends, call the function with the job's
     /// wait status. It removes the sandbox and returns warnings for the user, for example about discarded
-    /// files in `/tmp`.
+    /// files in `/tmp`. It turns success into failure if the job has left a new repository.
     ///
     /// When `watch` is called, process `first` must have entered the sandbox but not yet executed the job's
     /// command.
-    pub fn watch(self, first: u32) -> impl FnOnce(i32) -> Vec<String> {
+    pub fn watch(self, first: u32) -> impl FnOnce(&mut i32) -> Vec<String> {
         let temporary = fs::File::open(format!("/proc/{first}/root/tmp"));
         let list = move || -> BTreeSet<CString> {
             let entries = temporary
@@ -136,6 +158,8 @@ impl Jail {
             .restrictions
             .iter()
             .any(|grant| grant.rules.access("/tmp".as_ref()) < afield_view::Access::Read);
+        let quarantine = Quarantine::begin(&self.view);
+
         move |status| {
             self.remove();
             let (node, mut notices) = (self.node(), Vec::new());
@@ -146,11 +170,25 @@ impl Jail {
                 ));
             }
             // The kernel does not report what it denies.
-            if libc::WIFEXITED(status) && libc::WEXITSTATUS(status) != 0 {
+            if libc::WIFEXITED(*status) && libc::WEXITSTATUS(*status) != 0 {
                 notices.push(format!(
                     "this job had only the rights of node {node} at home too; if it needs more, set that node's `read`, \
                      `write`, `network` or `signals`"
                 ));
+            }
+
+            if let Some(quarantine) = quarantine {
+                notices.extend(self.survivor().map(|pid| {
+                    format!(
+                        "process {pid} outlives the job, and can still create repositories with hooks from \
+                         restricted node {node}; end it with `kill {pid}`"
+                    )
+                }));
+                let found = quarantine.finish(node);
+                if !found.is_empty() && *status == 0 {
+                    *status = libc::W_EXITCODE(EXIT_OWN_FAILURE.into(), 0);
+                }
+                notices.extend(found);
             }
             notices
         }

@@ -41,6 +41,8 @@ struct Builder<'a> {
     /// nearest existing ancestor, `/a`, is made read-only instead.
     frozen: Vec<&'a Path>,
     placed: HashMap<&'a Path, Content>,
+    /// Writable directories that must not be renamed, because paths below them are protected.
+    pinned: Vec<&'a Path>,
 }
 
 /// Builds the root file system of a job's sandbox, and switches the calling process to it. Returns the
@@ -73,7 +75,7 @@ pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
     let named = rules
         .map(|(path, _)| path)
         .chain(fixed.iter().map(PathBuf::as_path));
-    let paths: BTreeSet<&Path> = named.flat_map(Path::ancestors).collect();
+    let mut paths: BTreeSet<&Path> = named.flat_map(Path::ancestors).collect();
     let guard = Guard::new(jail.view.clone(), |_, _| {});
     let frozen = paths
         .iter()
@@ -81,17 +83,35 @@ pub(super) fn build(jail: &Jail, program: &Path) -> io::Result<Vec<PathBuf>> {
         .filter_map(|&path| path.ancestors().find(|path| path.symlink_metadata().is_ok()))
         .filter(|existing| guard.access(existing) == Access::Write)
         .collect();
+
+    // Missing settings of repositories freeze nothing, since their nearest ancestor is often the working tree.
+    let settings = jail
+        .view
+        .repositories()
+        .flat_map(|roles| roles.below(Path::new("/")));
+    let is_granted = |path: &&Path| {
+        jail.view
+            .rule_sets()
+            .all(|rules| rules.access(path) == Access::Write)
+    };
+    paths.extend(settings.filter(is_granted).flat_map(Path::ancestors));
+
     let mut builder = Builder {
         jail,
         guard,
         root: jail.directory.join("root"),
         frozen,
         placed: HashMap::new(),
+        pinned: Vec::new(),
     };
     // Parents sort before their entries.
     for path in paths {
         builder.place(path).map_err(context(path.display()))?;
     }
+    for (index, path) in builder.pinned.iter().enumerate() {
+        builder.pin(index, path).map_err(context(path.display()))?;
+    }
+
     fs::write(builder.target(&jail.program()), "")?;
     for (path, tree) in &own {
         attach(tree, &builder.target(path))?;
@@ -161,9 +181,10 @@ impl<'a> Builder<'a> {
         }
         let grants = &self.jail.view.restrictions;
         let content = if access >= Access::Read {
-            // A mount point cannot be renamed, which protects the rules below it.
-            if parent != Content::Bound(access) || self.guard.check_rename(path) == Err(libc::EBUSY) {
+            if parent != Content::Bound(access) {
                 attach(&clone_tree(path, access)?, &target)?;
+            } else if access == Access::Write && self.guard.check_rename(path) == Err(libc::EBUSY) {
+                self.pinned.push(path);
             }
             Content::Bound(access)
         } else if access == Access::Traverse
@@ -189,6 +210,23 @@ impl<'a> Builder<'a> {
             self.placed.insert(path, content);
         }
         Ok(())
+    }
+
+    /// Keeps `path` from being renamed or removed, which the kernel refuses for a mount point anywhere in the
+    /// namespace. A mount at its own path would make renames and links into it fail with `EXDEV`, so the
+    /// mount is made on a copy of its parent, which the job's socket directory later covers.
+    fn pin(&self, index: usize, path: &Path) -> io::Result<()> {
+        let (parent, name) = path
+            .parent()
+            .zip(path.file_name())
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        let covered = self.target(&self.jail.directory).join(index.to_string());
+
+        fs::create_dir(&covered)?;
+        attach(&clone_tree(parent, Access::Read)?, &covered)?;
+        // Later copies must not include this one.
+        mount::mount_change(&covered, MountPropagationFlags::UNBINDABLE)?;
+        attach(&clone_tree(path, Access::Read)?, &covered.join(name))
     }
 
     /// Hides `target` by mounting over it: an empty directory if `is_directory` is set, and otherwise a

@@ -36,6 +36,9 @@ pub type Result<T> = std::result::Result<T, Errno>;
 /// on a bind mount. This lets one name of a file be read-only for guests while another is writable.
 pub const SEPARATE_MOUNT: u64 = 1 << 63;
 
+/// Like [`SEPARATE_MOUNT`], for a decrypted file. Another hard link may show its ciphertext.
+pub const TRANSLATED_MOUNT: u64 = 1 << 62;
+
 /// The kind of a file-system layer, which fixes its place in the stack of layers. A guest's file request
 /// passes through the kinds in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

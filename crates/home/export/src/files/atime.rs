@@ -7,7 +7,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::fs::Statx;
 
-use crate::chain::SEPARATE_MOUNT;
+use crate::chain::{SEPARATE_MOUNT, TRANSLATED_MOUNT};
 use crate::mounts::{self, Mount};
 
 /// Mount points assumed to stay mounted while the system runs.
@@ -50,7 +50,7 @@ impl Mounts {
     pub fn is_atime_stable(&self, stat: &Statx, state: u64) -> bool {
         let Some(options) = self
             .table(state)
-            .get(&(stat.stx_mnt_id & !SEPARATE_MOUNT))
+            .get(&(stat.stx_mnt_id & !(SEPARATE_MOUNT | TRANSLATED_MOUNT)))
             .copied()
         else {
             return false;
@@ -79,7 +79,7 @@ impl Mounts {
     /// stay open only on such mounts, since an open file prevents unmounting.
     pub fn is_permanent(&self, mount: u64, state: u64) -> bool {
         self.table(state)
-            .get(&(mount & !SEPARATE_MOUNT))
+            .get(&(mount & !(SEPARATE_MOUNT | TRANSLATED_MOUNT)))
             .is_some_and(|options| options.permanent)
     }
 

@@ -89,6 +89,7 @@ pub use layered::{Occupancy, ShownFile};
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};
 use open::Handles;
 use prefetch::{PrefetchBudget, PrefetchState};
+pub use sys::ofd_lock;
 pub use validity::Validity;
 use validity::may_change;
 use working_directory::StartPaths;

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use afield_export::chain::{Attribute, Entry, File, Listed, NameMap, NewFile, Next, Result};
 use afield_gocryptfs::contents::Storage;
-use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, new_iv, sidecar_of};
+use afield_gocryptfs::names::{DirectoryIv, IV_FILE, StoredName, is_metadata, new_iv, sidecar_of};
 use rustix::fs::{AtFlags, Mode, OFlags};
 use rustix::io::Errno;
 
 use super::Inode;
 use super::handle::Ciphertext;
+use super::locks::Held;
 use crate::tree::lock;
 
 /// Buffer size for reading a gocryptfs metadata file. Such a file holds a directory's IV or a long encrypted
@@ -97,17 +98,32 @@ pub(super) fn replace(next: Next<'_>, stored: &Entry<'_>, operation: impl Fn() -
         .or_else(|errno| as_owner(next, &directory, || write_small(next, &iv_file, &iv)).and(Err(errno)))
 }
 
+pub(super) fn read_iv(next: Next<'_>, directory: &File) -> Result<DirectoryIv> {
+    match read_small(next, &Entry::new(directory, IV_FILE)) {
+        Err(Errno::NOENT) if next.stat(directory)?.stx_nlink > 0 => Err(Errno::IO),
+        bytes => bytes?.try_into().map_err(|_| Errno::IO),
+    }
+}
+
 impl Inode {
-    fn iv(&self, next: Next<'_>) -> Result<&DirectoryIv> {
+    /// Returns this directory's IV. The first successful call must be made without the lock on names.
+    pub(super) fn iv(&self, next: Next<'_>) -> Result<&DirectoryIv> {
         if let Some(iv) = self.iv.get() {
             return Ok(iv);
         }
-        let bytes = match read_small(next, &Entry::new(&self.stored, IV_FILE)) {
-            Err(Errno::NOENT) if next.stat(&self.stored)?.stx_nlink > 0 => return Err(Errno::IO),
-            bytes => bytes?,
+
+        let iv = match read_iv(next, &self.stored) {
+            // Another job may be creating or removing the directory.
+            Err(Errno::IO) => self.locks.names().and_then(|_held| read_iv(next, &self.stored))?,
+            iv => iv?,
         };
-        let iv = bytes.try_into().map_err(|_| Errno::IO)?;
         Ok(self.iv.get_or_init(|| iv))
+    }
+
+    /// Takes the lock for a change to this directory's entries, which may need several system calls.
+    pub(super) fn lock_names(&self, next: Next<'_>) -> Result<Held<'_>> {
+        self.iv(next)?;
+        self.locks.names()
     }
 
     /// Encrypts the name of an entry of this directory.
@@ -151,19 +167,30 @@ impl Inode {
         result
     }
 
-    /// Lists this directory with decrypted names. Like gocryptfs, it omits what is not an encrypted name.
+    /// Lists this directory with decrypted names. Like gocryptfs, it logs and omits what is not an encrypted name.
     pub(super) fn list(&self, next: Next<'_>) -> Result<Vec<Listed>> {
-        let mut entries = Vec::new();
+        let (mut entries, mut omitted) = (Vec::new(), Vec::new());
         for entry in next.entries(&self.stored)? {
             let name = match sidecar_of(&entry.name) {
-                _ if is_dot(&entry.name) => Some(entry.name),
+                _ if is_dot(&entry.name) => Some(entry.name.clone()),
                 None => self.cipher.decrypt_name(entry.name.as_bytes(), self.iv(next)?),
                 Some(sidecar) => match read_small(next, &Entry::new(&self.stored, &sidecar)) {
                     Err(Errno::NOENT) => None,
                     text => self.cipher.decrypt_name(&text?, self.iv(next)?),
                 },
             };
-            entries.extend(name.map(|name| Listed { name, ..entry }));
+            match name {
+                Some(name) => entries.push(Listed { name, ..entry }),
+                None if is_metadata(&entry.name) => {}
+                None => omitted.push(entry.name),
+            }
+        }
+
+        if !omitted.is_empty() {
+            let path = next.path(&self.stored)?;
+            self.warning.call_once(|| {
+                tracing::warn!("cannot decrypt these names in {path:?}, so jobs do not see them: {omitted:?}")
+            });
         }
         Ok(entries)
     }

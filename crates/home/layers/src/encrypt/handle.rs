@@ -1,9 +1,9 @@
 //! Open files in an encrypted tree.
 
 use std::os::fd::{AsFd, BorrowedFd};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
-use afield_export::chain::{Contents, Handle, Next, Result};
+use afield_export::chain::{Contents, Handle, Intent, Next, Result};
 use afield_gocryptfs::contents::{Plaintext, Storage, stored_range};
 use rustix::fs::{Access, FallocateFlags, OFlags};
 use rustix::io::{Errno, pread, pwrite, retry_on_intr};
@@ -66,7 +66,9 @@ pub(super) struct OpenFile {
 
 impl OpenFile {
     pub fn open(next: Next<'_>, inode: Arc<Inode>, flags: OFlags) -> Result<Self> {
-        let truncating = flags.contains(OFlags::TRUNC).then(|| inode.blocks.write());
+        // Such an open may truncate the file, or make a lower layer copy it.
+        let changes = Intent::of_open(flags) == Intent::Change;
+        let held = changes.then(|| inode.locks.contents(inode.number)).transpose()?;
         let open = || next.open(&inode.stored, stored_flags(flags));
         let stored = match open() {
             Err(Errno::ACCESS) if flags & OFlags::RWMODE == OFlags::WRONLY => {
@@ -75,20 +77,18 @@ impl OpenFile {
             }
             stored => stored?,
         };
-        drop(truncating);
+        drop(held);
         Ok(Self { inode, stored })
     }
 
-    fn inspect<T>(&self, work: impl FnOnce(Plaintext<'_>) -> T) -> T {
-        let _shared = self.inode.blocks.read().unwrap_or_else(PoisonError::into_inner);
+    fn unlocked<T>(&self, work: impl FnOnce(Plaintext<'_>) -> T) -> T {
         let (cipher, storage) = (&self.inode.cipher, &Ciphertext(self.as_fd()));
         work(Plaintext { cipher, storage })
     }
 
-    fn change<T>(&self, work: impl FnOnce(Plaintext<'_>) -> T) -> T {
-        let _exclusive = self.inode.blocks.write().unwrap_or_else(PoisonError::into_inner);
-        let (cipher, storage) = (&self.inode.cipher, &Ciphertext(self.as_fd()));
-        work(Plaintext { cipher, storage })
+    fn locked<T>(&self, work: impl FnOnce(Plaintext<'_>) -> Result<T>) -> Result<T> {
+        let _held = self.inode.locks.contents(self.inode.number)?;
+        self.unlocked(work)
     }
 }
 
@@ -110,20 +110,24 @@ impl Handle for OpenFile {
 
 impl Contents for OpenFile {
     fn read(&self, buffer: &mut [u8], offset: u64) -> Result<usize> {
-        self.inspect(|file| file.read(buffer, offset))
+        match self.unlocked(|file| file.read(buffer, offset)) {
+            // A block that is being written fails authentication.
+            Err(Errno::IO) => self.locked(|file| file.read(buffer, offset)),
+            result => result,
+        }
     }
 
     fn write(&self, data: &[u8], offset: Option<u64>) -> Result<usize> {
-        self.change(|file| file.write(data, offset.map_or_else(|| file.size(), Ok)?))?;
+        self.locked(|file| file.write(data, offset.map_or_else(|| file.size(), Ok)?))?;
         Ok(data.len())
     }
 
     fn size(&self) -> Result<u64> {
-        self.inspect(|file| file.size())
+        self.locked(|file| file.size())
     }
 
     fn set_size(&self, size: u64) -> Result<()> {
-        self.change(|file| file.set_size(size))
+        self.locked(|file| file.set_size(size))
     }
 
     /// Preallocates disk space for a range of the encrypted file. Like gocryptfs, rejects other `fallocate`
@@ -140,7 +144,7 @@ impl Contents for OpenFile {
             stored.start,
             stored.end - stored.start,
         )?;
-        self.change(|file| match mode.is_empty() && file.size()? < end {
+        self.locked(|file| match mode.is_empty() && file.size()? < end {
             true => file.set_size(end),
             false => Ok(()),
         })

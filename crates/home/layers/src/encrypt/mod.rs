@@ -8,57 +8,83 @@
 //! |---|---|
 //! | `directory` | the files that hold directory IVs and long names |
 //! | `handle` | open files |
+//! | `locks` | exclusion among jobs and agents |
 
 mod directory;
 mod handle;
+mod locks;
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
+use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, OnceLock, RwLock};
+use std::sync::{Arc, Mutex, Once, OnceLock};
 
 use afield_export::chain::{
     Attribute, Chain, Contents, Entry, EntryIntent, File, Handle, Intent, Layer, Level, Listed, NameMap,
-    NewFile, Next, Object, Result,
+    NewFile, Next, Object, Result, TRANSLATED_MOUNT, host_file,
 };
 use afield_gocryptfs::Cipher;
 use afield_gocryptfs::contents::plain_size;
-use afield_gocryptfs::names::{DirectoryIv, plain_target_size};
+use afield_gocryptfs::names::{DirectoryIv, IV_FILE, plain_target_size};
 use afield_scratch::files::{file_type, optional};
 use afield_scratch::journal::FileId;
-use afield_view::View;
+use afield_view::{Encrypted, View};
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, Statx, XattrFlags};
 use rustix::io::Errno;
 
-use crate::tree::{Located, Location, Table, component, lock};
+use crate::tree::{Located, Location, Table, component};
 use handle::{OpenFile, stored_flags};
+use locks::Locks;
 
 /// Linux's size limit for one xattr value, and for a file's list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-pub(crate) fn register(chain: &mut Chain, view: &View) {
+pub(crate) fn register(chain: &mut Chain, view: &View) -> io::Result<()> {
+    if !view.encrypt.is_empty() {
+        chain.register(Level::Translate, Arc::new(ForeignCiphertext));
+    }
+
     for options in &view.encrypt {
-        let layer = Encrypt {
-            directory: options.directory.clone(),
-            cipher: Arc::new(Cipher::new(&options.key)),
-            inodes: Table::new(),
-            names: Mutex::default(),
-        };
+        let layer = Encrypt::new(options).map_err(|error| {
+            io::Error::other(format!("--encrypt {}: {error}", options.directory.display()))
+        })?;
         chain.register(Level::Translate, Arc::new(layer));
+    }
+    Ok(())
+}
+
+/// Refuses changes to an encrypted directory that was not reached from the top of an unlocked tree, but for
+/// example through a mount of a subdirectory. New files there would be plaintext.
+#[derive(Debug)]
+struct ForeignCiphertext;
+
+impl Layer for ForeignCiphertext {
+    fn lower<'a>(&self, next: Next<'_>, file: &'a File, intent: Intent) -> Result<Cow<'a, File>> {
+        let is_refused = intent == Intent::Change
+            && file.downcast::<Inode>().is_none()
+            && next.stat_entry(&Entry::new(file, IV_FILE)).is_ok();
+        if is_refused {
+            Err(Errno::NOKEY)
+        } else {
+            Ok(Cow::Borrowed(file))
+        }
     }
 }
 
 #[derive(Debug)]
 struct Encrypt {
-    /// The top of the encrypted tree.
+    /// The path of the tree's top directory when the job started.
     directory: PathBuf,
+    /// Recognizes the top directory under any path.
+    top: FileId,
+    /// Tells a copy of the top directory from that of a tree with another key.
+    top_iv: DirectoryIv,
     cipher: Arc<Cipher>,
     inodes: Table<Inode>,
-    /// Serializes the creation, removal and renaming of entries in encrypted directories, since each may take
-    /// several system calls.
-    names: Mutex<()>,
+    locks: Arc<Locks>,
 }
 
 /// A file in an encrypted tree.
@@ -68,8 +94,10 @@ struct Inode {
     stored: File,
     file_type: FileType,
     cipher: Arc<Cipher>,
-    /// Keeps reads and writes of a regular file from seeing partly written blocks.
-    blocks: RwLock<()>,
+    locks: Arc<Locks>,
+    number: u64,
+    /// Limits the warnings about a directory's undecryptable names to one listing.
+    warning: Once,
     iv: OnceLock<DirectoryIv>,
     /// Caches the plaintext of this encrypted directory's long file names, keyed by the hashed name on disk.
     /// Home uses the cache to translate the names in change notifications without reading from disk.
@@ -96,6 +124,35 @@ impl Located for Inode {
 }
 
 impl Encrypt {
+    fn new(options: &Encrypted) -> io::Result<Self> {
+        let open = std::fs::File::open(&options.directory)?;
+        let top = host_file(open.try_clone()?.into());
+
+        Ok(Self {
+            directory: options.directory.clone(),
+            top: FileId::of(&Next::HOST.stat(&top)?),
+            top_iv: directory::read_iv(Next::HOST, &top)?,
+            cipher: Arc::new(Cipher::new(&options.key)),
+            inodes: Table::new(),
+            locks: Arc::new(Locks::new(open)),
+        })
+    }
+
+    /// Returns whether `file`, which was found as `entry`, is the top of the tree. Fails if something else
+    /// has taken the tree's path, because the job expects its files there to be encrypted.
+    fn is_top(&self, next: Next<'_>, entry: &Entry<'_>, file: &File) -> Result<bool> {
+        if FileId::of(&next.stat(file)?) == self.top {
+            return Ok(true);
+        }
+
+        let has_path = self.directory.file_name() == Some(component(&entry.name))
+            && next.entry_path(entry)? == self.directory;
+        if has_path && directory::read_iv(next, file) != Ok(self.top_iv) {
+            return Err(Errno::NOKEY);
+        }
+        Ok(has_path)
+    }
+
     /// Returns the encryption state of `file`, or `None` if the file is outside this encrypted directory
     /// tree.
     fn inode(&self, file: &File) -> Option<Arc<Inode>> {
@@ -110,7 +167,9 @@ impl Encrypt {
             stored,
             file_type: file_type(&stat),
             cipher: Arc::clone(&self.cipher),
-            blocks: RwLock::default(),
+            locks: Arc::clone(&self.locks),
+            number: stat.stx_ino,
+            warning: Once::new(),
             iv: OnceLock::new(),
             long_names: Arc::default(),
             location: Location::new(),
@@ -180,15 +239,16 @@ impl Layer for Encrypt {
     }
 
     fn path(&self, next: Next<'_>, file: &File) -> Result<PathBuf> {
-        self.inode(file)
-            .map_or_else(|| next.path(file), |inode| Ok(inode.path_below(&self.directory)))
+        let Some(inode) = self.inode(file) else {
+            return next.path(file);
+        };
+        let top = inode.ancestors().last();
+        Ok(inode.path_below(&next.path(&top.as_ref().unwrap_or(&inode).stored)?))
     }
 
     fn lookup(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<File> {
         let file = next.lookup(&self.lower_entry(next, entry, EntryIntent::Find)?)?;
-        let is_encrypted = self.inode(&entry.directory).is_some()
-            || self.directory.file_name() == Some(component(&entry.name))
-                && next.entry_path(entry)? == self.directory;
+        let is_encrypted = self.inode(&entry.directory).is_some() || self.is_top(next, entry, &file)?;
         Ok(if is_encrypted {
             self.wrap(next, entry, file)?
         } else {
@@ -201,6 +261,9 @@ impl Layer for Encrypt {
             return next.stat(file);
         };
         let mut stat = next.stat(&inode.stored)?;
+        if inode.location.get().is_some() {
+            stat.stx_mnt_id |= TRANSLATED_MOUNT;
+        }
         stat.stx_size = match inode.file_type {
             FileType::RegularFile => plain_size(stat.stx_size),
             FileType::Symlink => plain_target_size(stat.stx_size),
@@ -211,8 +274,8 @@ impl Layer for Encrypt {
 
     fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
         match self.inode(&entry.directory) {
-            Some(_) => self.stat(next, &self.lookup(next, entry)?),
-            None => next.stat_entry(entry),
+            None if self.directory.file_name() != Some(component(&entry.name)) => next.stat_entry(entry),
+            _ => self.stat(next, &self.lookup(next, entry)?),
         }
     }
 
@@ -257,7 +320,7 @@ impl Layer for Encrypt {
         let Some(parent) = self.inode(&entry.directory) else {
             return next.create(entry, flags, mode);
         };
-        let _names = lock(&self.names);
+        let _names = parent.lock_names(next)?;
         let created = parent.change(next, &entry.name, |stored| {
             next.create(stored, stored_flags(flags), mode)
         })?;
@@ -282,7 +345,7 @@ impl Layer for Encrypt {
         let Some(parent) = self.inode(&entry.directory) else {
             return next.make(entry, new);
         };
-        let _names = lock(&self.names);
+        let _names = parent.lock_names(next)?;
         parent.change(next, &entry.name, |stored| match new {
             NewFile::Directory(mode) => directory::create(next, stored, mode),
             NewFile::Symlink(target) => {
@@ -296,7 +359,7 @@ impl Layer for Encrypt {
         match (self.inode(file), self.inode(&entry.directory)) {
             (None, None) => next.link(file, entry),
             (Some(inode), Some(parent)) => {
-                let _names = lock(&self.names);
+                let _names = parent.lock_names(next)?;
                 parent.change(next, &entry.name, |stored| next.link(&inode.stored, stored))
             }
             _ => Err(Errno::XDEV),
@@ -308,7 +371,7 @@ impl Layer for Encrypt {
             self.check_movable(next, entry)?;
             return next.remove(entry, flags);
         };
-        let _names = lock(&self.names);
+        let _names = parent.lock_names(next)?;
         parent.change(next, &entry.name, |stored| {
             directory::replace(next, stored, || next.remove(stored, flags))
         })
@@ -324,7 +387,8 @@ impl Layer for Encrypt {
             }
             _ => return Err(Errno::XDEV),
         };
-        let _names = lock(&self.names);
+        new.iv(next)?;
+        let _names = old.lock_names(next)?;
         old.change(next, &from.name, |from| {
             new.change(next, &to.name, |to| match flags.is_empty() {
                 true => directory::replace(next, to, || next.rename(from, to, flags)),

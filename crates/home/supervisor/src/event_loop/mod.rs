@@ -353,7 +353,7 @@ impl Supervisor {
             .clone()
             .zip(self.child)
             .map(|(jail, child)| jail.watch(child));
-        let status = loop {
+        let mut status = loop {
             if let Some(status) = self.step()? {
                 break status;
             }
@@ -371,7 +371,7 @@ impl Supervisor {
         self.finish_unsampled();
         self.report
             .finish(status, self.spread.verbose, self.agent.as_mut());
-        for notice in jail.into_iter().flat_map(|finish| finish(status)) {
+        for notice in jail.into_iter().flat_map(|finish| finish(&mut status)) {
             self.print(&notice);
         }
         // If saving fails, the profiles are simply learned again.

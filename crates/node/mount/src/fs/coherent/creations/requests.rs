@@ -11,6 +11,7 @@ use afield_abi::fuse::{
 };
 use afield_link::deferred::{COPY_BYTES_MAX, DEFERRED, assigned_id};
 use afield_link::invalidation::FOREVER_SECONDS;
+use afield_link::repositories::is_marker;
 use zerocopy::IntoBytes;
 
 use super::creators::{CreatorId, Deferrable, is_lock_name};
@@ -85,7 +86,7 @@ impl<'a> Creation<'a> {
                 (name, libc::S_IFLNK | 0o777)
             }
         };
-        (is_ordinary(name) && !is_lock_name(name) && mode & 0o7000 == 0).then_some(Self {
+        (is_ordinary(name) && !is_lock_name(name) && !is_marker(name) && mode & 0o7000 == 0).then_some(Self {
             name,
             mode,
             size,

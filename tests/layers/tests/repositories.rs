@@ -1,0 +1,32 @@
+//! Tests that a restricted node cannot write the hooks or configuration of a repository.
+
+/// Runs a function of `programs/repositories.sh`. The programs of a spread job stay at home, where mounts
+/// rather than the file service confine them.
+fn scenario(name: &str) {
+    let script = format!(
+        "export AFIELD_STAY=sh,python3,git,ln,mkdir,touch,rm,chmod,sleep\ncat > change.py <<'END'\n{}END\n{}{name}",
+        include_str!("../programs/change.py"),
+        include_str!("../programs/repositories.sh")
+    );
+    crate::restricted::check(&["git", "hg", "python3"], &script);
+}
+
+#[test]
+fn no_file_operation_changes_a_setting() {
+    scenario("existing_settings");
+}
+
+#[test]
+fn new_repositories_are_refused_or_disabled() {
+    scenario("new_repositories");
+}
+
+#[test]
+fn builds_and_commits_work() {
+    scenario("ordinary_work");
+}
+
+#[test]
+fn the_user_can_make_exceptions() {
+    scenario("exceptions");
+}
