@@ -99,6 +99,20 @@ scenarios! {
     the_agent_is_killed_during_injected_calls: "injections 4";
     #[ignore = "long run"]
     the_agent_is_killed_during_many_injected_calls: "injections 100";
+    connections_between_processes_are_restored: "restored connections home node home";
+    a_pidfd_from_clone_is_restored: "restored clone_pidfd node home";
+    the_command_stands_for_a_group_leader: "proxy leader";
+    the_command_stands_for_a_group_member: "proxy member";
+    a_batch_job_keeps_its_programs: "batch home";
+    #[ignore = "long run"]
+    a_guest_keeps_its_programs: "batch node";
+    a_background_step_outlives_its_script: "background";
+    time_in_the_file_does_not_count: "paused_clock home";
+    #[ignore = "long run"]
+    time_in_the_file_does_not_count_on_a_node: "paused_clock node";
+    a_lost_pid_is_reported: "new_pid";
+    a_restored_original_is_recognized: "restored_twice";
+    an_interactive_shell_continues: "interactive";
     version_1_is_restored: "sample version-1-home";
     version_1_with_increments_is_restored: "sample version-1-node";
     a_temporary_name_is_not_saved: "temporary_name";

@@ -11,11 +11,14 @@ use clap::Args;
                   named on standard error. The file contains the process's memory, including any secrets."
 )]
 pub struct Checkpoint {
-    /// Process to save; need not be started by afield
+    /// Process to save with its descendants; need not be started by afield
     pub pid: u32,
-    /// Also save its descendants
-    #[arg(long)]
+    /// Also save its descendants, which is the default
+    #[arg(long, hide = true)]
     pub tree: bool,
+    /// Leave out its descendants
+    #[arg(long, conflicts_with_all = ["tree", "exit"])]
+    pub no_tree: bool,
     /// File to write [default: NAME-PID.checkpoint]
     #[arg(short, long, value_name = "FILE")]
     pub output: Option<PathBuf>,
@@ -39,9 +42,12 @@ pub struct Restore {
     /// Do not cut files back, and accept files that have become shorter
     #[arg(long)]
     pub keep_files: bool,
-    /// Give a single process its former pid, as a tree always gets
+    /// Fail instead of warning if the process cannot have its former pid
     #[arg(long)]
     pub keep_pids: bool,
+    /// Give a single process the pid of this command, and use no namespaces
+    #[arg(long, conflicts_with = "keep_pids")]
+    pub new_pid: bool,
     /// Restore even if the CPU lacks features that the program may need
     #[arg(long)]
     pub force: bool,

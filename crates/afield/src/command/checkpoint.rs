@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use afield_checkpoint::Checkpoint;
 use afield_checkpoint::effects::ResumeFile;
-use afield_checkpoint::restore::{self, Resumption};
+use afield_checkpoint::restore::{self, Pids, Resumption};
 use afield_home_sys::{proc, process};
 use afield_link::wire::presentable;
 use afield_proto::checkpoint::{self as requests, SaveRequest, Schedule};
@@ -87,7 +87,7 @@ pub fn checkpoint(choice: &cli::Checkpoint, options: &Options) -> Result<u8, Fai
     let request = SaveRequest {
         pid,
         file: directory.join(&file).into(),
-        tree: choice.tree,
+        tree: !choice.no_tree,
         exit: choice.exit,
     };
     let is_terminal = io::stderr().is_terminal();
@@ -240,14 +240,18 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
         file: absolute(choice.file.clone()),
         nodes,
         force: choice.force,
-        keep_pids: choice.keep_pids,
+        pids: match (choice.keep_pids, choice.new_pid) {
+            (true, _) => Pids::Former,
+            (_, true) => Pids::New,
+            _ => Pids::PreferFormer,
+        },
         keep_files: choice.keep_files,
         runtime: settings.runtime(),
         agent_arguments: run::agent_arguments(options),
         schedule: schedule(&choice.periodic, &root_name(&checkpoint), &settings, options)?,
         resumption: None,
     };
-    let Err(error) = restore::restore(&checkpoint, how);
+    let Err(error) = restore::restore(checkpoint, how);
     Err(failure(format!(
         "cannot restore {}: {error}",
         choice.file.display()
@@ -292,7 +296,7 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
         file: file.clone(),
         nodes,
         force: false,
-        keep_pids: true,
+        pids: Pids::Former,
         keep_files: false,
         runtime,
         agent_arguments: run::agent_arguments(&options),
@@ -302,7 +306,7 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
         }),
         resumption: Some(resumption),
     };
-    let Err(error) = restore::restore(&checkpoint, how);
+    let Err(error) = restore::restore(checkpoint, how);
     Err(failed(&format!("{error}; its checkpoint is {}", file.display())))
 }
 

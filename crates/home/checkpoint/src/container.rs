@@ -23,14 +23,23 @@ use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, Immutable, IntoBytes};
 
 const MAGIC: [u8; 8] = *b"AFIELDCK";
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 
 /// The tag of the JSON metadata records in a checkpoint file. Only the last such record is valid. Records
 /// with other tags hold memory or file contents.
 const STATE: u64 = 0;
 
-/// Maximum size of one record in a checkpoint file, both before and after compression.
-const RECORD_BYTES_MAX: u64 = 1 << 30;
+/// Returns the maximum size of a record, both before and after compression. The state may be large, but is
+/// never read into a buffer.
+fn record_bytes_max(stream: u64) -> u64 {
+    if stream == STATE { 1 << 30 } else { 8 << 20 }
+}
+
+/// Base-2 logarithm of the largest buffer that a zstd frame may ask for. The writer's frames need 512 KiB.
+const WINDOW_LOG_MAX: u32 = 23;
+
+/// Size of the buffer through which records are read.
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// Maximum amount of data that [`Writer::defer`] keeps in memory.
 const DEFERRED_BYTES_MAX: usize = 256 << 20;
@@ -61,10 +70,10 @@ struct RecordHeader {
     checksum: Checksum,
 }
 
-fn checksum(previous: &Checksum, stream: u64, frame: &[u8]) -> Checksum {
+fn checksum(previous: &Checksum, stream: u64, frame: blake3::Hash) -> Checksum {
     let (mut hasher, mut sum) = (blake3::Hasher::new(), Checksum::default());
     hasher.update(previous).update(&stream.to_le_bytes());
-    hasher.update(blake3::hash(frame).as_bytes());
+    hasher.update(frame.as_bytes());
     hasher.finalize_xof().fill(&mut sum);
     sum
 }
@@ -197,10 +206,10 @@ impl Writer {
 
     fn write(&mut self, stream: u64, data: &[u8]) -> Result<(), Cause> {
         let frame = self.compressor.compress(data)?;
-        if frame.len().max(data.len()) as u64 > RECORD_BYTES_MAX {
+        if frame.len().max(data.len()) as u64 > record_bytes_max(stream) {
             return Err(Cause::Io(io::ErrorKind::FileTooLarge.into()));
         }
-        self.checksum = checksum(&self.checksum, stream, &frame);
+        self.checksum = checksum(&self.checksum, stream, blake3::hash(&frame));
         let header = RecordHeader {
             stream: stream.into(),
             length: (frame.len() as u32).into(),
@@ -287,6 +296,17 @@ pub(crate) fn has_temporary_name(path: &Path) -> bool {
     random.is_some_and(|digits| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()))
 }
 
+/// Reads a file from an offset. The file's own offset is shared with other threads and processes.
+struct ReadAt<'a>(&'a File, u64);
+
+impl Read for ReadAt<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.0
+            .read_at(buffer, self.1)
+            .inspect(|count| self.1 += *count as u64)
+    }
+}
+
 /// A checkpoint file whose checksums have been verified.
 #[derive(Debug)]
 pub struct Reader {
@@ -327,10 +347,11 @@ impl Reader {
             return Err(Cause::Foreign);
         }
         read(header.as_mut_bytes(), 0)?;
-        if header.version != VERSION {
+        if !(1..=VERSION).contains(&header.version.get()) {
             return Err(Cause::Version(header.version.get()));
         }
-        let (mut records, mut frame) = (Vec::new(), Vec::new());
+
+        let (mut records, mut buffer) = (Vec::new(), vec![0; BUFFER_BYTES]);
         let (mut offset, mut sum) = (size_of::<Header>() as u64, Checksum::default());
         while offset < header.length.get() {
             let mut record = RecordHeader::new_zeroed();
@@ -340,12 +361,18 @@ impl Reader {
                 u64::from(record.length.get()),
             );
             offset = start + length;
-            if length > RECORD_BYTES_MAX || offset > header.length.get() {
+            if length > record_bytes_max(record.stream.get()) || offset > header.length.get() {
                 return Err(Cause::Damaged("wrong length"));
             }
-            frame.resize(length as usize, 0);
-            read(&mut frame, start)?;
-            sum = checksum(&sum, record.stream.get(), &frame);
+
+            // The length is not verified yet, so it must not determine the size of a buffer.
+            let mut frame = blake3::Hasher::new();
+            for position in (start..offset).step_by(BUFFER_BYTES) {
+                let part = &mut buffer[..BUFFER_BYTES.min((offset - position) as usize)];
+                read(part, position)?;
+                frame.update(part);
+            }
+            sum = checksum(&sum, record.stream.get(), frame.finalize());
             if sum != record.checksum {
                 return Err(Cause::Damaged("wrong checksum"));
             }
@@ -357,22 +384,29 @@ impl Reader {
         }
     }
 
-    fn load(&self, (record, offset): &(RecordHeader, u64), data: &mut Vec<u8>) -> Result<(), Cause> {
-        let mut frame = vec![0; record.length.get() as usize];
-        self.file.read_exact_at(&mut frame, *offset)?;
+    /// Returns a reader of a record's data, which ends one byte beyond the limit on its size.
+    fn decompress(&self, (record, offset): &(RecordHeader, u64)) -> io::Result<io::Take<impl Read>> {
+        let frame = ReadAt(&self.file, *offset).take(record.length.get().into());
+        let mut decoder = zstd::Decoder::new(frame)?;
+        decoder.window_log_max(WINDOW_LOG_MAX)?;
+        Ok(decoder.take(record_bytes_max(record.stream.get()) + 1))
+    }
+
+    fn load(&self, record: &(RecordHeader, u64), data: &mut Vec<u8>) -> Result<(), Cause> {
+        let mut decoder = self.decompress(record)?;
         data.clear();
-        zstd::Decoder::with_buffer(&frame[..])?
-            .take(RECORD_BYTES_MAX)
-            .read_to_end(data)?;
-        Ok(())
+        match decoder.read_to_end(data) {
+            Ok(_) if decoder.limit() > 0 => Ok(()),
+            Err(error) if error.raw_os_error().is_some() => Err(error.into()),
+            _ => Err(Cause::Damaged("wrong length")),
+        }
     }
 
     /// Deserializes the JSON metadata of the latest complete checkpoint in the file.
     pub fn state<T: DeserializeOwned>(&self) -> Result<T, FileError> {
         let decode = || {
-            let (mut text, last) = (Vec::new(), self.records.last());
-            self.load(last.ok_or(Cause::Damaged("empty"))?, &mut text)?;
-            Ok(serde_json::from_slice(&text)?)
+            let text = self.decompress(self.records.last().ok_or(Cause::Damaged("empty"))?)?;
+            Ok(serde_json::from_reader(io::BufReader::new(text))?)
         };
         in_file(&self.path, decode())
     }

@@ -5,17 +5,21 @@
 //! descriptors to a [`Recorder`], which produces the [`State`]. A [`Writer`] stores this state together with
 //! the memory. [`restore`] runs in the restoring command, and needs the daemon only to reach a node.
 
+mod channels;
 mod container;
+mod copies;
 pub mod effects;
 mod error;
 mod locks;
 mod objects;
+mod programs;
 mod reading;
 mod record;
 pub mod restore;
 mod sockets;
 mod state;
 mod sys;
+mod terminal;
 #[cfg(test)]
 mod tests;
 pub mod tree;
@@ -23,6 +27,7 @@ pub mod tree;
 pub use container::{FileError, Reader, Writer};
 pub use effects::Effects;
 pub use error::Error;
+pub use programs::Programs;
 pub use reading::Checkpoint;
 pub use record::{Digests, Recorder};
 pub use state::{MemoryRecords, Process, State};

@@ -31,6 +31,7 @@ impl Checkpoint {
         for process in &state.processes {
             process.image.check()?;
             if !pids.insert(process.pid)
+                || !(1..=i32::MAX as u32).contains(&process.pid)
                 || process.mapped.len() != process.image.files.len()
                 || process
                     .descriptors

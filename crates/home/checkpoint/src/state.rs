@@ -4,6 +4,7 @@
 //! read. Give a new field `#[serde(default)]`, and a renamed field or variant `#[serde(alias)]`. The test of
 //! the stored sample fails otherwise.
 
+use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
@@ -12,8 +13,10 @@ use afield_image::Image;
 use afield_link::wire::Inherited;
 use serde::{Deserialize, Serialize};
 
+use crate::channels::Channel;
 use crate::locks::Lock;
 use crate::objects::Object;
+use crate::programs::Program;
 use crate::sockets::Socket;
 
 /// The saved state of one or more processes.
@@ -33,6 +36,11 @@ pub struct State {
     pub(crate) files: Vec<SavedFile>,
     pub(crate) descriptions: Vec<Description>,
     pub(crate) objects: Vec<Object>,
+    #[serde(default)]
+    pub(crate) channels: Vec<Channel>,
+    /// The stored programs, by index in `files`.
+    #[serde(default)]
+    pub(crate) programs: BTreeMap<usize, Program>,
     /// The terminal's settings, if a process had turned off canonical mode.
     pub(crate) terminal: Option<TerminalModes>,
 }
@@ -49,6 +57,12 @@ pub struct Process {
     pub(crate) parent: u32,
     pub(crate) group: u32,
     pub(crate) session: u32,
+    /// The device number of the controlling terminal, or 0.
+    #[serde(default)]
+    pub(crate) terminal: u32,
+    /// The foreground process group of that terminal, or 0.
+    #[serde(default)]
+    pub(crate) foreground: u32,
     /// The effective user id.
     pub(crate) user: u32,
     /// The working directory.
@@ -118,6 +132,9 @@ pub(crate) struct Description {
     /// `flock` and open file description locks.
     pub locks: Vec<Lock>,
     pub kind: Kind,
+    /// The standard stream that this was before the first process redirected that stream temporarily.
+    #[serde(default)]
+    pub former_stream: Option<u32>,
 }
 
 /// How to recreate an open file description.
@@ -132,6 +149,13 @@ pub(crate) enum Kind {
         object: usize,
         end: u8,
     },
+    /// One end of an entry of `State::channels`.
+    Channel {
+        channel: usize,
+        end: u8,
+    },
+    /// A pidfd of a saved process, or with `None` of one that has been reaped.
+    Pidfd(Option<u32>),
     Socket(Socket),
     Terminal,
     /// An inotify instance, which is restored without watches.
@@ -196,13 +220,62 @@ impl State {
     /// several processes used the file as a standard stream, the first one decides. If several streams match,
     /// as is usual for a terminal, `preferred` takes priority.
     pub(crate) fn standard_stream(&self, description: usize, preferred: u32) -> Option<u32> {
-        self.processes.iter().find_map(|process| {
-            let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);
-            standard
-                .filter(|(_, target)| matches!(target, Target::Description(index) if *index == description))
-                .map(|(number, _)| *number)
-                .min_by_key(|number| *number != preferred)
-        })
+        self.processes
+            .iter()
+            .find_map(|process| {
+                let standard = process.descriptors.iter().take_while(|(number, _)| *number <= 2);
+                standard
+                    .filter(
+                        |(_, target)| matches!(target, Target::Description(index) if *index == description),
+                    )
+                    .map(|(number, _)| *number)
+                    .min_by_key(|number| *number != preferred)
+            })
+            .or_else(|| self.descriptions.get(description)?.former_stream)
+    }
+
+    /// Returns whether an open file is a standard stream that the first process got from its caller. Other
+    /// streams connect the saved processes, and those of `afield restore` cannot replace them.
+    pub(crate) fn is_callers_stream(&self, description: usize) -> bool {
+        let is_it = |target: &Target| matches!(target, Target::Description(index) if *index == description);
+        let mut own = self
+            .process(self.root)
+            .into_iter()
+            .flat_map(|root| &root.descriptors);
+        if !own.any(|(number, target)| *number <= 2 && is_it(target)) {
+            return false;
+        }
+
+        // A process that captures its own output holds the temporary file under another number too.
+        let file = self.file_of(&Target::Description(description));
+        let mut all = self.processes.iter().flat_map(|process| &process.descriptors);
+        !(file
+            .and_then(|file| self.files.get(file))
+            .is_some_and(|saved| saved.is_unlinked)
+            && all.any(|(number, target)| *number > 2 && self.file_of(target) == file))
+    }
+
+    pub(crate) fn kind_of(&self, target: &Target) -> Option<&Kind> {
+        match target {
+            Target::Description(index) => Some(&self.descriptions.get(*index)?.kind),
+            _ => None,
+        }
+    }
+
+    /// Returns the index in `files` of the file behind a descriptor.
+    pub(crate) fn file_of(&self, target: &Target) -> Option<usize> {
+        match (target, self.kind_of(target)) {
+            (Target::File { file, .. }, _) | (_, Some(Kind::File { file, .. })) => Some(*file),
+            _ => None,
+        }
+    }
+
+    /// Returns the ids of all saved threads and zombies.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = u32> {
+        let threads = self.processes.iter().flat_map(|process| &process.image.threads);
+        threads
+            .map(|thread| thread.id)
+            .chain(self.zombies.iter().map(|zombie| zombie.pid))
     }
 
     pub(crate) fn process(&self, pid: u32) -> Option<&Process> {

@@ -43,6 +43,45 @@ pub fn unshare(flags: i32) -> io::Result<()> {
     check(unsafe { libc::unshare(flags & !libc::CLONE_FILES) })
 }
 
+/// Signals a process, or a group if `target` is negative. The target may have exited.
+pub fn signal(target: i32, signal: i32) {
+    // SAFETY: the call takes only integers.
+    if let Err(error) = check(unsafe { libc::kill(target, signal) }) {
+        tracing::debug!("cannot send signal {signal} to {target}: {error}");
+    }
+}
+
+/// Makes the kernel send the caller `SIGCONT` whenever data arrives in `pipe`.
+pub fn continue_on_input(pipe: BorrowedFd<'_>) -> io::Result<()> {
+    const F_SETSIG: i32 = 10;
+    let settings = [
+        (libc::F_SETOWN, std::process::id() as i32),
+        (F_SETSIG, libc::SIGCONT),
+        (libc::F_SETFL, libc::O_ASYNC),
+    ];
+    for (command, value) in settings {
+        // SAFETY: these commands take an integer.
+        check(unsafe { libc::fcntl(pipe.as_raw_fd(), command, value) })?;
+    }
+    Ok(())
+}
+
+/// Returns the device number of a terminal. For a master it is the slave's, and `/dev/tty` is resolved.
+pub fn terminal_device(file: BorrowedFd<'_>) -> Option<u32> {
+    let mut device = 0u32;
+    // SAFETY: the request writes one `unsigned int`.
+    let result = unsafe { libc::ioctl(file.as_raw_fd(), libc::TIOCGDEV, &raw mut device) };
+    (result == 0).then_some(device)
+}
+
+/// Returns whether a TCP socket has data in its send queue.
+pub fn has_unacknowledged(socket: BorrowedFd<'_>) -> io::Result<bool> {
+    let mut count = 0i32;
+    // SAFETY: the request writes one `int`.
+    check(unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut count) })?;
+    Ok(count > 0)
+}
+
 /// Takes a POSIX or open file description lock without waiting. `access` is `F_RDLCK` or `F_WRLCK`.
 pub fn lock_range(
     file: BorrowedFd<'_>,

@@ -1,6 +1,7 @@
 //! Reads the process tree at home.
 
 use afield_home_sys::proc;
+use afield_image::Clocks;
 
 /// Parses a field of `/proc/PID/stat`, numbered as in proc(5).
 pub(crate) fn stat_number(pid: u32, field: usize) -> Option<u32> {
@@ -58,7 +59,22 @@ pub fn descendants(roots: &[u32], is_wanted: impl Fn(u32) -> bool) -> Vec<u32> {
 
 /// Returns whether a process is outside its terminal's foreground process group.
 pub(crate) fn is_in_background(pid: u32) -> bool {
+    if stat_number(pid, 5) == Some(0)
+        && let Ok(proxy) = proxy_stat()
+    {
+        let fields: Vec<&str> = proxy.rsplit(')').next().unwrap_or_default().split(' ').collect();
+        return fields.get(3) != fields.get(6);
+    }
     proc::stat_field(pid, 5) != proc::stat_field(pid, 8)
+}
+
+/// Reads `/proc/PID/stat` of the `afield restore` that created the caller's pid namespace, in which its process
+/// group has no number.
+fn proxy_stat() -> std::io::Result<String> {
+    match proc::link("1/fd/0")?.ends_with(b"/stat") {
+        true => proc::read("1/fd/0"),
+        false => Err(std::io::ErrorKind::NotFound.into()),
+    }
 }
 
 /// Returns the device and inode numbers of a process's standard output and error.
@@ -68,6 +84,26 @@ pub(crate) fn outputs(pid: u32) -> impl Iterator<Item = (u64, u64)> {
 }
 
 /// Returns whether the process with this pid and start time is still running.
-pub(crate) fn is_alive((pid, start_time): (u32, u64)) -> bool {
-    proc::start_time(pid) == Some(start_time) && !has_exited(pid)
+pub(crate) fn is_alive(process: (u32, u64)) -> bool {
+    find(process).is_some()
+}
+
+/// Finds a running process by the pid and start time that it has in its own namespaces, which may be those of
+/// an earlier restore. Returns its pid in the caller's.
+pub(crate) fn find((pid, start_time): (u32, u64)) -> Option<u32> {
+    let tick_ns = 1_000_000_000 / rustix::param::clock_ticks_per_second() as i64;
+    let has_start_time = |other: u32| {
+        let Clocks([_, offset_ns]) = Clocks::offsets(other).minus(Clocks::offsets("self"));
+        proc::start_time(other).is_some_and(|time| {
+            time == start_time
+                || time
+                    .saturating_add_signed(offset_ns / tick_ns)
+                    .abs_diff(start_time)
+                    <= 1
+        })
+    };
+    let has_pid = |other: u32| other == pid || status_numbers(other, "NSpid:").last() == Some(&pid);
+    all_pids()
+        .into_iter()
+        .find(|other| has_pid(*other) && has_start_time(*other) && !has_exited(*other))
 }

@@ -12,7 +12,7 @@ use afield_link::sys::options;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::FileType;
 use rustix::net::{self, AddressFamily, RecvFlags, SocketFlags, SocketType, sockopt};
-use rustix::termios::{self, LocalModes, SpecialCodeIndex};
+use rustix::termios::{self, LocalModes};
 use zerocopy::IntoBytes;
 
 use super::Recorder;
@@ -21,8 +21,9 @@ use crate::effects::ReadWatch;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};
 use crate::objects::{Contents, Object};
+use crate::programs::SHELL_DESCRIPTOR_MIN;
 use crate::sockets::{Address, Socket};
-use crate::state::{Description, Kind, TerminalModes, reads, shown, writes};
+use crate::state::{Description, Kind, State, Target, TerminalModes, reads, shown, writes};
 
 /// A duplicate of a stopped process's descriptor.
 pub(super) struct OpenFile {
@@ -33,7 +34,7 @@ pub(super) struct OpenFile {
     pub offset: i64,
     /// The pid and descriptor number of the first process found to have the file open, for messages.
     holder: (u32, u32),
-    file_type: FileType,
+    pub file_type: FileType,
     /// The target of the link in `/proc/PID/fd`.
     pub link: Vec<u8>,
     /// The text in `/proc/PID/fdinfo`.
@@ -71,7 +72,11 @@ impl OpenFile {
         .ok()
     }
 
-    fn has_event(&self, events: PollFlags) -> bool {
+    pub fn has_path(&self) -> bool {
+        self.link.starts_with(b"/") && !self.link.ends_with(b" (deleted)")
+    }
+
+    pub fn has_event(&self, events: PollFlags) -> bool {
         let mut polls = [PollFd::new(&self.file, events)];
         poll(&mut polls, Some(&Timespec::default())).is_ok() && polls[0].revents().intersects(events)
     }
@@ -253,12 +258,28 @@ impl Recorder {
         })
     }
 
-    pub(super) fn describe_open_files(&mut self) -> Result<(), Error> {
+    pub(super) fn describe_open_files(&mut self, is_whole_tree: bool) -> Result<(), Error> {
         let (all, mut saved) = (std::mem::take(&mut self.open), SavedObjects::new());
+        let mut channels = super::channels::save(&mut self.state, &all)?;
+
         for (index, open) in all.iter().enumerate() {
             let ((pid, number), stream) = (open.holder, self.state.standard_stream(index, 0));
-            let kind = self.classify(open, &all, &mut saved)?;
+            let kind = match channels.remove(&index) {
+                Some(kind) => kind,
+                None => self.classify(open, &all, &mut saved)?,
+            };
+            let former_stream = match (&kind, stream) {
+                (Kind::External, None) if is_whole_tree => self.former_stream(open),
+                _ => None,
+            };
+
             let loss = match (&kind, stream) {
+                _ if former_stream.is_some() => Some("will be replaced by the output of `afield restore`"),
+                (Kind::Channel { .. }, _)
+                    if open.file_type == FileType::CharacterDevice && open.has_event(PollFlags::IN) =>
+                {
+                    Some("will lose its unread data")
+                }
                 (Kind::External, None) => Some("cannot be restored, and will act like a reset connection"),
                 (Kind::External, Some(0)) => {
                     Some("will be replaced by the standard input of `afield restore`")
@@ -284,9 +305,37 @@ impl Recorder {
                 flags: open.flags,
                 locks: locks.filter(|lock| lock.kind != LockKind::Posix).collect(),
                 kind,
+                former_stream,
             });
         }
         Ok(())
+    }
+
+    /// Returns the output stream that the first process has set aside in the pipe `open`, as a shell does during
+    /// `{ …; } > file`. Such a copy is close-on-exec, which a pipe that a program inherits is not.
+    fn former_stream(&self, open: &OpenFile) -> Option<u32> {
+        const PF_FORKNOEXEC: u32 = 0x40;
+        let (root, (pid, number)) = (self.state.process(self.state.root)?, open.holder);
+        let is_copy = pid == root.pid
+            && open.file_type == FileType::Fifo
+            && !reads(open.flags)
+            && root.closed_on_exec.contains(&number)
+            && (number >= SHELL_DESCRIPTOR_MIN || crate::tree::stat_number(pid, 9)? & PF_FORKNOEXEC == 0);
+
+        let leads_outside =
+            |target: &Target| matches!(self.state.kind_of(target), Some(Kind::External | Kind::Terminal));
+        [1, 2].into_iter().find(|stream| {
+            is_copy
+                && !root
+                    .descriptors
+                    .iter()
+                    .any(|(number, target)| number == stream && leads_outside(target))
+                && self
+                    .state
+                    .descriptions
+                    .iter()
+                    .all(|other| other.former_stream != Some(*stream))
+        })
     }
 
     fn classify(
@@ -296,7 +345,6 @@ impl Recorder {
         saved: &mut SavedObjects,
     ) -> Result<Kind, Error> {
         let (object, is_pipe) = (self.state.objects.len(), open.file_type == FileType::Fifo);
-        let has_path = open.link.starts_with(b"/") && !open.link.ends_with(b" (deleted)");
         if let Some(&object) = saved.get(&open.identity) {
             return Ok(Kind::End {
                 object,
@@ -305,13 +353,32 @@ impl Recorder {
         }
         let contents = match open.file_type {
             _ if open.link == b"anon_inode:inotify" => return Ok(Kind::Inotify),
+            _ if open.link == b"anon_inode:[pidfd]" || open.link.starts_with(b"pidfd:") => {
+                // The field is -1 once the process has been reaped.
+                let pid = open.field("Pid:", 10).map(|pid| pid as u32);
+                let is_saved = |pid| {
+                    self.state.process(pid).is_some()
+                        || self.state.zombies.iter().any(|zombie| zombie.pid == pid)
+                };
+                return Ok(if pid.is_none_or(is_saved) {
+                    Kind::Pidfd(pid)
+                } else {
+                    Kind::External
+                });
+            }
             _ if open.link.starts_with(b"anon_inode:") => open.counter(),
             _ if open.link.ends_with(b"/ptmx") => None,
             FileType::CharacterDevice if termios::isatty(&open.file) => {
-                self.state.terminal = self.state.terminal.take().or_else(|| terminal_modes(open));
+                self.state.terminal = self
+                    .state
+                    .terminal
+                    .take()
+                    .or_else(|| terminal_modes(&self.state, open));
                 return Ok(Kind::Terminal);
             }
-            file_type if has_path || file_type == FileType::RegularFile && open.link.starts_with(b"/") => {
+            file_type
+                if open.has_path() || file_type == FileType::RegularFile && open.link.starts_with(b"/") =>
+            {
                 let file = self.files.add_open(&open.file, open.flags, open.offset)?;
                 return Ok(Kind::File {
                     file,
@@ -341,16 +408,13 @@ impl Recorder {
 }
 
 /// Returns a terminal's settings for a checkpoint, if the terminal is in non-canonical mode. Returns `None`
-/// if the checkpointed process is in the background, since the settings are then the shell's.
-fn terminal_modes(open: &OpenFile) -> Option<TerminalModes> {
-    let (modes, (pid, _)) = (termios::tcgetattr(&open.file).ok()?, open.holder);
-    (!crate::tree::is_in_background(pid) && !modes.local_modes.contains(LocalModes::ICANON)).then(|| {
-        TerminalModes {
-            input: modes.input_modes.bits(),
-            output: modes.output_modes.bits(),
-            local: modes.local_modes.bits(),
-            vmin: modes.special_codes[SpecialCodeIndex::VMIN],
-            vtime: modes.special_codes[SpecialCodeIndex::VTIME],
-        }
-    })
+/// if all saved processes are in the background, since the settings are then the shell's.
+fn terminal_modes(state: &State, open: &OpenFile) -> Option<TerminalModes> {
+    let (modes, holder) = (TerminalModes::of(&open.file).ok()?, state.process(open.holder.0)?);
+    let mut session = state
+        .processes
+        .iter()
+        .filter(|process| process.session == holder.session);
+    let is_raw = modes.local & LocalModes::ICANON.bits() == 0;
+    (is_raw && session.any(|process| !crate::tree::is_in_background(process.pid))).then_some(modes)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -12,15 +12,11 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::error::{Context, Error};
 use crate::state::{SavedFile, shown, writes};
-use crate::{Writer, tree};
+use crate::{Writer, copies, tree};
 
 /// Maximum size of a file that is copied into a checkpoint because a process has it mapped for writing. Such
 /// files, like the JVM's performance counters, are often removed at exit or at boot.
 const SMALL_FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// The lowest tag for checkpoint records that hold file contents. Records that hold process memory are tagged
-/// with the pid, which is always lower.
-const COPY_STREAMS: u64 = 1 << 32;
 
 /// Hashes of files by path, size and modification time, so that periodic checkpoints read each library once.
 #[derive(Debug, Default)]
@@ -123,18 +119,9 @@ impl Files {
             if !(saved.is_unlinked || saved.is_shared_memory() || is_small) {
                 continue;
             }
-            let (stream, name) = (COPY_STREAMS + writer.position(), shown(&saved.path));
-            let mut contents = File::open(proc_path(file)).context(&name)?.take(saved.size);
-            let mut buffer = vec![0; 256 << 10];
-            loop {
-                // The final, empty record keeps the stream numbers of empty files distinct.
-                let count = contents.read(&mut buffer).context(&name)?;
-                writer.append(stream, &buffer[..count])?;
-                if count == 0 {
-                    break;
-                }
-            }
-            saved.copy = Some(stream);
+            let name = shown(&saved.path);
+            let contents = File::open(proc_path(file)).context(&name)?;
+            saved.copy = Some(copies::store(writer, &contents, saved.size, &name)?);
         }
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! Builds a checkpoint's state from stopped processes.
 
+mod channels;
 mod descriptions;
 mod files;
 
@@ -141,6 +142,8 @@ impl Recorder {
             parent: stat(4)?,
             group: stat(5)?,
             session: stat(6)?,
+            terminal: tree::stat_number(pid, 7).unwrap_or(0),
+            foreground: tree::stat_number(pid, 8).unwrap_or(0),
             user: *tree::status_numbers(pid, "Uid:").get(1).ok_or_else(ended)?,
             directory,
             umask: guest.spawn.umask,
@@ -162,19 +165,30 @@ impl Recorder {
 
     /// Saves the state that the checkpointed processes share. This covers open files, exited children, and
     /// the contents of pipes and unlinked files. `is_own` must return true for afield's helper processes,
-    /// which are ignored.
-    pub fn capture(&mut self, writer: &mut Writer, is_own: impl Fn(u32) -> bool) -> Result<(), Error> {
+    /// which are ignored. `client` is the command that asked for the checkpoint.
+    pub fn capture(
+        &mut self,
+        writer: &mut Writer,
+        client: u32,
+        is_own: impl Fn(u32) -> bool,
+    ) -> Result<(), Error> {
         let pids: Vec<u32> = self.state.processes.iter().map(|process| process.pid).collect();
+        let mut is_whole_tree = true;
         for &parent in &pids {
             for pid in tree::children(parent)
                 .into_iter()
                 .filter(|pid| !pids.contains(pid) && !is_own(*pid))
             {
-                if !tree::has_exited(pid) {
-                    self.lose(
+                if pid == client {
+                    // A script that saves itself continues as if the command had succeeded.
+                    self.state.zombies.push(Zombie {
+                        pid,
                         parent,
-                        &format!("its child {pid} is not saved; use --tree to include it"),
-                    );
+                        status: 0,
+                    });
+                } else if !tree::has_exited(pid) {
+                    is_whole_tree = false;
+                    self.lose(parent, &format!("its child {pid} is not saved"));
                 } else if let Some(status) = tree::stat_number(pid, 52) {
                     let status = status as i32;
                     self.state.zombies.push(Zombie { pid, parent, status });
@@ -187,7 +201,7 @@ impl Recorder {
         {
             self.state.root = parent;
         }
-        self.describe_open_files()?;
+        self.describe_open_files(is_whole_tree)?;
         self.files.find_sharers(self.state.root);
         self.files.copy_volatile(writer)
     }

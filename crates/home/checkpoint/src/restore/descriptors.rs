@@ -6,18 +6,18 @@ use std::collections::hash_map::Entry;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::Path;
 
-use afield_home_sys::process;
+use afield_home_sys::process::{self, Forked};
 use afield_link::recreate::set_flags;
 use afield_link::wire::Inherited;
 use afield_sharing::MemoryFiles;
 use rustix::fs::{CWD, OFlags, SeekFrom, inotify};
-use rustix::termios::{self, InputModes, LocalModes, OptionalActions, OutputModes, SpecialCodeIndex};
+use rustix::process::{Pid, PidfdFlags};
 
 use super::Resumption;
 use super::files::{self, Files};
 use crate::error::{Context, Error, item};
 use crate::sockets::reset_connection;
-use crate::state::{Description, Kind, Process, State, Target, TerminalModes, reads, shown};
+use crate::state::{Description, Kind, Process, State, Target, reads, shown};
 
 /// The reopened files of one process being restored from a checkpoint. Each is paired with its descriptor
 /// number in the restored process.
@@ -48,14 +48,20 @@ pub(super) fn open_all(
     is_home: bool,
     resumption: Option<&mut Resumption>,
 ) -> Result<Vec<Table>, Error> {
+    let is_resumed = resumption.is_some();
+    let survivors = resumption.map(|resumption| find_survivors(state, resumption));
+    let mut survivors = survivors.unwrap_or_default();
     let mut opener = Opener {
         state,
         files,
         objects: HashMap::new(),
-        is_resumed: resumption.is_some(),
+        channels: state
+            .channels
+            .iter()
+            .map(|channel| channel.create(is_resumed))
+            .collect::<Result<_, _>>()?,
+        is_resumed,
     };
-    let survivors = resumption.map(|resumption| find_survivors(state, resumption));
-    let mut survivors = survivors.unwrap_or_default();
     let descriptions =
         (0..state.descriptions.len()).map(|index| opener.description(index, survivors.remove(&index)));
     let descriptions = descriptions.collect::<Result<Vec<_>, _>>()?;
@@ -104,8 +110,12 @@ pub(super) fn open_all(
         }
         tables.push(table);
     }
-    // The command may have no terminal.
-    let _ = state.terminal.as_ref().map(set_terminal_modes);
+
+    if let Some(modes) = &state.terminal
+        && let Some(terminal) = crate::terminal::in_foreground()
+    {
+        modes.apply(&terminal).context("the terminal's modes")?;
+    }
     Ok(tables)
 }
 
@@ -123,7 +133,7 @@ fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, 
                 Some(0) => !resumption.effects.has_read_input,
                 stream => stream.is_some() || !reads(description.flags),
             },
-            Kind::End { .. } | Kind::Inotify => false,
+            Kind::End { .. } | Kind::Channel { .. } | Kind::Pidfd(_) | Kind::Inotify => false,
         };
         let mode = (OFlags::ACCMODE | OFlags::APPEND | OFlags::PATH).bits();
         let is_it = |file: &OwnedFd| {
@@ -146,6 +156,8 @@ struct Opener<'a> {
     /// The descriptors of the pipes, socket pairs and similar objects recreated so far, by their index in the
     /// checkpoint.
     objects: HashMap<usize, [Option<OwnedFd>; 2]>,
+    /// The descriptors of each entry of `State::channels`.
+    channels: Vec<Vec<OwnedFd>>,
     /// Whether a deputy is performing this restore, after a node failure. `false` means that the user ran
     /// `afield restore`. The difference matters because a deputy's descriptors 0 and 1 are not the job's
     /// standard input and output.
@@ -190,6 +202,9 @@ impl Opener<'_> {
                         survivor
                     }
                     Some(survivor) => survivor,
+                    None if !self.state.is_callers_stream(index) && !(is_stream && saved.is_regular()) => {
+                        self.files.open(file, flags, offset)?
+                    }
                     None if stream.is_some() && is_stream => return Ok(None),
                     None if stream > Some(0) && (saved.is_unlinked || !path.exists()) => {
                         super::notify(&format!(
@@ -208,6 +223,12 @@ impl Opener<'_> {
             }
             (_, Some(survivor)) => survivor,
             (&Kind::End { object, end }, _) => return self.end(object, end).map(Some),
+            (&Kind::Channel { channel, end }, _) => {
+                item(&self.state.channels, channel)?.open(item(&self.channels, channel)?, end, flags)?
+            }
+            // A skeleton replaces this once the process in question exists.
+            (Kind::Pidfd(Some(_)), _) => open_pidfd(std::process::id())?,
+            (Kind::Pidfd(None), _) => pidfd_of_reaped()?,
             (Kind::Socket(socket), _) => socket.create()?,
             (Kind::Inotify, _) => inotify::init(inotify::CreateFlags::CLOEXEC).context("inotify")?,
             (Kind::Terminal | Kind::External, _) if stream.is_some() => {
@@ -224,16 +245,17 @@ impl Opener<'_> {
     }
 }
 
-fn set_terminal_modes(saved: &TerminalModes) -> std::io::Result<()> {
-    let terminal = std::fs::File::open("/dev/tty")?;
-    if crate::tree::is_in_background(std::process::id()) {
-        return Ok(());
-    }
-    let mut modes = termios::tcgetattr(&terminal)?;
-    modes.input_modes = InputModes::from_bits_retain(saved.input);
-    modes.output_modes = OutputModes::from_bits_retain(saved.output);
-    modes.local_modes = LocalModes::from_bits_retain(saved.local);
-    modes.special_codes[SpecialCodeIndex::VMIN] = saved.vmin;
-    modes.special_codes[SpecialCodeIndex::VTIME] = saved.vtime;
-    Ok(termios::tcsetattr(&terminal, OptionalActions::Drain, &modes)?)
+pub(super) fn open_pidfd(pid: u32) -> Result<OwnedFd, Error> {
+    let pid = Pid::from_raw((pid as i32).max(0)).ok_or(Error::Inconsistent)?;
+    rustix::process::pidfd_open(pid, PidfdFlags::empty()).context("pidfd_open")
+}
+
+fn pidfd_of_reaped() -> Result<OwnedFd, Error> {
+    let forked = process::fork_raw(0, false).map_err(std::io::Error::from_raw_os_error);
+    let Forked::Parent(child) = forked.context("fork")? else {
+        process::exit(0)
+    };
+    let pidfd = open_pidfd(child);
+    process::reap(child);
+    pidfd
 }

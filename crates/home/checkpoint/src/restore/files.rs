@@ -2,7 +2,6 @@
 //! truncates those appended to since.
 
 use std::fs::{self, File};
-use std::io::Write;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -316,9 +315,6 @@ fn write_copy(
     how: &mut fs::OpenOptions,
     path: &Path,
 ) -> Result<(), Error> {
-    let mut file = how.write(true).open(path).context(path.display())?;
-    let stream = saved.copy.ok_or(Error::Inconsistent)?;
-    checkpoint
-        .reader
-        .read(stream, .., |data| file.write_all(data).context(path.display()))
+    let file = how.write(true).open(path).context(path.display())?;
+    crate::copies::extract(&checkpoint.reader, saved, &file)
 }

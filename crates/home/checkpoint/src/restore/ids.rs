@@ -1,9 +1,8 @@
-//! Decides whether restored processes need their original pids and thread ids.
+//! Decides how restored processes get their original pids and thread ids.
 //!
-//! A single process normally does not: it takes over the pid of `afield restore`, and the thread ids stored
-//! by the C library are patched. Several processes need their original pids, since they know each other by
-//! pid. Runtimes such as Go's need their original thread ids, since they store them outside the C library.
-//! Choosing ids requires either privilege or new namespaces.
+//! Choosing ids requires either privilege or new namespaces. Without them, a single process can take over the
+//! pid of `afield restore`, and the thread ids stored by the C library are patched. That is not possible for
+//! several processes, which know each other by pid, or for runtimes such as Go's, which store ids elsewhere.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -11,8 +10,8 @@ use std::path::Path;
 use afield_image::{Clocks, chunks};
 use rustix::thread::CapabilitySet;
 
-use super::Options;
-use crate::{Checkpoint, Error, Process, State};
+use super::{Options, namespaces};
+use crate::{Checkpoint, Error, Process, State, tree};
 
 /// The places in a checkpointed process's memory that store its thread ids. A restore must patch them if the
 /// threads get new ids.
@@ -45,54 +44,112 @@ impl ThreadIds {
     }
 }
 
+/// Which pids restored processes get.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Pids {
+    /// The former ones if the machine allows it.
+    PreferFormer,
+    /// The former ones, or the restore fails.
+    Former,
+    /// A single process takes over the pid of the restoring command.
+    New,
+}
+
 /// Where a checkpoint's first process is placed in the process tree, relative to `afield restore`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
     /// `afield restore` itself becomes the restored process.
     InPlace,
-    /// The restored process is a child of `afield restore`.
-    Child,
-    /// The restored process runs in new namespaces. `afield restore` forks an init process, which forks the
-    /// restored process. The string tells the user why the namespaces are needed.
-    Namespaces(&'static str),
+    /// `afield restore` becomes the [proxy](super::proxy) of the restored process.
+    Proxy,
+    /// Likewise, but the process is in a new pid namespace.
+    Namespaces,
 }
 
 impl Layout {
-    pub fn choose(state: &State, ids: &[ThreadIds], options: &Options) -> Self {
+    /// Chooses the layout, and adds a warning to `notices` if the process loses its pid.
+    pub fn choose(
+        state: &State,
+        ids: &[ThreadIds],
+        options: &Options,
+        notices: &mut Vec<String>,
+    ) -> Result<Self, Error> {
         let (own, is_home) = (std::process::id(), options.nodes.is_empty());
         let is_behind =
             |process: &Process| Clocks::now().lag_behind(process.image.clocks) > Clocks::TOLERANCE;
-        if is_home && state.processes.iter().any(is_behind) && !is_privileged() {
-            return Self::Namespaces("keep its monotonic clock from going backwards");
-        }
+        let needs_clocks = is_home && state.processes.iter().any(is_behind) && !is_privileged();
+
         let mut needed: Vec<u32> = state.zombies.iter().map(|zombie| zombie.pid).collect();
         needed.extend(state.processes.iter().map(|process| process.pid));
-        if needed.len() == 1 && ids.iter().all(|ids| ids.are_patchable) && !options.keep_pids {
-            return Self::InPlace;
-        }
+        let needs_ids =
+            needed.len() > 1 || ids.iter().any(|ids| !ids.are_patchable) || options.pids == Pids::Former;
         for (process, ids) in state.processes.iter().zip(ids) {
             if is_home && !ids.are_patchable {
                 needed.extend(process.image.threads.iter().map(|thread| thread.id));
             }
         }
-        needed.retain(|id| (*id, state.root) != (own, own));
-        let read = |name: &str| afield_home_sys::proc::read(name).ok()?.trim().parse::<u32>().ok();
-        let (limit, last) = (
-            read("sys/kernel/pid_max"),
-            read("sys/kernel/ns_last_pid").unwrap_or(own),
-        );
-        // The kernel is about to hand out the ids that follow the last one.
-        let is_free = |id: &u32| {
-            Some(*id) < limit
-                && !(last + 1..last + 256).contains(id)
-                && !Path::new(&format!("/proc/{id}")).exists()
+        let is_resumed = options.resumption.is_some() && state.root == own;
+        needed.retain(|id| !is_resumed || *id != own);
+
+        let obstacle = if options.pids == Pids::New {
+            "--new-pid was given".to_owned()
+        } else if !needs_clocks && (needed.is_empty() || is_privileged() && are_free(&needed)) {
+            return Ok(if is_resumed { Self::InPlace } else { Self::Proxy });
+        } else if let Err(error) = namespaces::probe(&needed) {
+            match error.raw_os_error() {
+                Some(libc::ERANGE) => "one of its pids is 1 or exceeds kernel.pid_max".to_owned(),
+                _ => format!("namespaces cannot be set up: {error}; `afield doctor` shows how to allow them"),
+            }
+        } else {
+            return Ok(Self::Namespaces);
         };
-        match needed.is_empty() || is_privileged() && needed.iter().all(is_free) {
-            true if state.root == own => Self::InPlace,
-            true => Self::Child,
-            false => Self::Namespaces("give its processes and threads their former ids"),
+
+        if needs_ids || needs_clocks {
+            let need = match needs_ids {
+                true => "its processes and threads need their former ids",
+                false => "its monotonic clock must not go backwards",
+            };
+            return Err(Error::Refused(format!("{need}, but {obstacle}")));
         }
+        if options.pids != Pids::New {
+            notices.push(format!(
+                "process {} continues as {own}, and the time since the checkpoint counts against its timeouts, because {obstacle}",
+                state.root
+            ));
+        }
+        Ok(Self::InPlace)
     }
+}
+
+fn kernel_setting(name: &str) -> Option<u32> {
+    afield_home_sys::proc::read(&format!("sys/kernel/{name}"))
+        .ok()?
+        .trim()
+        .parse()
+        .ok()
+}
+
+/// Returns whether new processes in the caller's pid namespace can have these ids.
+pub(super) fn are_in_range(ids: &[u32]) -> bool {
+    let range = 2..kernel_setting("pid_max").unwrap_or(u32::MAX);
+    ids.iter().all(|id| range.contains(id))
+}
+
+fn are_free(ids: &[u32]) -> bool {
+    // The kernel is about to hand out the ids that follow the last one.
+    let last = kernel_setting("ns_last_pid").unwrap_or_else(std::process::id);
+    // A process group or session keeps the pid of its leader in use.
+    let leaders: Vec<u32> = tree::all_pids()
+        .into_iter()
+        .flat_map(|pid| [5, 6].map(|field| tree::stat_number(pid, field)))
+        .flatten()
+        .collect();
+    are_in_range(ids)
+        && ids.iter().all(|id| {
+            !(last + 1..last + 256).contains(id)
+                && !leaders.contains(id)
+                && !Path::new(&format!("/proc/{id}")).exists()
+        })
 }
 
 /// Returns whether the calling process may choose pids and set up a time namespace.

@@ -21,6 +21,8 @@ use crate::state::{Target, shown};
 use crate::{Checkpoint, Process};
 
 pub(super) struct Loader<'a> {
+    /// The process group that gets the terminal.
+    pub foreground: Option<u32>,
     pub checkpoint: &'a Checkpoint,
     pub options: &'a Options,
     /// The credentials for processes that are restored at home.
@@ -45,6 +47,10 @@ impl Loader<'_> {
     /// forked for each saved process; this first waits until all of them are ready.
     pub fn load(&self, files: Files<'_>) -> Result<(), Error> {
         let (state, options) = (&self.checkpoint.state, self.options);
+        for channel in self.channels {
+            // If a process could not be forked, this is the end of file, and its parent reports the reason.
+            rustix::io::read(channel, &mut [0]).context("setting up a process")?;
+        }
         let ready = self
             .channels
             .iter()
@@ -63,6 +69,9 @@ impl Loader<'_> {
             if let Err(error) = checkpoint::schedule(&options.runtime, pid, options.schedule.clone()) {
                 notify(&format!("no further checkpoints will be taken: {error}"));
             }
+        }
+        if let Some(group) = self.foreground {
+            crate::terminal::give(crate::terminal::in_foreground(), group);
         }
         let threads = match options.nodes.is_empty() {
             true => self.load_at_home(&ready),

@@ -8,10 +8,13 @@
 
 mod descriptors;
 mod files;
+mod groups;
 mod ids;
 mod loader;
+mod lookup;
 mod namespaces;
-mod parent;
+mod proxy;
+mod reaper;
 mod resumption;
 mod skeleton;
 mod walks;
@@ -21,6 +24,7 @@ use std::ffi::OsString;
 use std::io::Write;
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE, Forked};
 use afield_home_sys::signals;
@@ -31,14 +35,17 @@ use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 
 use self::files::{Files, Writers};
+use self::groups::Groups;
+pub use self::ids::Pids;
 use self::ids::{Layout, ThreadIds};
 use self::loader::Loader;
-pub use self::parent::enter;
+pub use self::lookup::enter;
 pub use self::resumption::Resumption;
 use self::skeleton::Skeletons;
-use crate::Checkpoint;
+use crate::channels::{Channel, Fifo};
 use crate::error::{Context, Error};
-use crate::state::as_path;
+use crate::state::{as_path, shown};
+use crate::{Checkpoint, Process, State, tree};
 
 /// Where and how to restore a checkpoint.
 #[derive(Debug)]
@@ -49,9 +56,7 @@ pub struct Options {
     pub nodes: Vec<(Place, String)>,
     /// Restore even if the CPU lacks features that the programs may use.
     pub force: bool,
-    /// Whether to restore the original pid even if the checkpoint has only one process. Normally, a single
-    /// process takes over the pid of `afield restore`.
-    pub keep_pids: bool,
+    pub pids: Pids,
     /// Whether to leave the processes' output files as they are. Normally, a restore checks their lengths and
     /// removes what was appended after the checkpoint.
     pub keep_files: bool,
@@ -68,30 +73,38 @@ pub struct Options {
 ///
 /// The caller must be single-threaded. This function forks, so it may return in a child. That child must
 /// print the error and exit with status 125.
-pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallible, Error> {
+pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infallible, Error> {
+    let mut notices = checkpoint.substitute_programs()?;
+    let checkpoint = &checkpoint;
     let state = &checkpoint.state;
     let root = state.process(state.root).ok_or(Error::Inconsistent)?;
     check(checkpoint, &options)?;
+    if options.resumption.is_none() {
+        check_original(state, root)?;
+    }
     process::raise_limit(libc::RLIMIT_NOFILE);
     let ids = state
         .processes
         .iter()
         .map(|process| ThreadIds::find(checkpoint, process));
     let ids = ids.collect::<Result<Vec<_>, _>>()?;
-    let layout = Layout::choose(state, &ids, &options);
+    let layout = Layout::choose(state, &ids, &options, &mut notices)?;
     let writers = Writers::find(state, options.resumption.is_some());
     let mut credentials = Credentials::own()?;
     signals::set_disposition(libc::SIGCHLD, signals::Disposition::Default, 0).context("SIGCHLD")?;
-    let (mut report, mut has_user_namespace) = (None, false);
-    if let Layout::Namespaces(purpose) = layout {
-        has_user_namespace = namespaces::create(state, purpose)?;
-        if has_user_namespace {
-            credentials = Credentials::own()?.without_capabilities();
-        }
-        report = Some(parent::become_init()?);
-        namespaces::mount_proc(purpose)?;
+
+    let has_user_namespace =
+        layout == Layout::Namespaces && namespaces::create().context("creating namespaces")?;
+    if has_user_namespace {
+        credentials = Credentials::own()?.without_capabilities();
+    }
+    let reaper = (layout != Layout::InPlace).then(proxy::fork_reaper).transpose()?;
+    if layout == Layout::Namespaces {
+        namespaces::mount_proc().context("mounting /proc")?;
+        namespaces::skip_saved_ids(state);
         options.runtime = namespaces::runtime(&options.runtime)?;
     }
+
     // Sockets may have relative paths.
     let directory = as_path(&root.directory);
     std::env::set_current_dir(directory)
@@ -107,23 +120,21 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
         )?;
     }
     resumption.inspect(|resumption| resumption.announce(state));
+    notices.iter().for_each(|text| notify(text));
+
+    let groups = Groups::new(state, root, layout == Layout::InPlace);
     let (skeletons, channels) = Skeletons::new(
         state,
         &files,
+        &groups,
         tables,
         options.nodes.is_empty(),
         has_user_namespace,
     )?;
-    signals::set_blocked(signals::ALL);
-    if layout == Layout::InPlace && !fork_orphan()? {
-        skeletons.become_process(state.root);
-    }
-    skeletons.fork_eldest(layout != Layout::InPlace)?;
-    if report.is_none() {
-        // Ctrl-C ends the loader, and thereby the restore.
-        signals::set_blocked(signals::only(libc::SIGPIPE));
-    }
+    fork_skeletons(skeletons, state, layout)?;
+
     let loader = Loader {
+        foreground: groups.foreground(),
         checkpoint,
         options: &options,
         credentials,
@@ -132,15 +143,68 @@ pub fn restore(checkpoint: &Checkpoint, mut options: Options) -> Result<Infallib
         rewinds_files,
     };
     let loaded = loader.load(files);
-    match (loaded, layout) {
-        (Ok(()), Layout::InPlace) => process::exit(0),
-        (Ok(()), _) => parent::wait_for(state.root, report),
+    match (loaded, reaper) {
+        (Ok(()), None) => process::exit(0),
+        (Ok(()), Some(reaper)) => reaper.run(state.root, has_user_namespace),
         (Err(error), _) => {
             // The skeletons exit when their channels close, and the shell must not continue before the message.
             notify(&format!("cannot restore {}: {error}", options.file.display()));
             process::exit(EXIT_OWN_FAILURE.into())
         }
     }
+}
+
+/// Creates the skeletons, and returns in the loader.
+fn fork_skeletons(skeletons: Skeletons<'_>, state: &State, layout: Layout) -> Result<(), Error> {
+    signals::set_blocked(signals::ALL);
+    if layout == Layout::InPlace {
+        if !fork_orphan()? {
+            skeletons.become_process(state.root);
+        }
+        skeletons.fork_eldest(false)?;
+        // Ctrl-C ends the loader, and thereby the restore.
+        signals::set_blocked(signals::only(libc::SIGPIPE));
+        return Ok(());
+    }
+
+    let former_clocks = namespaces::continue_clocks(state);
+    // The skeletons have missed the signals to the process group so far, so the reaper must forward them.
+    while signals::take_pending(signals::ALL).is_some() {}
+    skeletons.fork_eldest(true)?;
+
+    match former_clocks {
+        // An agent that the loader starts will serve other jobs too.
+        Ok(former) if layout == Layout::Proxy => {
+            if let Err(error) = namespaces::enter(&former) {
+                tracing::debug!("cannot leave the time namespace: {error}");
+            }
+        }
+        Ok(_) => {}
+        Err(error) => notify(&format!(
+            "the time since the checkpoint counts against timeouts, because a time namespace cannot be set up: {error}"
+        )),
+    }
+    Ok(())
+}
+
+/// Fails if the saved job still runs and has a FIFO, which it would share with its copy.
+fn check_original(state: &State, root: &Process) -> Result<(), Error> {
+    /// A process dies shortly after the `afield restore` that stands for it.
+    const EXIT_TIME_MAX: Duration = Duration::from_secs(1);
+
+    let Some(pid) = tree::find((root.pid, root.start_time)) else {
+        return Ok(());
+    };
+    process::await_end(pid, EXIT_TIME_MAX);
+    for channel in state.channels.iter().filter(|_| !tree::has_exited(pid)) {
+        if let Channel::Fifo(Fifo { path: Some(path), .. }) = channel {
+            return Err(Error::Refused(format!(
+                "the original process {pid} is still running and uses {}; end it first",
+                shown(path)
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {

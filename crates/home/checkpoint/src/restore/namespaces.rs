@@ -4,6 +4,7 @@
 use std::os::fd::AsFd;
 use std::{fs, io};
 
+use afield_home_sys::process::{self, Forked};
 use afield_image::Clocks;
 use afield_proto::client::ClientError;
 use afield_proto::runtime::RuntimeDir;
@@ -12,58 +13,95 @@ use rustix::thread::{CapabilitySet, CapabilitySets};
 
 use crate::{Error, State, sys};
 
-fn unavailable(purpose: &str, error: io::Error) -> Error {
-    Error::Refused(format!(
-        "namespaces are needed to {purpose}, but cannot be set up: {error}; `afield doctor` shows how to allow them"
-    ))
+/// Tries the steps of a restore in namespaces in a child. Entering a user namespace cannot be undone, and
+/// AppArmor and containers deny only the later steps. Fails with `ERANGE` if one of `ids` is unusable there.
+pub(super) fn probe(ids: &[u32]) -> io::Result<()> {
+    let as_init = || {
+        mount_proc()?;
+        if super::ids::are_in_range(ids) {
+            Ok(())
+        } else {
+            Err(rustix::io::Errno::RANGE.into())
+        }
+    };
+    in_child(|| create().and_then(|_| in_child(as_init)))
 }
 
-/// Creates a pid namespace for the caller's children. Also creates a time namespace if the restored
-/// processes' clocks would otherwise go backwards. Returns `true` if the caller was unprivileged and had to
+fn in_child(work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let Forked::Parent(child) = process::fork_raw(0, false).map_err(io::Error::from_raw_os_error)? else {
+        process::exit(work().map_or_else(|error| error.raw_os_error().unwrap_or(libc::EPERM), |()| 0))
+    };
+    match process::reap(child) {
+        Some(0) => Ok(()),
+        Some(status) if libc::WIFEXITED(status) => {
+            Err(io::Error::from_raw_os_error(libc::WEXITSTATUS(status)))
+        }
+        _ => Err(io::ErrorKind::PermissionDenied.into()),
+    }
+}
+
+/// Creates a pid namespace for the caller's children. Returns `true` if the caller was unprivileged and had to
 /// enter a new user namespace first.
-pub(super) fn create(state: &State, purpose: &str) -> Result<bool, Error> {
+pub(super) fn create() -> io::Result<bool> {
     let needs_user = !super::ids::is_privileged();
     let (user, group) = (
         rustix::process::geteuid().as_raw(),
         rustix::process::getegid().as_raw(),
     );
-    let create = || {
-        if needs_user {
-            sys::unshare(libc::CLONE_NEWUSER)?;
-            fs::write("/proc/self/setgroups", "deny")?;
-            fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
-            fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
-        }
-        let now = Clocks::now();
-        let needed = state
-            .processes
-            .iter()
-            .fold(now, |latest, process| latest.later(process.image.clocks));
-        if needed != now {
-            let offsets = needed.minus(Clocks::of_kernel());
-            sys::unshare(libc::CLONE_NEWTIME)?;
-            fs::write("/proc/self/timens_offsets", offsets.to_text())?;
-        }
-        sys::unshare(libc::CLONE_NEWPID)
-    };
-    create()
-        .map(|()| needs_user)
-        .map_err(|error| unavailable(purpose, error))
+    if needs_user {
+        sys::unshare(libc::CLONE_NEWUSER)?;
+        fs::write("/proc/self/setgroups", "deny")?;
+        fs::write("/proc/self/uid_map", format!("{user} {user} 1"))?;
+        fs::write("/proc/self/gid_map", format!("{group} {group} 1"))?;
+    }
+    sys::unshare(libc::CLONE_NEWPID).map(|()| needs_user)
 }
 
 /// Mounts a `/proc` for the new pid namespace whose init is the caller. Uses a new mount namespace, into
 /// which home's mounts still propagate.
-pub(super) fn mount_proc(purpose: &str) -> Result<(), Error> {
-    let mount = || {
-        sys::unshare(libc::CLONE_NEWNS)?;
-        rustix::mount::mount_change(
-            "/proc",
-            MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
-        )?;
-        let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
-        Ok(rustix::mount::mount("proc", "/proc", "proc", flags, None)?)
-    };
-    mount().map_err(|error| unavailable(purpose, error))
+pub(super) fn mount_proc() -> io::Result<()> {
+    sys::unshare(libc::CLONE_NEWNS)?;
+    rustix::mount::mount_change(
+        "/proc",
+        MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC,
+    )?;
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    Ok(rustix::mount::mount("proc", "/proc", "proc", flags, None)?)
+}
+
+/// Makes the new pid namespace continue after the saved ids. Otherwise afield's own processes could take one
+/// of them, and all restored jobs would use the same pids in the names of their temporary files.
+pub(super) fn skip_saved_ids(state: &State) {
+    if let Err(error) = fs::write(
+        "/proc/sys/kernel/ns_last_pid",
+        state.ids().fold(1, u32::max).to_string(),
+    ) {
+        tracing::debug!("cannot set ns_last_pid: {error}");
+    }
+}
+
+/// Enters a time namespace in which `CLOCK_MONOTONIC` continues from the checkpoint. As across a suspend,
+/// `CLOCK_BOOTTIME` includes the time since then. Returns the former namespace.
+pub(super) fn continue_clocks(state: &State) -> io::Result<fs::File> {
+    let saved = state
+        .processes
+        .iter()
+        .map(|process| process.image.clocks)
+        .fold(Clocks::default(), Clocks::later);
+    let former = fs::File::open("/proc/self/ns/time")?;
+    let mut offsets = saved.minus(Clocks::of_kernel());
+    offsets.0[1] = offsets.0[1].max(Clocks::offsets("self").0[1]);
+
+    sys::unshare(libc::CLONE_NEWTIME)?;
+    fs::write("/proc/self/timens_offsets", offsets.to_text())?;
+    enter(&fs::File::open("/proc/self/ns/time_for_children")?).map(|()| former)
+}
+
+pub(super) fn enter(namespace: &fs::File) -> io::Result<()> {
+    Ok(rustix::thread::move_into_link_name_space(
+        namespace.as_fd(),
+        None,
+    )?)
 }
 
 /// Returns a separate runtime directory for use inside a restore's pid namespace. An afield daemon started
@@ -81,8 +119,7 @@ pub(super) fn join(pid: u32) -> io::Result<()> {
     let namespaces: io::Result<Vec<_>> = kinds
         .map(|kind| fs::File::open(format!("/proc/{pid}/ns/{kind}")))
         .collect();
-    let join = |namespace: &fs::File| rustix::thread::move_into_link_name_space(namespace.as_fd(), None);
-    Ok(namespaces?.iter().try_for_each(join)?)
+    namespaces?.iter().try_for_each(enter)
 }
 
 /// Limits the calling thread's capabilities to `kept`, and makes them ambient so that they survive `execve`.

@@ -1,9 +1,9 @@
 //! Forks the processes into which a checkpoint is restored.
 //!
 //! A separate process, the loader, fills their memory and has a socket to each of them. Each new process
-//! reads the loader's pid, sets itself up, sends a [`Report`] and waits. On the loader's next message, the
-//! process executes the saved program. For a restore on a node, it executes afield instead and becomes a
-//! deputy.
+//! sends one byte, and gets the loader's pid once all of them exist. It sets itself up, sends a [`Report`] and
+//! waits. On the loader's next message, the process executes the saved program. For a restore on a node, it
+//! executes afield instead and becomes a deputy.
 //!
 //! A process exits if its socket closes before that message arrives. All signals stay blocked.
 
@@ -22,12 +22,13 @@ use rustix::event::epoll;
 use rustix::net::RecvFlags;
 use rustix::thread::CapabilitySet;
 
-use super::descriptors::{Table, first_mapped, set_aside};
+use super::descriptors::{Table, first_mapped, open_pidfd, set_aside};
 use super::files::{self, Files};
+use super::groups::Groups;
 use super::namespaces;
 use crate::error::{Context, Error, item};
 use crate::reading::mapping_flags;
-use crate::state::{Process, State, Target, as_path, shown};
+use crate::state::{Kind, Process, State, Target, as_path, shown};
 use crate::sys;
 
 /// The setup result of a process that was forked to have a checkpoint restored into it. `Ok` holds the
@@ -39,6 +40,7 @@ pub(super) type Report = Result<(u32, Inventory), String>;
 pub(super) struct Skeletons<'a> {
     state: &'a State,
     files: &'a Files<'a>,
+    groups: &'a Groups<'a>,
     /// Each saved process, with its reopened descriptors and a socket to the process that will load its
     /// memory.
     members: Vec<(&'a Process, Table, OwnedFd)>,
@@ -52,6 +54,7 @@ impl<'a> Skeletons<'a> {
     pub fn new(
         state: &'a State,
         files: &'a Files<'a>,
+        groups: &'a Groups<'a>,
         tables: Vec<Table>,
         is_home: bool,
         has_user_namespace: bool,
@@ -66,6 +69,7 @@ impl<'a> Skeletons<'a> {
             Self {
                 state,
                 files,
+                groups,
                 members,
                 is_home,
                 has_user_namespace,
@@ -84,21 +88,9 @@ impl<'a> Skeletons<'a> {
     }
 
     fn fork_each(&self, is_wanted: impl Fn(&&Process) -> bool) -> Result<(), Error> {
-        for &Process {
-            pid, group, session, ..
-        } in self.state.processes.iter().filter(is_wanted)
-        {
-            // The first process and its group join the restoring command's job.
-            let is_separate = group != self.state.root && self.state.process(group).is_some();
-            let forked = sys::fork_as(pid).context(format_args!("creating process {pid}"))?;
-            match forked {
-                Forked::Child if is_separate && session == pid => process::new_session(),
-                // Both sides do this, as in a shell, because either may next fork a member of the group.
-                _ if is_separate && session != pid => process::join_group(pid, group),
-                _ => {}
-            }
-            if forked == Forked::Child {
-                self.become_process(pid);
+        for process in self.state.processes.iter().filter(is_wanted) {
+            if self.groups.fork(process)? == Forked::Child {
+                self.become_process(process.pid);
             }
         }
         Ok(())
@@ -110,7 +102,15 @@ impl<'a> Skeletons<'a> {
     pub fn become_process(&self, pid: u32) -> ! {
         if let Some((process, table, channel)) = self.members.iter().find(|(process, ..)| process.pid == pid)
         {
-            let forked = self.fork_children(pid);
+            let files = self
+                .members
+                .iter()
+                .flat_map(|(process, table, _)| reopened(process, table));
+            let acquired = self
+                .groups
+                .acquire_terminal(process, files.map(|(_, target, file)| (target, file)));
+            let forked = acquired.and_then(|()| self.fork_children(pid));
+
             let mut kept: Vec<_> = table
                 .iter()
                 .map(|(_, file)| file)
@@ -120,7 +120,7 @@ impl<'a> Skeletons<'a> {
             kept.sort_unstable();
             process::close_all_but(&kept);
             let mut loader = [0; 4];
-            if rustix::io::read(channel, &mut loader) == Ok(4) {
+            if rustix::io::write(channel, &[0]) == Ok(1) && rustix::io::read(channel, &mut loader) == Ok(4) {
                 signals::allow_tracer(u32::from_ne_bytes(loader));
                 let set_up = forked.and_then(|()| self.set_up(process, table, channel));
                 let report: Report = set_up
@@ -143,7 +143,7 @@ impl<'a> Skeletons<'a> {
             {
                 // `/proc` hides the exit status of a process with more capabilities than the reader.
                 let _ = namespaces::limit_capabilities(CapabilitySet::empty());
-                super::parent::die(zombie.status);
+                super::proxy::die(zombie.status);
             }
         }
         self.fork_each(|process| process.parent == parent)
@@ -162,6 +162,22 @@ impl<'a> Skeletons<'a> {
         table
             .iter()
             .for_each(|(number, file)| process::dup_to(file, *number as i32));
+        for (number, target, placeholder) in reopened(process, table) {
+            if let Some(&Kind::Pidfd(Some(pid))) = self.state.kind_of(target) {
+                let pidfd = open_pidfd(if pid == process.pid {
+                    std::process::id()
+                } else {
+                    pid
+                })?;
+                let flags = rustix::fs::fcntl_getfl(placeholder);
+                flags
+                    .and_then(|flags| rustix::fs::fcntl_setfl(&pidfd, flags))
+                    .context("O_NONBLOCK")?;
+                process::dup_to(&pidfd, number as i32);
+            }
+        }
+        self.groups.set_foreground(process);
+
         // Closing the originals later would release the record locks.
         let mut kept: Vec<_> = table
             .iter()
@@ -274,4 +290,15 @@ impl<'a> Skeletons<'a> {
             .for_each(|(resource, limit)| process::lower_limit(resource, *limit));
         process::execute(&program, &arguments, &environment);
     }
+}
+
+/// Returns the number, saved form and new file of each descriptor of `process` that is in `table`.
+fn reopened<'a>(
+    process: &'a Process,
+    table: &'a Table,
+) -> impl Iterator<Item = (u32, &'a Target, &'a OwnedFd)> {
+    table.iter().filter_map(|(number, file)| {
+        let index = process.descriptors.partition_point(|(other, _)| other < number);
+        Some((*number, &process.descriptors.get(index)?.1, file))
+    })
 }

@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Instant;
 
 use afield_abi::state::process as rows;
-use afield_checkpoint::{Digests, MemoryRecords, Recorder, Writer, tree};
+use afield_checkpoint::{Digests, MemoryRecords, Programs, Recorder, Writer, tree};
 use afield_home_sys::{proc, process};
 use afield_link::migration::Refusal;
 use afield_proto::checkpoint::{SaveRequest, Saved};
@@ -45,6 +45,7 @@ pub(super) struct Series<'a> {
     /// checkpoint file.
     tracked: HashMap<u32, (Weak<Session>, u64)>,
     digests: Digests,
+    programs: Programs,
 }
 
 /// The file writer, statistics and progress callback for a checkpoint that is being written.
@@ -116,6 +117,7 @@ impl<'a> Series<'a> {
             file: None,
             tracked: HashMap::new(),
             digests: Digests::default(),
+            programs: Programs::default(),
         }
     }
 
@@ -191,12 +193,16 @@ impl<'a> Series<'a> {
         }
         output.report.pause += begun.elapsed();
         members.reserved.retain(|_, _| request.exit);
-        let (input, state) = (recorder.input.take(), recorder.finish(&mut self.digests)?);
+        let (input, mut state) = (recorder.input.take(), recorder.finish(&mut self.digests)?);
         let Output {
             mut writer,
             mut report,
             watcher,
         } = output;
+        if base.is_none() {
+            self.programs = Programs::default();
+        }
+        self.programs.store(&mut state, &mut writer)?;
         // The user can still cancel.
         watcher(Progress::Copying(report.memory_bytes))?;
         match self.scheduled {
@@ -250,7 +256,7 @@ impl<'a> Series<'a> {
             });
             recorded.map_err(|refusal| members.blame(pid, refusal))?;
         }
-        recorder.capture(&mut output.writer, |pid| members.is_spare(pid))?;
+        recorder.capture(&mut output.writer, self.client, |pid| members.is_spare(pid))?;
         Ok(recorder)
     }
 

@@ -1,0 +1,185 @@
+//! Finds and saves the FIFOs, TCP connections and pseudo-terminals that only saved processes use.
+
+use std::collections::HashMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
+
+use afield_home_sys::proc;
+use afield_link::{open_files, recreate};
+use rustix::event::PollFlags;
+use rustix::fs::FileType;
+use rustix::net::{self, RecvFlags, sockopt};
+use rustix::termios;
+
+use super::descriptions::OpenFile;
+use crate::channels::{Channel, Fifo, TcpEnd};
+use crate::error::{Context, Error};
+use crate::state::{Kind, State, TerminalModes, reads, shown, writes};
+use crate::{sys, tree};
+
+/// Maximum amount of unread data in a TCP connection. It must fit into the buffers of a new one.
+const TCP_BYTES_MAX: u64 = 256 << 10;
+
+/// Longer than the kernel delays a TCP acknowledgement.
+const ACKNOWLEDGEMENT_TIME_MAX: Duration = Duration::from_millis(250);
+
+/// What the ends of one channel have in common.
+#[derive(PartialEq, Eq, Hash)]
+enum Key {
+    Fifo((u64, u64)),
+    Tcp([(IpAddr, u16); 2]),
+    Pty(u32),
+}
+
+/// Adds the channels among the open files `all` to `state`. Returns the kind of each of their ends, by its
+/// index in `all`.
+pub(super) fn save(state: &mut State, all: &[OpenFile]) -> Result<HashMap<usize, Kind>, Error> {
+    let mut groups: HashMap<Key, Vec<(u8, usize)>> = HashMap::new();
+    for (index, open) in all.iter().enumerate() {
+        if let Some((key, end)) = identify(open) {
+            groups.entry(key).or_default().push((end, index));
+        }
+    }
+
+    let mut kinds = HashMap::new();
+    for (key, mut members) in groups {
+        members.sort_unstable();
+        let ends: Vec<&OpenFile> = members.iter().map(|(_, index)| &all[*index]).collect();
+        let saved = match key {
+            Key::Fifo(_) => fifo(state, &ends),
+            Key::Tcp(_) => tcp(&ends),
+            Key::Pty(device) => pty(device, &ends),
+        };
+        if let Some(saved) = saved.context(shown(&ends[0].link))? {
+            let channel = state.channels.len();
+            state.channels.push(saved);
+            kinds.extend(
+                members
+                    .into_iter()
+                    .map(|(end, index)| (index, Kind::Channel { channel, end })),
+            );
+        }
+    }
+    Ok(kinds)
+}
+
+/// Returns the channel to which an open file may belong, and which end it is.
+fn identify(open: &OpenFile) -> Option<(Key, u8)> {
+    match open.file_type {
+        _ if open.flags & libc::O_PATH as u32 != 0 => None,
+        FileType::Fifo => Some((Key::Fifo(open.identity), 0)),
+        FileType::CharacterDevice => Some((
+            Key::Pty(sys::terminal_device(open.file.as_fd())?),
+            (!is_master(open)).into(),
+        )),
+        FileType::Socket if sockopt::socket_protocol(&open.file) == Ok(Some(net::ipproto::TCP)) => {
+            let (Ok(local), Ok(Some(peer))) = (net::getsockname(&open.file), net::getpeername(&open.file))
+            else {
+                return None;
+            };
+            let [Ok(local), Ok(peer)] = [local, peer].map(SocketAddr::try_from) else {
+                return None;
+            };
+            let [local, peer] = [local, peer].map(|address| (address.ip().to_canonical(), address.port()));
+            Some((
+                Key::Tcp([local.min(peer), local.max(peer)]),
+                (local > peer).into(),
+            ))
+        }
+        _ => None,
+    }
+}
+
+fn is_master(open: &OpenFile) -> bool {
+    open.link.ends_with(b"/ptmx")
+}
+
+fn fifo(state: &State, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
+    let (first, reader) = (ends[0], ends.iter().find(|end| reads(end.flags)));
+    let is_plain_pipe = !first.has_path() && !ends.iter().any(|end| reads(end.flags) && writes(end.flags));
+    let is_complete = reader.is_some() && ends.iter().any(|end| writes(end.flags))
+        || first.has_event(PollFlags::HUP | PollFlags::ERR);
+    if is_plain_pipe || !is_complete || is_open_elsewhere(state, &first.link) {
+        return Ok(None);
+    }
+
+    let Ok(unread) = reader
+        .map(|end| recreate::peek_pipe(end.file.as_fd(), false))
+        .transpose()
+    else {
+        // It holds packets or too much data, and is reported as a loss.
+        return Ok(None);
+    };
+    Ok(Some(Channel::Fifo(Fifo {
+        path: first.has_path().then(|| first.link.clone()),
+        capacity: rustix::pipe::fcntl_getpipe_size(&first.file)? as u32,
+        unread: unread.unwrap_or_default().pieces.concat(),
+    })))
+}
+
+/// Returns whether a process outside the checkpoint, other than afield, has a FIFO open. Its data then outlives
+/// the saved processes, and restoring it would duplicate it.
+fn is_open_elsewhere(state: &State, link: &[u8]) -> bool {
+    let afield = proc::link("self/exe").unwrap_or_default();
+    tree::all_pids().into_iter().any(|pid| {
+        state.process(pid).is_none()
+            && proc::link(&format!("{pid}/exe")).is_ok_and(|program| program != afield)
+            && open_files::links(pid as i32).is_ok_and(|links| links.iter().any(|(_, other)| other == link))
+    })
+}
+
+fn tcp(ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
+    let [one, other] = ends else { return Ok(None) };
+
+    // Reading a send queue needs privileges, so all data must have been acknowledged.
+    let deadline = Instant::now() + ACKNOWLEDGEMENT_TIME_MAX;
+    while sys::has_unacknowledged(one.file.as_fd())? || sys::has_unacknowledged(other.file.as_fd())? {
+        if Instant::now() > deadline {
+            return Ok(None);
+        }
+        std::thread::sleep(Duration::from_millis(2));
+    }
+
+    // The restore may happen on a machine with other addresses.
+    let address = match sockopt::socket_domain(&one.file)? {
+        net::AddressFamily::INET => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv6Addr::LOCALHOST.into(),
+    };
+    Ok(tcp_end(one)?.zip(tcp_end(other)?).map(|ends| Channel::Tcp {
+        address,
+        ends: ends.into(),
+    }))
+}
+
+/// Returns `None` if the socket has data that cannot be saved.
+fn tcp_end(open: &OpenFile) -> io::Result<Option<TcpEnd>> {
+    let count = rustix::io::ioctl_fionread(&open.file)?;
+    let mut unread = vec![0; count.min(TCP_BYTES_MAX) as usize];
+    if count > 0
+        && net::recv(&open.file, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT)?.0 as u64 != count
+    {
+        return Ok(None);
+    }
+
+    Ok(Some(TcpEnd {
+        unread,
+        is_shut: open.has_event(PollFlags::RDHUP),
+        is_undelayed: sockopt::tcp_nodelay(&open.file)?,
+    }))
+}
+
+fn pty(device: u32, ends: &[&OpenFile]) -> io::Result<Option<Channel>> {
+    let master = ends[0];
+    if !is_master(master) || ends.len() == 1 && !master.has_event(PollFlags::HUP) {
+        return Ok(None);
+    }
+
+    let size = termios::tcgetwinsize(&master.file)?;
+    Ok(Some(Channel::Pty {
+        device,
+        modes: TerminalModes::of(&master.file)?,
+        size: (size.ws_row, size.ws_col),
+    }))
+}
