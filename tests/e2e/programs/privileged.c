@@ -137,9 +137,10 @@ static void locked_files(void) {
     write_file("closed/in", "x");
     change_flags("locked", FS_IMMUTABLE_FL);
     CALL(open("locked", O_WRONLY));
-    CALL(unlink("locked"));
+    // Only root can set the flag, so for other users these calls succeed.
+    if (CALL(unlink("locked")) == 0) write_file("locked", "x");
     CALL(chmod("locked", 0600));
-    CALL(rename("locked", "other"));
+    if (CALL(rename("locked", "other")) == 0) write_file("locked", "x");
     change_flags("locked", 0);
     change_flags("locked", FS_APPEND_FL);
     WORKS(open("locked", O_WRONLY));

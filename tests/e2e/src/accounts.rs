@@ -14,7 +14,7 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use crate::{Account, programs, sys, tools};
 
 /// A tmpfs in the private mount namespace, filled by `accounts.sh`.
-pub(crate) const PRIVATE_TMPFS: &str = "/run/afield-e2e";
+const PRIVATE_TMPFS: &str = "/run/afield-e2e";
 
 /// An unprivileged account, whose group has the same name and id.
 #[derive(Clone, Copy)]

@@ -11,9 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use rustix::mount::{MountFlags, mount};
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::accounts::{Accounts, PRIVATE_TMPFS, User};
+use crate::accounts::{Accounts, User};
 use crate::case::Stdin;
 use crate::network::{HOME_ADDRESSES, NODE_ADDRESS, Network, is_listening};
 use crate::process::{Backoff, MARKER, Process, Watch, list};
@@ -78,10 +79,22 @@ impl Arena {
         Self::below(&std::env::temp_dir(), mode, Accounts::enter(mode.account))
     }
 
-    /// Creates an arena on a tmpfs that only this test program sees. Neither a busy disk nor changes to `/tmp`
+    /// Creates an arena on a tmpfs that only this test sees. Neither a busy disk nor changes to `/tmp`
     /// add round trips there. Needs root.
     pub fn undisturbed(mode: Mode) -> Self {
-        Self::below(Path::new(PRIVATE_TMPFS), mode, Accounts::enter(mode.account))
+        let accounts = Accounts::enter(mode.account);
+
+        // A node keeps idle files cached only on a few well-known mounts.
+        let parent = if product::binary().starts_with("/srv") {
+            "/opt"
+        } else {
+            "/srv"
+        };
+        crate::sys::unshare_in_thread(libc::CLONE_NEWNS).expect("root may");
+        mount("none", parent, "tmpfs", MountFlags::empty(), c"mode=755,size=8g")
+            .expect("the directory exists");
+
+        Self::below(Path::new(parent), mode, accounts)
     }
 
     fn below(parent: &Path, mode: Mode, accounts: Accounts) -> Self {

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::arena::{Arena, Job};
-use crate::intent::Intent;
+use crate::intent::{Intent, STOP_AGENT};
 use crate::run::{Ended, Outcome};
 use crate::{Mode, Place, compare, product, programs, tools};
 
@@ -197,7 +197,7 @@ impl Case {
         self
     }
 
-    /// Permits processes to move home.
+    /// Permits afield to move processes home on its own.
     pub fn comes_home(mut self) -> Self {
         self.intent.comes_home = true;
         self
@@ -279,11 +279,10 @@ pub fn check_with(
         );
     }
     let mut report = compare::differences(case, &first, &second);
-    let mut unintended = case.intent.check_native(&first);
-    if mode.place != Place::Native {
-        unintended.extend(case.intent.check_placement(&arena));
+    report.extend(case.intent.check_native(&first));
+    if mode.place != Place::Native && second.ended != Ended::TimedOut {
+        report.extend(case.intent.check_placement(&arena));
     }
-    println!("unintended: {unintended:?}");
     report.extend(inspect(&arena));
     let left = arena.finish();
     // A run that hung was killed and could not clean up.
@@ -317,6 +316,8 @@ fn outcome(arena: &mut Arena, case: &Case, is_afield: bool) -> Outcome {
         }
         Body::Home { shell, script } => {
             let words: Vec<&str> = prefix.iter().map(|word| word.to_str().unwrap()).collect();
+            let stop = if is_afield { STOP_AGENT } else { ":" };
+            job.environment.push(("STOP_AGENT".into(), stop.into()));
             job.environment.push(("AF".into(), words.join(" ").into()));
             job.arguments = vec![(*shell).into(), "-c".into(), script.into()];
         }

@@ -44,6 +44,13 @@ fn lines(one: &[u8], other: &[u8]) -> Option<String> {
             .collect()
     };
     let (mut one, mut other) = (split(one), split(other));
+    let same = one
+        .iter()
+        .zip(&other)
+        .take_while(|(left, right)| left == right)
+        .count();
+    one.drain(..same.saturating_sub(1));
+    other.drain(..same.saturating_sub(1));
     // Later differences show up once the earlier ones are fixed.
     one.truncate(LINES_MAX);
     other.truncate(LINES_MAX);

@@ -5,6 +5,9 @@ use serde_json::Value;
 
 use crate::{Arena, Ended, Outcome};
 
+/// The command that `eval $STOP_AGENT` runs in a script at home. It saves the event log for the check.
+pub(crate) const STOP_AGENT: &str = "$BIN/afield log --json >> $BIN/events; $BIN/afield agent stop";
+
 /// How a case departs from the rule: a silent success, on a node from start to end.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Intent {
@@ -42,7 +45,9 @@ impl Intent {
     /// Reads the agent's event log to find out where the programs ran.
     pub fn check_placement(&self, arena: &Arena) -> Vec<String> {
         let log = arena.run(&arena.afield(&["log", "--json"]));
-        let events = serde_json::Deserializer::from_slice(&log.stdout).into_iter::<Value>();
+        let mut lines = std::fs::read(arena.bin().join("events")).unwrap_or_default();
+        lines.extend_from_slice(&log.stdout);
+        let events = serde_json::Deserializer::from_slice(&lines).into_iter::<Value>();
 
         let mut report = Vec::new();
         let mut guests = 0;
@@ -51,6 +56,8 @@ impl Intent {
             let text = event["text"].as_str().expect("an event has a text");
             match event["kind"].as_str().expect("an event has a kind") {
                 "start" | "move" if text.starts_with("on ") || text.starts_with("to ") => guests += 1,
+                // A move that the test asked for has no reason.
+                "move" if !text.contains(": ") => {}
                 "start" | "move" if !self.comes_home => {
                     report.push(format!("a process ran at home (see `Case::comes_home`): {text}"));
                 }

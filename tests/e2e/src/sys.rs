@@ -6,6 +6,9 @@ use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::Arc;
 
+use rustix::fs::{FileType, fstat};
+use rustix::stdio;
+
 /// The user, namespaces and terminal with which a child starts.
 #[derive(Clone, Default)]
 pub(crate) struct ChildSetup {
@@ -39,6 +42,12 @@ pub(crate) fn prepare(command: &mut Command, surroundings: &ChildSetup) {
             check(calls::setns(namespace.as_raw_fd(), *flag))?;
         }
         if let Some(user) = surroundings.user {
+            // As in a login, the user owns its pipes, and so can open `/dev/stdout`.
+            for stream in [stdio::stdin(), stdio::stdout(), stdio::stderr()] {
+                if FileType::from_raw_mode(fstat(stream)?.st_mode) == FileType::Fifo {
+                    std::os::unix::fs::fchown(stream, Some(user), Some(user))?;
+                }
+            }
             check(calls::become_user(user))?;
         }
         if surroundings.unshare != 0 {

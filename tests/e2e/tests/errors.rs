@@ -19,18 +19,18 @@ cases! {
     /// but afield cannot read it to send it to the node.
     execute_only: Case::home("cp /bin/true e; chmod 111 e; if [ -z \"$AF\" ] && [ $(id -u) != 0 ]; then echo 126; echo 126; echo told; else $AF ./e 2> 1; echo $?; $AF sh -c ./e 2> 2; echo $?; [ $(id -u) = 0 ] || { grep -q 'e may be executed but not read.*afield run --on home' 1 && grep -q 'e may be executed but not read' 2 && echo told; }; fi; rm -f 1 2; chmod 755 e");
     unreadable_working_directory: Case::home("mkdir -p d/e; cd d/e; chmod 0 ..; $AF sh -c '/bin/pwd; ls; echo $?' 2>/dev/null; cd ../..; chmod 700 d 2>/dev/null; true");
-    unreadable_directory: Case::guest("mkdir d; echo x > d/f; chmod 0 d; ls d; cat d/f; (cd d); echo $?; chmod 700 d; cat d/f; ls /root >/dev/null; echo $?");
+    unreadable_directory: Case::guest("mkdir d; echo x > d/f; chmod 0 d; ls d; cat d/f; (cd d); echo $?; chmod 700 d; cat d/f; ls /root >/dev/null; echo $?").stderr("Permission denied");
 }
 
 cases! {
     /// A guest that fills a file system gets the same errors as natively. The test uses a 1 MiB tmpfs in a
     /// private mount namespace.
-    full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]);
-    file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true");
-    file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?");
+    full_disk: Case::home("[ $(id -u) = 0 ] || r=-r; mkdir t; unshare $r -m sh -c 'mount -t tmpfs -o size=1m,nr_inodes=20 none t && cd t && $AF sh -c \"head -c 3000000 /dev/zero > big; echo \\$?; stat -c %s big; echo x > small; echo \\$?; echo more >> big; echo \\$?; rm big; echo x > small; echo \\$?; cat small; for i in \\$(seq 30); do : > n\\$i || break; done; ls | wc -l; cp small n1; dd if=/dev/zero of=d bs=64k count=40 conv=fsync 2>&1 | head -n 1\"; ls | wc -l'").tools(&["unshare"]).stderr("No space left");
+    file_size_limit: Case::home("ulimit -f 8; $AF sh -c 'seq 1 100000 > f'; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000 > g; echo $?'; stat -c %s g; $AF sh -c 'head -c 4096 /dev/zero > h; echo $?; truncate -s 1M h; echo $?'; $AF true").stderr("File size limit exceeded");
+    file_size_limit_on_output: Case::home("ulimit -f 8; $AF seq 1 100000 > f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; seq 1 100000' > g; echo $?").stderr("File size limit exceeded");
     /// `RLIMIT_FSIZE` applies when a guest appends to a file or shares a descriptor. In both cases, the limit
     /// must be checked against the file offset at home.
-    file_size_limit_on_appended: Case::home("head -c 7000 /dev/zero > f; ulimit -f 16; $AF seq 1 100000 >> f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; echo x; truncate -s 5000 /dev/stdout; head -c 200 /dev/zero; echo $?; truncate -s 9000 /dev/stdout; echo $? >&2' >> f; echo $?; stat -c %s f; (head -c 100 /dev/zero; $AF seq 1 100000; echo $?) > g; stat -c %s g");
+    file_size_limit_on_appended: Case::home("head -c 7000 /dev/zero > f; ulimit -f 16; $AF seq 1 100000 >> f; echo $?; stat -c %s f; $AF sh -c 'trap \"\" XFSZ; echo x; truncate -s 5000 /dev/stdout; head -c 200 /dev/zero; echo $?; truncate -s 9000 /dev/stdout; echo $? >&2' >> f; echo $?; stat -c %s f; (head -c 100 /dev/zero; $AF seq 1 100000; echo $?) > g; stat -c %s g").stderr("File size limit exceeded");
     /// `RLIMIT_FSIZE` does not apply to pipes. Home's agent daemon is started before the limit is set,
     /// because it could not lift the limit without privileges.
     file_size_limit_on_pipes: Case::home_bash("$AF true; ulimit -f 0; $AF seq 1 100000 | md5sum; seq 1 100000 | $AF sh -c 'cat; echo x > f; echo $?' 2> /dev/null | tail -n 1; $AF true; echo $?");

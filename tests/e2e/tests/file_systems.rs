@@ -10,7 +10,7 @@ mkdir t; cd t
 mkdir a over later; mount -t tmpfs one a; mkdir a/in a/sub a/back 'a/odd name'; mount -t tmpfs two a/in; echo f > a/file; echo g > g
 mount --bind a/file g; mount --bind a/sub over; touch a/in/deep; mount --bind later a/back; mount -t tmpfs -o ro none a/sub; mount -t tmpfs odd 'a/odd name'
 $AF bash ../look
-${AF:+${AF%% run*} agent stop}
+eval $STOP_AGENT
 cd ..; umount -R t/a t/g t/over; rm -r t
 END
 cat > look <<'END'
@@ -59,7 +59,7 @@ $AF bash ../job
 umount -l m; mount -t tmpfs five m; echo 5 > m/five
 $AF bash ../job
 exec 3>&- 4<&-; wait
-${AF:+${AF%% run*} agent stop}
+eval $STOP_AGENT
 umount -R m n o; cd ..; rm -r t
 END
 cat > names <<'END'
@@ -105,13 +105,13 @@ cat > hang <<'END'
 mkdir t; cd t; mkdir m n; mkfifo said; "$BIN"/silent m > said & exec 3<said; read x <&3; echo $x; mount -t tmpfs three n; echo 3 > n/three
 $AF bash -c 'cat n/three; echo more >> n/three; [ $(stat -c %d n) = $(stat -c %d .) ] || echo other'
 cat n/three; kill $!; wait $!; umount -l m
-${AF:+${AF%% run*} agent stop}
+eval $STOP_AGENT
 umount n; cd ..; rm -r t
 END"#;
 
 cases! {
     silent: Case::home_bash("[ $(id -u) = 0 ] || r=-Ur; unshare $r -m bash hang; echo $?").setup(SILENT).with_program("silent").tools(&["unshare"]);
     elsewhere: Case::home_bash("bash elsewhere").setup(ELSEWHERE).tools(&["python3"]);
-    mounts: Case::home_bash("[ $(id -u) = 0 ] || r=-Ur; unshare $r -m bash make; echo $?").setup(MOUNTS).tools(&["unshare", "tar", "python3"]);
+    mounts: Case::home_bash("[ $(id -u) = 0 ] || r=-Ur; unshare $r -m bash make; echo $?").setup(MOUNTS).tools(&["unshare", "tar", "python3"]).stderr("Invalid cross-device link");
     changes: Case::home_bash("[ $(id -u) = 0 ] || r=-Ur; unshare $r -m bash change; echo $?").setup(CHANGES).tools(&["unshare"]).seconds(120);
 }

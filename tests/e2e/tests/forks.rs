@@ -234,7 +234,7 @@ fn counts(mode: Mode) {
 fn group_outside_the_pid_namespace() {
     let script = r#"[ $(id -u) = 0 ] || r=-r; unshare $r -pf --mount-proc sh -c '$AF python3 -c "import os
 for _ in range(20): print(os.wait()[1]) if os.fork() else os._exit(os.getpgrp() != 0)"
-[ -z "$AF" ] || ${AF%% *} agent stop > /dev/null 2>&1'"#;
+eval $STOP_AGENT > /dev/null 2>&1'"#;
     check_with(
         "group_outside_the_pid_namespace",
         &Case::home(script).tools(&["unshare", "python3"]),

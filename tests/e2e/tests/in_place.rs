@@ -41,7 +41,7 @@ cases! {
     directories: moved("python3 directories.py", "node").tools(&["python3"]);
     directories_come_back [everywhere]: moved("python3 directories.py", "node home").tools(&["python3"]);
     /// A guest that mounts a file system migrates home instead of failing.
-    mounting: Case::guest("[ $(id -u) = 0 ] || r=-Ur; mkdir t; unshare $r -m sh -c 'mount -t tmpfs none t && echo inside > t/f; cat t/f'; echo $?; ls t").tools(&["unshare"]);
+    mounting: Case::guest("[ $(id -u) = 0 ] || r=-Ur; mkdir t; unshare $r -m sh -c 'mount -t tmpfs none t && echo inside > t/f; cat t/f'; echo $?; ls t").tools(&["unshare"]).comes_home();
 }
 
 const SHELL: &str = r#"

@@ -212,15 +212,15 @@ cases! {
 cases! {
     python_threads: python(PYTHON_THREADS);
     python_multiprocessing: python(PYTHON_MULTIPROCESSING);
-    python_signals: python(PYTHON_SIGNALS);
+    python_signals: python(PYTHON_SIGNALS).killed_by(libc::SIGKILL);
     python_files: python(PYTHON_FILES);
     python_modules: Case::guest("python3 -c 'import json, sqlite3, ssl, asyncio, ctypes, decimal; print(json.dumps({1: [2, None]})); print(asyncio.run(asyncio.sleep(0.01, 5)))'; python3 -m compileall -q . ; echo 'print(7)' > m.py; python3 -m m; python3 -c 'import m'; ls; rm -r __pycache__").tools(&["python3"]);
     python_asyncio: python("import asyncio, sys\nasync def main():\n    p = await asyncio.create_subprocess_exec('sh', '-c', 'cat; exit 3', stdin=-1, stdout=-1)\n    print(await p.communicate(b'x' * 100000) == (b'x' * 100000, None), p.returncode)\n    print(await asyncio.gather(*(asyncio.sleep(0.01 * (5 - i), i) for i in range(5))))\n    loop = asyncio.get_running_loop(); print(await loop.run_in_executor(None, sum, range(1000)))\n    try: await asyncio.wait_for(asyncio.sleep(30), 0.05)\n    except asyncio.TimeoutError: print('timeout')\nasyncio.run(main())");
-    perl: Case::guest("exec perl script.pl").setup(&format!("cat > script.pl <<'END'\n{PERL}\nEND\n")).tools(&["perl"]);
+    perl: Case::guest("exec perl script.pl").setup(&format!("cat > script.pl <<'END'\n{PERL}\nEND\n")).tools(&["perl"]).exits(11);
     node: Case::guest("node main.js; echo $?").tools(&["node"]).seconds(120)
         .setup(&format!("cat > main.js <<'END'\n{NODE}\nEND\necho \"process.on('message', m => process.send({{ got: m, connected: process.connected }}))\" > child.js"));
     go: Case::guest("./program; echo $?").tools(&["go"]).seconds(120)
-        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=$SHARED/go GO111MODULE=off GOFLAGS=-trimpath; flock $SHARED/go.lock go build -o program main.go"));
+        .setup(&format!("cat > main.go <<'END'\n{GO}\nEND\nexport HOME=$PWD GOCACHE=$SHARED/go GO111MODULE=off GOFLAGS=-trimpath; flock $SHARED/go.lock go build -o program main.go")).stderr("err");
     awk_sed_bc: Case::guest("seq 1 1000 | awk '{s+=$1} END {print s}'; echo 'a b c' | sed 's/\\(.\\) \\(.\\)/\\2 \\1/'; seq 1 10 | paste -sd+ | { read x; echo $(($x)); }; printf '%s\\n' b a | sort | join - /dev/null; comm -12 /etc/passwd /etc/passwd | head -n 1");
     busybox: Case::guest("busybox sh -c 'busybox seq 1 5 | busybox tac | busybox head -n 2; busybox ls; echo $?; busybox sha1sum /etc/passwd'").tools(&["busybox"]);
     dynamic_loading: Case::guest("printf 'int f(int x) { return x + 1; }' > f.c; cc -shared -fPIC -o libf.so f.c; printf '#include <dlfcn.h>\\n#include <stdio.h>\\nint main() { int (*f)(int) = dlsym(dlopen(\"./libf.so\", 2), \"f\"); printf(\"%%d\\\\n\", f(4)); }' > m.c; cc -o m m.c; ./m; LD_PRELOAD=./libf.so ./m; ldd ./m | wc -l").tools(&["cc"]);

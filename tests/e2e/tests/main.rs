@@ -14,6 +14,7 @@ mod explain;
 mod file_identity;
 mod file_systems;
 mod forks;
+mod harness;
 mod hostile_links;
 mod identity;
 mod in_place;

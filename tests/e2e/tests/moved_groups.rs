@@ -62,7 +62,7 @@ fn tour(name: &str, start: &str, (file, text): (&str, &str), tools: &[&'static s
         arena.start_more_nodes(1);
         std::fs::write(arena.config().join("node2.pid"), arena.node_pids()[1].to_string()).unwrap();
     };
-    check_with(name, &case, Mode::TCP, prepare, |_| Vec::new());
+    check_with(name, &case.comes_home(), Mode::TCP, prepare, |_| Vec::new());
 }
 
 fn python(name: &str, program: &str, argument: &str, modules: &[&'static str]) {
@@ -236,9 +236,9 @@ fn mpi_ranks() {
 }
 
 cases! {
-    children_unshare [remote]: Case::program("harness").arguments(&["unshare"]);
-    child_is_traced [remote]: Case::program("harness").arguments(&["traceme"]);
-    parent_attaches [remote]: Case::program("harness").arguments(&["attach"]);
+    children_unshare [remote]: Case::program("harness").arguments(&["unshare"]).comes_home();
+    child_is_traced [remote]: Case::program("harness").arguments(&["traceme"]).comes_home();
+    parent_attaches [remote]: Case::program("harness").arguments(&["attach"]).comes_home();
 }
 
 #[test]

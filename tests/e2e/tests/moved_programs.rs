@@ -59,7 +59,7 @@ fn moved(name: &str, tool: &'static str, script: &str, programs: &[(&str, &str)]
         .with_executable(env!("CARGO_BIN_EXE_tokio-server"))
         .seconds(rounds(60, 1800));
     let prepare = |arena: &mut afield_e2e::Arena| arena.start_more_nodes(2);
-    check_with(name, &case, mode, prepare, |_| Vec::new());
+    check_with(name, &case.comes_home(), mode, prepare, |_| Vec::new());
 }
 
 /// Eight Redis clients at home that verify every reply.

@@ -15,7 +15,7 @@ await() { until "$@"; do sleep 0.02; done; }
 "#;
 
 fn script(text: &str) -> Case {
-    Case::home_bash(&format!("{GO}{text}"))
+    Case::home_bash(&format!("{GO}{text}")).comes_home()
 }
 
 /// Runs a test case as an unprivileged user, with two nodes. The first node runs guests at idle scheduling

@@ -132,7 +132,7 @@ cases! {
     /// leaked.
     connections_in_turn: python("import os, resource, socket, threading\nN = 110 * int(os.environ[\"SCALE\"]); resource.setrlimit(resource.RLIMIT_NOFILE, (64, 64))\nl = socket.create_server((\"127.0.0.1\", 0), backlog=100)\ndef serve():\n    for _ in range(N):\n        c, _ = l.accept(); c.sendall(c.recv(10)); c.close()\nt = threading.Thread(target=serve); t.start(); good = 0\nfor i in range(N):\n    with socket.create_connection(l.getsockname()) as c: c.send(b\"%d\" % i); good += c.recv(10) == b\"%d\" % i\nt.join(); print(good)");
     peer_killed: against_peer("os.kill(os.getpid(), 9)", "print(c.recv(10)); c.send(b\"x\"); p = select.poll(); p.register(c, select.POLLHUP); p.poll()\ntry: c.send(b\"x\")\nexcept OSError as error: print(error)");
-    guest_killed: against_peer("print(c.recv(100), c.recv(100)); s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)", "c.send(b\"last words\"); time.sleep(0.1); os.kill(os.getpid(), signal.SIGKILL)");
+    guest_killed: against_peer("print(c.recv(100), c.recv(100)); s = socket.socket(); s.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)", "c.send(b\"last words\"); time.sleep(0.1); os.kill(os.getpid(), signal.SIGKILL)").stderr("Killed");
 }
 
 const FULL: &str = r#"

@@ -31,10 +31,10 @@ cases! {
     here_string: Case::guest_bash("tr a-z A-Z <<<'here string'");
     command_substitution: Case::guest("a=$(seq 1 5 | tail -n 1); b=`echo x$(echo y)`; echo $a $b; c=$(exit 3); echo $?");
     process_substitution: Case::guest_bash("diff <(seq 1 5) <(seq 2 6); seq 1 3 | tee >(sort -r > r; : > done) > o; until [ -e done ]; do :; done; cat o r; rm done");
-    subshell_status: Case::guest("(exit 5); echo $?; (kill -TERM $(sh -c 'echo $PPID')); echo $?; ! (false); echo $?; (cd /; pwd); pwd");
+    subshell_status: Case::guest("(exit 5); echo $?; (kill -TERM $(sh -c 'echo $PPID')); echo $?; ! (false); echo $?; (cd /; pwd); pwd").stderr("Terminated");
     functions_and_arithmetic: Case::guest("f() { [ $1 -le 1 ] && echo 1 && return; echo $(($1 * $(f $(($1 - 1))))); }; f 6");
-    trap_exit: Case::guest("trap 'echo bye' EXIT; echo hello; exit 3");
-    trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never");
+    trap_exit: Case::guest("trap 'echo bye' EXIT; echo hello; exit 3").exits(3);
+    trap_signal: Case::guest("trap 'echo got usr1' USR1; kill -USR1 $$; echo after; trap - USR1; trap 'echo term; exit 9' TERM; kill $$; echo never").exits(9);
     /// A trapped signal interrupts the shell's `wait`. The test sends the signal only once `sh` is in
     /// `sigsuspend`, because an earlier signal would not interrupt the `wait`.
     trap_in_wait: Case::guest("mkfifo go; trap 'echo usr1' USR1; p=$$; (until grep -q suspend /proc/$p/wchan; do :; done; kill -USR1 $p; read x < go) & wait $!; echo $?; echo > go; wait; echo done");
@@ -46,8 +46,8 @@ cases! {
     ///
     /// The script calls `wait` only after the child has disappeared, to make the output deterministic. dash
     /// prints "Killed" if the child dies during `wait`, but otherwise reaps it silently.
-    kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?");
-    kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?");
+    kill_child: Case::guest("sleep 60 & kill $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; sleep 60 & kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?; kill -0 $!; echo $?").stderr("No such process");
+    kill_group: Case::guest_bash("set -m; (sleep 60 & sleep 60 & wait) & until [ $(pgrep -g $! -c sleep) = 2 ]; do :; done; kill -TERM -- -$!; wait $!; echo $?").stderr("Terminated");
     /// A signal to a process group also kills children that are just being forked. A survivor would keep the
     /// output pipe open and hang the test.
     ///
@@ -57,7 +57,7 @@ cases! {
     kill_groups: Case::guest("python3 groups.py | uniq -c").setup(&format!("cat > groups.py <<'END'\n{GROUPS}END\n")).tools(&["python3"]);
     /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
     /// the deputy's threads have.
-    stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?");
+    stop_and_continue: Case::guest_bash("set -m; sleep 60 & p=$!; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs %1 | tr -s ' '; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill $p; wait $p; echo $?").stderr("sleep 60");
     /// `/dev/stdin` and `/dev/stdout` reopen a regular file with an independent offset.
     standard_streams_by_name: Case::home_bash("seq 3 > in; (read x; $AF cat /dev/stdin; cat) < in; (echo aaaaaa; $AF sh -c 'echo t > /dev/stdout') > out; cat out");
     /// A guest shell consumes only its own lines from a pipe that it shares with home's shell and with its
@@ -65,7 +65,7 @@ cases! {
     standard_input_shared: Case::home_bash("seq 9 | (read a; $AF sh -c 'read b; sh -c \"read c; echo child \\$c\"; read d; echo $b $d'; read e; echo $a $e; $AF cat)");
     /// A guest `sh` reads its script from a pipe. The test uses `cat` to write the whole script at once. A
     /// bash builtin would write line by line, so the amount that `sh` reads would depend on timing.
-    script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script");
+    script_from_a_pipe: Case::home_bash("printf 'echo one\nread x\nwords to read\necho \"$x\"\ncat\nthe rest\n' > script; cat script | $AF sh; seq 200000 | $AF sort -rn | head -n 3; echo ${PIPESTATUS[@]}; rm script").stderr("words: not found");
     /// Lines that several guests write to the same standard output stay intact, even if that output is read
     /// slowly.
     standard_output_shared: Case::home_bash("(for k in 1 2 3 4; do $AF sh -c 'for i in $(seq $((500 * SCALE))); do echo $0 a line of some length; done' $k & done; wait; echo end) | (while read -r line; do echo \"$line\"; done | sort | uniq -c)");
@@ -80,12 +80,12 @@ cases! {
     /// A job sees its caller's mount namespace, even if home's agent daemon was started in another one.
     other_mounts: Case::home_bash("mkdir m; echo outside > m/f; $AF cat m/f; unshare -rm bash -c 'mount -t tmpfs none m; echo inside > m/f; $AF cat m/f; $AF sh -c \"echo made > m/g\"; cat m/g'; ls m").tools(&["unshare"]);
     nested_shells: Case::guest("sh -c 'sh -c \"sh -c \\\"exit 42\\\"; echo \\$?; exit 43\"; echo $?; exit 44'; echo $?");
-    exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one");
+    exec_replaces: Case::guest("echo before; exec sh -c 'echo $0 $1; exit 5' zero one").exits(5);
     /// An ignored signal does not make a guest's `execve` fail. The signal arrives while the `execve` is
     /// waiting for home to close a locked file.
     exec_while_signalled: Case::home_bash("$AF perl again.pl $((15 * SCALE)) & p=$!; while kill -WINCH $p 2> /dev/null; do sleep 0.001; done; wait $p; echo $?")
         .setup("echo 'use Fcntl q(:flock); $n = shift; $n or exit 7; open F, q(>>f) or die; flock F, LOCK_EX; syswrite F, 1; exec $^X, $0, $n - 1' > again.pl").tools(&["perl"]);
-    exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?");
+    exec_redirects: Case::guest("exec 3>out 4<>rw; echo three >&3; echo four >&4; exec 3>&-; cat out rw; echo x >&3; echo $?").stderr("Bad file descriptor");
     many_descriptors: Case::guest_bash("for i in {3..200}; do eval \"exec $i>f$i\"; done; for i in {3..200}; do eval \"echo $i >&$i\"; done; cat f* | sort -n | md5sum");
     read_lines: Case::guest("while read -r a b; do echo \"$b-$a\"; done").stdin("1 one\n2 two\n3 three\n");
     read_exactly: Case::guest("read a; sh -c 'read b; echo child $b'; read c; echo $a $c; cat").stdin("1\n2\n3\n4\n5\n");
@@ -100,7 +100,7 @@ cases! {
     long_argument_list: Case::guest_bash("printf '%s\n' {1..40000} | wc -l; /bin/echo {1..20000} | md5sum; /bin/echo $(printf %0200000d 1) 2>&1 | cut -c1-60");
     xargs: Case::guest("seq 1 1000 | xargs -n 50 -P 4 sh -c 'echo $#' x | sort | uniq -c");
     tee_and_fifo: Case::guest("mkfifo p; (tr a-z A-Z < p > out) & seq 1 5 | sed 's/^/line/' > p; wait; cat out");
-    sleep_zero: Case::guest("sleep 0; timeout 0.2 sleep 30; echo $?; timeout -s KILL 0.2 sleep 30; echo $?");
+    sleep_zero: Case::guest("sleep 0; timeout 0.2 sleep 30; echo $?; timeout -s KILL 0.2 sleep 30; echo $?").stderr("Killed");
     date_within: Case::guest("a=$(date +%s); b=$(date +%s); [ $((b - a)) -le 5 ] && TZ=UTC date -d @0");
     dd_blocks: Case::guest("dd if=/dev/zero bs=1000 count=5 2>/dev/null | dd bs=512 iflag=fullblock 2>&1 >/dev/null | head -n 1 | cut -d+ -f1");
     awk_and_system: Case::guest("awk 'BEGIN { system(\"echo sub\"); \"echo pipe\" | getline x; print x; print \"b\\na\" | \"sort\"; exit 3 }'; echo $?");

@@ -11,7 +11,7 @@ cases! {
     /// The deputy's working directory and umask, as home's `/proc` shows them, track every change that the
     /// guest makes.
     directory_and_umask_at_home: Case::home("export d=$PWD; mkfifo at go; mkdir -p a/b c; ln -s a/b l; echo 'echo $$ > $d/at; read x < $d/go' > next; $AF sh -c '. $d/next; cd a/b; umask 027; . $d/next; cd ../../c; umask 0; . $d/next; cd ../l; . $d/next; (cd -P ..; umask 77; exec sh -c \". $d/next; cd ..; . $d/next\"); . $d/next; cd /nowhere; cd /proc/self/fd; /bin/pwd | tr -d 0-9; cd /sys/devices/system/cpu; /bin/pwd; cd; . $d/next' 2>/dev/null & for i in 1 2 3 4 5 6 7 8; do read p < at; readlink /proc/$p/cwd | sed s,$PWD,.,; grep Umask /proc/$p/status; echo > go; done; wait");
-    directory_renamed: Case::home("mkfifo at go; mkdir -p a/b; $AF sh -c 'd=$PWD; cd a/b; echo > ../../at; read x < $d/go; /bin/pwd; echo > $d/at; read x < $d/go; /bin/pwd; cd ..; /bin/pwd; readlink /proc/$$/cwd' & read x < at; mv a/b c; echo > go; read x < at; rmdir c; echo > go; wait");
+    directory_renamed: Case::home("mkfifo at go; mkdir -p a/b; $AF sh -c 'd=$PWD; cd a/b; echo > ../../at; read x < $d/go; /bin/pwd; echo > $d/at; read x < $d/go; /bin/pwd; cd ..; /bin/pwd; readlink /proc/$$/cwd' & read x < at; mv a/b c; echo > go; read x < at; rmdir c; echo > go; wait").stderr("pwd: ");
     ids_of_groups: Case::guest("id; cat /proc/self/loginuid >/dev/null 2>&1; grep -E '^(Uid|Gid|Groups):' /proc/self/status");
 }
 
@@ -36,24 +36,24 @@ cases! {
     death_by_each_signal: Case::home_bash("for s in 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 24 25 26 27 29 30 31 34 50 64; do $AF sh -c \"kill -$s \\$\\$; sleep 10\" 2>/dev/null; echo $s $?; done 2>&1 | grep -v bash:").seconds(120);
     death_of_children: Case::guest_bash("for s in 1 2 3 4 6 8 9 11 13 14 15 31 34 64; do sh -c \"kill -$s \\$\\$; sleep 10\"; echo $s $?; done 2>/dev/null");
     signals_that_are_ignored: Case::guest_bash("for s in CHLD URG WINCH CONT; do sh -c \"kill -$s \\$\\$; echo alive\"; done");
-    not_found: Case::home("$AF nosuchprogram 2>/dev/null; echo $?; $AF ./nosuchprogram 2>/dev/null; echo $?; $AF '' 2>/dev/null; echo $?");
-    not_executable: Case::home("echo true > f; $AF ./f 2>/dev/null; echo $?; mkdir d; $AF ./d 2>/dev/null; echo $?");
+    not_found: Case::home("$AF nosuchprogram 2>/dev/null; echo $?; $AF ./nosuchprogram 2>/dev/null; echo $?; $AF '' 2>/dev/null; echo $?").no_guest();
+    not_executable: Case::home("echo true > f; $AF ./f 2>/dev/null; echo $?; mkdir d; $AF ./d 2>/dev/null; echo $?").no_guest();
     script: Case::home("printf '#!/bin/sh -e\\necho $0 $1; false; echo no' > s; chmod +x s; $AF ./s arg; echo $?; PATH=$PWD:$PATH; $AF s arg; echo $?");
     script_without_line: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; $AF sh -c './s arg'; echo $?");
     /// A new job runs even if its pid at home equals the ID of a guest's thread on the node. A private pid
     /// namespace lets the test choose such pids.
-    beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\n${AF:+${AF%% run*} agent stop}\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
+    beside_threads_of_that_pid: Case::home_bash("cat > choose <<'END'\necho 4194304 > /proc/sys/kernel/pid_max\nmkfifo go\n$AF python3 threads.py > up & until [ -s up ]; do sleep 0.05; done\nfor i in $(cat up); do echo $((i - 1)) > /proc/sys/kernel/ns_last_pid; $AF true || echo $?; done\necho > go; wait\neval $STOP_AGENT\nEND\nunshare -Urpf --mount-proc bash choose; echo $?; rm go up choose").setup("cat > threads.py <<'END'\nimport os, threading\nall = [threading.Thread(target=threading.Event().wait, daemon=True) for _ in range(20)]\nfor one in all: one.start()\nprint(*(one.native_id for one in all), flush=True); open('go').read(); os._exit(0)\nEND\n").tools(&["python3", "unshare"]);
     /// When `execve` fails on a script without a `#!` line, `afield run` retries with a shell. The retry must
     /// work even if the guest from the first attempt is still exiting.
     script_without_shebang_run_directly: Case::home("printf 'echo $0 $1\\n' > s; chmod +x s; for i in $(seq $((10 * SCALE))); do $AF ./s $i || echo $?; done");
     script_interpreter_missing: Case::home("printf '#!/no/such\\n' > s; chmod +x s; $AF sh -c './s; echo $?' 2>&1; $AF sh -c 'exec ./s' 2>/dev/null; echo $?");
     null_input: Case::home("$AF cat < /dev/null; echo $?; $AF sh -c '[ -c /dev/stdin ] && stat -L -c %F /dev/stdin' < /dev/null");
-    null_output: Case::home("$AF sh -c 'echo x; echo y >&2; ls -l /proc/self/fd/1 | sed s/.*-.//' > /dev/null; $AF seq 1 100000 > /dev/null; echo $?");
+    null_output: Case::home("$AF sh -c 'echo x; echo y >&2; ls -l /proc/self/fd/1 | sed s/.*-.//' > /dev/null; $AF seq 1 100000 > /dev/null; echo $?").stderr("y");
     closed_input: Case::home("$AF cat <&- 2>/dev/null; echo $?; $AF sh -c 'cat 2>/dev/null; echo $?' <&-; $AF sh -c 'exec 5<f && echo opened' <&- 2>/dev/null; echo $?").setup("echo x > f");
     closed_output: Case::home("$AF echo x >&- 2>/dev/null; echo $?; $AF sh -c 'echo x; echo $? >&2' >&- 2>err; tail -n 1 err");
     closed_error: Case::home("$AF sh -c 'echo x >&2; echo $?' 2>&-; $AF ls nosuch 2>&-; echo $?");
     closed_all: Case::home("$AF sh -c 'echo x > f; exec 3< f; read y <&3; echo $y$y > g' <&- >&- 2>&-; echo $?; cat f g");
-    first_descriptor: Case::home_bash("$AF python3 -c 'import os; print(os.open(\"/dev/null\", 0), sorted(os.listdir(\"/proc/self/fd\")))'; $AF python3 -c 'import os; os.write(2, b\"%d\" % os.open(\"/dev/null\", 0))' <&-").tools(&["python3"]);
+    first_descriptor: Case::home_bash("$AF python3 -c 'import os; print(os.open(\"/dev/null\", 0), sorted(os.listdir(\"/proc/self/fd\")))'; $AF python3 -c 'import os; os.write(2, b\"%d\" % os.open(\"/dev/null\", 0))' <&-").tools(&["python3"]).stderr("0");
     inherited_descriptors: Case::home_bash("exec 3<in 4>out 7>>add; $AF sh -c 'cat <&3; echo four >&4; echo seven >&7; for i in 0 1 2 3 4 5 6 7 8 9; do [ -e /proc/self/fd/$i ] && echo $i; done; :'; echo more >&4; cat out add").setup("echo in > in; echo old > add");
     shared_input_file: Case::home("($AF head -n 1; cat) < f; ($AF sh -c 'read a; read b; echo $a$b'; $AF dd bs=1 count=3 2>/dev/null; cat) < f").setup("seq 1 200 > f");
     shared_input_pipe: Case::home("($AF sh -c 'read a; echo $a'; $AF dd bs=1 count=4 2>/dev/null; cat)").stdin("one\ntwo\nthree\nfour\n");
@@ -79,8 +79,8 @@ cases! {
     kill_from_home: Case::home("mkfifo p; $AF sh -c 'trap \"echo got it; exit 3\" TERM; echo ready > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?; $AF sh -c 'echo ready > p; exec sleep 60' & read x < p; kill -9 $!; while [ -e /proc/$! ]; do :; done; wait $!; echo $?");
     /// `/proc` shows state `T` once the main thread has stopped, but the shell is notified only when all of
     /// the deputy's threads have.
-    stop_from_home: Case::home_bash("set -m; $AF sh -c 'echo $$ > ready; while :; do :; done' & p=$!; until [ -s ready ]; do :; done; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs -s | grep -c Stopped; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill -TERM $p; wait $p; echo $?; rm ready");
-    exec_into_afield: Case::home("exec $AF sh -c 'echo $1; exit 9' x y");
+    stop_from_home: Case::home_bash("set -m; $AF sh -c 'echo $$ > ready; while :; do :; done' & p=$!; until [ -s ready ]; do :; done; kill -STOP $p; until grep -q '^State:.T' /proc/$p/status; do :; done; until jobs -s | grep -q .; do :; done; jobs -s | grep -c Stopped; kill -CONT $p; until jobs -r | grep -q .; do :; done; kill -TERM $p; wait $p; echo $?; rm ready").stderr("[1]+");
+    exec_into_afield: Case::home("exec $AF sh -c 'echo $1; exit 9' x y").exits(9);
     afield_in_subshells: Case::home("x=$($AF echo one; $AF echo two); echo $x; ( $AF false ) || echo failed; $AF true && echo worked");
     many_at_once: Case::home("for i in $(seq 1 16); do $AF sh -c \"echo $i > f$i; exit $i\" & done; wait; cat f* | sort -n | tr '\\n' ' '");
     terminal_is_none: Case::home("$AF sh -c '[ -t 0 ] || echo not; [ -t 1 ] || echo not; tty; : < /dev/tty' 2>/dev/null; echo $?");

@@ -7,10 +7,10 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::BorrowedFd;
 use std::panic::set_hook;
-use std::path::PathBuf;
 
 use afield_home_sys::process;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::stdio::{stderr, stdin, stdout};
 
 use crate::runtime::RuntimeDir;
@@ -40,16 +40,12 @@ pub fn exit_on_panic() {
             .find(|&file| identity(file) == original)
             .map_or(Ok(()), |file| write(file, report));
 
-        let of_tests = std::env::var_os("AFIELD_E2E_PANICS").filter(|_| cfg!(debug_assertions));
         let runtime = RuntimeDir::from_environment();
-        let log = match of_tests {
-            Some(path) => PathBuf::from(path),
-            None => runtime
-                .check()
-                .map(|()| runtime.log())
-                .map_err(io::Error::other)?,
-        };
-        File::options().append(true).open(log)?.write_all(report)?;
+        runtime.check().map_err(io::Error::other)?;
+        File::options()
+            .append(true)
+            .open(runtime.log())?
+            .write_all(report)?;
         shown
     });
 }
@@ -60,6 +56,10 @@ pub fn exit_on_panic_in_daemon() {
 }
 
 fn install(publish: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) {
+    // Read now: the environment may be gone when a thread panics.
+    let of_tests = std::env::var_os("AFIELD_E2E_PANICS").filter(|_| cfg!(debug_assertions));
+    let of_tests = of_tests.map(|path| (path, root_device()));
+
     set_hook(Box::new(move |panic| {
         let (pid, thread) = (std::process::id(), std::thread::current());
         let (name, panic) = (
@@ -70,8 +70,18 @@ fn install(publish: impl Fn(&[u8]) -> io::Result<()> + Send + Sync + 'static) {
 
         // There is nowhere left to report a failure.
         let _ = publish(report.as_bytes());
+        // In a sandbox, opening a file could wait for the thread that has panicked.
+        if let Some((path, _)) = of_tests.as_ref().filter(|(_, root)| *root == root_device()) {
+            let log = File::options().append(true).open(path);
+            let _ = log.and_then(|mut log| log.write_all(report.as_bytes()));
+        }
         process::exit(EXIT_STATUS)
     }));
+}
+
+fn root_device() -> rustix::io::Result<(u32, u32)> {
+    let root = statx(CWD, "/", AtFlags::STATX_DONT_SYNC, StatxFlags::empty())?;
+    Ok((root.stx_dev_major, root.stx_dev_minor))
 }
 
 /// Writes without the standard library's lock, which another thread may hold.
@@ -111,22 +121,25 @@ mod tests {
         ] {
             runtime.prepare().unwrap();
             fs::write(runtime.log(), "").unwrap();
+            let of_tests = runtime.path().join("panics.log");
+            fs::write(&of_tests, "").unwrap();
             let mut command = Command::new("/proc/self/exe");
             command
                 .arg("a_panicking_thread")
                 .env("PANIC_ROLE", role)
+                .env("AFIELD_E2E_PANICS", &of_tests)
                 .env("AFIELD_RUNTIME_DIR", runtime.path());
             let output = command.output().unwrap();
-            let log = fs::read(runtime.log()).unwrap();
+            let [log, of_tests] = [runtime.log(), of_tests].map(|path| fs::read(path).unwrap());
             fs::remove_dir_all(runtime.path()).unwrap();
 
-            let reports = [output.stdout, output.stderr, log].map(|bytes| {
+            let reports = [output.stdout, output.stderr, log, of_tests].map(|bytes| {
                 let text = String::from_utf8(bytes).unwrap();
                 text.contains("panicked at") && text.contains("the reason")
             });
             assert_eq!(
                 (output.status.code(), reports),
-                (Some(125), [false, shown, logged]),
+                (Some(125), [false, shown, logged, cfg!(debug_assertions)]),
                 "{role}"
             );
         }
