@@ -202,3 +202,28 @@ fn native_options_on_a_named_node_get_one_warning() {
     let script = "afield run --on node sh -c '/bin/true -march=native; /bin/true -mtune=native' 2>&1 | grep -c 'refer to its CPU'";
     check(("", "cx16"), script, &["1"]);
 }
+
+#[test]
+fn lazy_binding_survives_a_cpu_with_other_registers() {
+    let script = concat!(
+        "cat > lazy_binding.c <<'END'\n",
+        include_str!("../programs/lazy_binding.c"),
+        "END\n",
+        include_str!("../programs/lazy_binding.sh")
+    );
+    check(
+        ("avx", ""),
+        script,
+        &[
+            "unmoved: status 139",
+            "dynamic: status 0",
+            "static: status 0",
+            "xsave: status 0",
+            "interpreter: status 0",
+            "midway: status 0",
+            "restored: status 0",
+            "signal stack of 4096 bytes",
+            "status 0",
+        ],
+    );
+}

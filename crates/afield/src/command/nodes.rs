@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use afield_abi::arch::native::cpu::Hazard;
 use afield_dial::trust::TrustedNodes;
 use afield_link::control::{Availability, Load};
 use afield_link::devices::Inventory;
@@ -228,10 +227,9 @@ fn possible_moves(platform: &Platform) -> String {
     };
     match platform.inbound {
         None => outbound,
-        Some(hazard @ Hazard::Missing(_)) => {
+        Some(hazard) => {
             format!("{outbound}; jobs started there need --portable to come home, which {hazard}")
         }
-        Some(hazard) => format!("{outbound}; jobs started there cannot come home, which {hazard}"),
     }
 }
 

@@ -24,6 +24,11 @@ pub enum CpuMismatch {
         "a thread may be running a signal handler, and the target's CPU saves registers in another layout; if no handler is running, `afield move --force` moves it"
     )]
     SignalFrame,
+    /// A thread's alternate signal stack, of this size, may be too small for the target's registers.
+    #[error(
+        "a thread has a signal stack of {0} bytes, which the target's larger registers may overflow; start the program there, or use `--force` if it handles no signal on that stack"
+    )]
+    SignalStack(u64),
 }
 
 impl Image {
@@ -43,6 +48,18 @@ impl Image {
         {
             return Err(CpuMismatch::Registers(registers));
         }
+
+        let stacks = self.threads.iter().map(|thread| thread.alternate_stack);
+        let smallest = stacks
+            .filter_map(|(_, flags, size)| (flags & libc::SS_DISABLE == 0).then_some(size))
+            .min();
+        if !force
+            && target.adds_registers_to(&self.origin.cpu)
+            && let Some(size) = smallest.filter(|&size| size < target.signal_stack_bytes_min())
+        {
+            return Err(CpuMismatch::SignalStack(size));
+        }
+
         if !force && !self.signal_frames.iter().all(|frame| frame.suits(target)) {
             return Err(CpuMismatch::SignalFrame);
         }

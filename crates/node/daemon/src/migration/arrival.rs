@@ -85,7 +85,8 @@ pub(super) fn arrive(
                     reply(answer, &Err(why));
                     continue;
                 }
-                let completed = restore.take().map(|restore| {
+                let completed = restore.take().map(|mut restore| {
+                    restore.adapt_to_cpu().map_err(|error| error.to_string())?;
                     supervisor
                         .tracer
                         .run(move |tracer| tracer.finish_restore(pid, restore))

@@ -49,6 +49,7 @@ pub struct Restore {
     /// Descriptors of mapped files that stay open after the restore.
     kept_files: Vec<i32>,
     may_unshare_time: bool,
+    is_adapted: bool,
 }
 
 impl Restore {
@@ -81,6 +82,7 @@ impl Restore {
             files: files.to_vec(),
             kept_files: Vec::new(),
             may_unshare_time: false,
+            is_adapted: false,
         };
         restore.map_foreign_vdso()?;
         let has_memory = |(file, number): (&MappedFile, &i32)| file.memory && *number >= 0;
@@ -119,6 +121,20 @@ impl Restore {
     /// [`Restore::finish`], except for changes to mappings.
     pub fn image_mut(&mut self) -> &mut Image {
         &mut self.image
+    }
+
+    /// Adapts the filled memory to this machine's CPU. [`Restore::finish`] does this unless it has been done. It
+    /// reads mapped files, which a node's tracer must leave to another thread.
+    ///
+    /// # Errors
+    /// Fails if the dynamic linker's code cannot be read.
+    pub fn adapt_to_cpu(&mut self) -> Result<(), Error> {
+        if !self.is_adapted {
+            crate::arch::adapt_dynamic_linker(self.leader.outer, &mut self.image)
+                .step("adapting the dynamic linker to this CPU")?;
+            self.is_adapted = true;
+        }
+        Ok(())
     }
 
     /// Returns a handle that writes pages into the process.

@@ -48,6 +48,7 @@ impl Restore {
     /// # Errors
     /// After an error the process is unusable.
     pub fn finish(mut self) -> Result<Vec<ThreadId>, Error> {
+        self.adapt_to_cpu()?;
         self.restore_clocks()?;
         self.finalize_mappings()?;
         self.connect_vdso()?;

@@ -215,16 +215,12 @@ pub enum Hazard {
     /// The target CPU lacks these essential features. Either nearly every program uses them, or their absence
     /// causes wrong results instead of `SIGILL`.
     Missing(Features),
-    /// The target CPU has additional registers that would overflow a buffer in glibc. Without `XSAVEC`, the
-    /// dynamic linker saves all enabled registers in a buffer sized for the program's original CPU.
-    LargerRegisters,
 }
 
 impl fmt::Display for Hazard {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Missing(features) => write!(formatter, "lacks {features}"),
-            Self::LargerRegisters => formatter.write_str("has AVX-512 or MPX registers, which overflow the dynamic linker's buffer unless the program was started with LD_BIND_NOW=1"),
         }
     }
 }
@@ -255,11 +251,23 @@ impl Cpu {
     pub fn hazard(&self, hidden: Features, target: &Self) -> Option<Hazard> {
         let visible = self.features - hidden;
         let missing = (visible - target.features) & (Features::named(SILENT) | Features::named(PERVASIVE));
-        if !missing.is_empty() {
-            return Some(Hazard::Missing(missing));
-        }
-        let added = target.components & !self.components & (MPX_STATE | AVX512_STATE);
-        (added != 0 && visible.has("xsave") && !visible.has("xsavec")).then_some(Hazard::LargerRegisters)
+        (!missing.is_empty()).then_some(Hazard::Missing(missing))
+    }
+
+    /// Returns whether this CPU needs more room than `origin` to save its registers.
+    pub fn adds_registers_to(&self, origin: &Self) -> bool {
+        let added =
+            (self.features - origin.features) & Features::named(&["avx", "avx512f", "amx_tile", "apx"]);
+        !added.is_empty()
+            || self.components & !origin.components & MPX_STATE != 0
+            || self.signal_state_bytes > origin.signal_state_bytes
+    }
+
+    /// Returns the size of the smallest signal stack on which a handler can safely call a library function. Both
+    /// the kernel and the dynamic linker save the registers there.
+    pub fn signal_stack_bytes_min(&self) -> u64 {
+        const OTHER_FRAMES_BYTES: u64 = 2048;
+        2 * u64::from(self.signal_state_bytes) + OTHER_FRAMES_BYTES
     }
 }
 
@@ -294,7 +302,7 @@ mod tests {
             (zen, xeon, None),
             (xeon, zen, missing(&["avx512f", "avx512vl"])),
             (zen, sandy_bridge, missing(&["avx2", "bmi1", "bmi2", "abm"])),
-            (haswell, xeon, Some(Hazard::LargerRegisters)),
+            (haswell, xeon, None),
         ] {
             assert_eq!(
                 origin.hazard(Features::default(), &target),

@@ -3,6 +3,7 @@
 mod checks;
 mod cpu;
 mod cpu_clocks;
+mod lazy_binding;
 mod rescue;
 mod signal_frame;
 mod state;
@@ -12,6 +13,7 @@ mod unwind;
 pub(crate) use checks::check_thread;
 pub use cpu::{IllegalInstruction, local_cpu, local_cpu_model};
 pub use cpu_clocks::{CPU_CLOCK_CODE, CPU_CLOCK_TABLE_DISTANCE};
+pub(crate) use lazy_binding::adapt_dynamic_linker;
 pub use rescue::{RESCUE_BYTES, TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
 pub use signal_frame::SignalFrame;
 pub(crate) use signal_frame::SignalFrames;

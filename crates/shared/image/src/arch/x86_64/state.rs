@@ -27,7 +27,7 @@ pub struct ExtendedState {
 }
 
 /// Returns the byte range that state component number `part` occupies in this CPU's XSAVE area.
-fn component_range(part: u8) -> std::ops::Range<usize> {
+pub(super) fn component_range(part: u8) -> std::ops::Range<usize> {
     const LEAF: u32 = 0xd;
     if super::local_cpu().components & 1 << (part % 64) == 0 {
         return 0..0;
