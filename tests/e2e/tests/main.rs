@@ -29,6 +29,7 @@ mod moved_programs;
 mod moved_state;
 mod moving;
 mod moving_faults;
+mod names;
 mod network_faults;
 mod nodes;
 mod orphans;

@@ -58,13 +58,12 @@ fn compile(hooks: &str) -> String {
 }
 
 #[test]
-fn assembly_text_stays_on_the_node_until_a_process_leaves() {
+fn assembly_text_is_readable_at_home() {
     if need("compilers", "gcc") {
         compile(
             r#"in_copy() { exit 1; }
             at_home() {
-                await test -e paused.$1; test -s tmp/cc*.s; test -z "$(tr -d '\0' < tmp/cc*.s)"
-                afield move $1 home; grep -q f100 tmp/cc*.s; : > go
+                await test -e paused.$1; grep -q f100 tmp/cc*.s; : > go
             }"#,
         );
     }

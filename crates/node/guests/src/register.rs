@@ -22,6 +22,8 @@ pub struct Thread {
     pub call: Option<u64>,
     /// Whether another guest has attached to this thread with `ptrace`.
     pub attached: bool,
+    /// Whether the thread is repeating an `execve` of a program that can run only at home.
+    pub executes_at_home: bool,
 }
 
 impl Thread {
@@ -30,6 +32,7 @@ impl Thread {
             pid,
             call: None,
             attached: false,
+            executes_at_home: false,
         }
     }
 }
@@ -60,9 +63,6 @@ pub struct Process {
     pub title: u64,
     /// FUSE inode ID of the executable, or 0 if it is not one of home's files.
     pub program: u64,
-    /// True if the process runs a known compiler such as `cc1` or `clang`. Compilers open hundreds of
-    /// headers, so the FUSE `FLUSH` request is skipped when they close a cached file.
-    pub is_compiler: bool,
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
@@ -428,7 +428,6 @@ impl Registry {
                 injected: false,
                 title,
                 program: 0,
-                is_compiler: false,
                 devices: None,
             },
         );

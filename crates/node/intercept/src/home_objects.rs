@@ -119,9 +119,18 @@ impl SyscallSupervisor {
         )
     }
 
-    /// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, so this
-    /// asks to migrate the guest there.
+    /// Handles `execve` and `fexecve`. The node's kernel cannot execute a file that is open only at home, nor
+    /// a 32-bit or unreadable program, so this asks to migrate the guest there.
     pub(crate) fn execute_descriptor(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
+        let guests = &self.supervisor.mount.guests;
+        let is_repeated = guests
+            .lock()
+            .thread_mut(call.tid)
+            .is_some_and(|thread| std::mem::take(&mut thread.executes_at_home));
+        if is_repeated {
+            return self.migrate_home_before_exec(call, call.arguments);
+        }
+
         let number = match call.number {
             nr::EXECVE => descriptor_in_path(call),
             _ => Some(call.arguments[0]),

@@ -68,7 +68,6 @@ impl SyscallSupervisor {
         }
         let link = format!("/proc/{}/fd/{number}", call.tid);
         let path = std::fs::read_link(&link).ok()?;
-        let program = std::fs::read_to_string(format!("/proc/{}/comm", call.tid)).unwrap_or_default();
         // The requested protection does not matter, since `mprotect` is not intercepted.
         let is_writable = file.flags as i32 & libc::O_ACCMODE == libc::O_RDWR;
         // Home does not look for the writers of a file that was inherited or received, such as a memfd.
@@ -76,7 +75,7 @@ impl SyscallSupervisor {
             || self.home_handle(call.tid, number as u32).is_some()
             || fuse_inode(&CString::new(link).ok()?)
                 .is_some_and(|(_, inode)| self.supervisor.mount.files.home.is_written_elsewhere(inode));
-        match rendezvous::classify(path.as_os_str().as_bytes(), may_change, program.trim_end())? {
+        match rendezvous::classify(path.as_os_str().as_bytes(), may_change)? {
             Mapped::File if !is_writable => Some(Mapped::ChangingFile),
             kind => Some(kind),
         }

@@ -13,6 +13,29 @@ use tracing::debug;
 use super::{Thread, Tracer};
 
 impl Tracer {
+    /// Repeats an `execve` that failed because the program can run only at home. The syscall supervisor then moves
+    /// the guest there instead of letting the call proceed.
+    pub(super) fn repeat_exec_at_home(
+        &self,
+        tid: i32,
+        mut registers: ptrace::Registers,
+    ) -> std::io::Result<()> {
+        let is_exec = matches!(registers.orig_rax as i64, libc::SYS_execve | libc::SYS_execveat);
+        if !is_exec || registers.rax as i64 != -i64::from(afield_link::rendezvous::EXECUTE_AT_HOME) {
+            return Ok(());
+        }
+
+        if let Some(thread) = self.mount.guests.lock().thread_mut(tid) {
+            // The flag is still set if the repeated call was not intercepted, like an `execveat` of a path.
+            thread.executes_at_home = !thread.executes_at_home;
+            match thread.executes_at_home {
+                true => registers = ptrace::before_call(&registers),
+                false => registers.rax = -libc::ENOEXEC as u64,
+            }
+        }
+        ptrace::set_registers(tid, &registers)
+    }
+
     /// Handles the stop after a successful `execve`. All other threads are gone, and the caller has become
     /// the thread group leader.
     pub(super) fn executed(&mut self, tid: i32) {
@@ -98,7 +121,6 @@ impl Tracer {
             Some((name, arguments)) => {
                 if let Some(process) = self.mount.guests.lock().process_mut(pid) {
                     process.title = digest(&arguments);
-                    process.is_compiler = afield_mount::fs::home::unflushed::is_compiler(&name);
                 }
                 self.log_send_error(self.mount.home.exec(pid, name, arguments));
             }

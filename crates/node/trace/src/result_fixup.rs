@@ -116,6 +116,9 @@ impl Tracer {
         if let Correction::Usage(earlier) = correction {
             return super::usage::add_to_result(tid, &registers, earlier);
         }
+        if let Correction::ExecuteAtHome = correction {
+            return self.repeat_exec_at_home(tid, registers);
+        }
         if let Correction::Opening = correction {
             self.note_opening(tid, registers);
             return Ok(());
@@ -173,6 +176,7 @@ impl Tracer {
             }
             Correction::Link { .. }
             | Correction::Opening
+            | Correction::ExecuteAtHome
             | Correction::FileSystem { .. }
             | Correction::Usage(_) => {}
         }

@@ -1,6 +1,10 @@
 //! Decides which shared file mappings force a process to run at home. `afield run --spread` puts a job's
 //! processes on several machines, where they cannot communicate through shared memory.
 
+/// The errno with which home refuses to open a program for a guest's `execve` if the guest should come home and
+/// repeat the call. The guest never sees it.
+pub const EXECUTE_AT_HOME: i32 = libc::EREMOTE;
+
 /// The kind of object that a guest is about to map with `MAP_SHARED`. The node reports such an `mmap` call to
 /// home, and sends this value in place of the address argument.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -17,12 +21,12 @@ pub enum Mapped {
 /// depends on these files, so mapping them does not force a process to run at home.
 const STATISTICS: [&[u8]; 2] = [b"/hsperfdata_", b"/go/telemetry/"];
 
-/// Decides whether `program` might communicate with other processes through a `MAP_SHARED` mapping of `path`.
+/// Decides whether a program might communicate with other processes through a `MAP_SHARED` mapping of `path`.
 /// If so, returns the kind of file. `None` means that the mapping works on any machine. `may_change` says
 /// whether any process can write to the file.
-pub fn classify(path: &[u8], may_change: bool, program: &str) -> Option<Mapped> {
+pub fn classify(path: &[u8], may_change: bool) -> Option<Mapped> {
     let contains = |part: &[u8]| path.windows(part.len()).any(|window| window == part);
-    if is_linker(program) || STATISTICS.into_iter().any(contains) {
+    if STATISTICS.into_iter().any(contains) {
         return None;
     }
     match path.starts_with(b"/dev/shm/") {
@@ -31,28 +35,15 @@ pub fn classify(path: &[u8], may_change: bool, program: &str) -> Option<Mapped> 
     }
 }
 
-/// Returns whether `program` is the command name of a linker. A linker maps its output file with
-/// `MAP_SHARED`, but does not use the mapping to communicate with other processes.
-pub fn is_linker(program: &str) -> bool {
-    program.starts_with("ld.") || ["ld", "lld", "rust-lld", "mold", "link"].contains(&program)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn caches_statistics_and_linker_output_do_not_bind() {
-        assert_eq!(
-            classify(b"/dev/shm/flag", false, "reader"),
-            Some(Mapped::IpcObject)
-        );
-        assert_eq!(classify(b"/src/db-shm", true, "sqlite3"), Some(Mapped::File));
-        assert_eq!(
-            classify(b"/usr/lib/gconv/gconv-modules.cache", false, "cc1"),
-            None
-        );
-        assert_eq!(classify(b"/tmp/hsperfdata_me/7", true, "javac"), None);
-        assert_eq!(classify(b"/src/a.out", true, "ld.gold"), None);
+    fn caches_and_statistics_do_not_bind() {
+        assert_eq!(classify(b"/dev/shm/flag", false), Some(Mapped::IpcObject));
+        assert_eq!(classify(b"/src/db-shm", true), Some(Mapped::File));
+        assert_eq!(classify(b"/usr/lib/gconv/gconv-modules.cache", false), None);
+        assert_eq!(classify(b"/tmp/hsperfdata_me/7", true), None);
     }
 }

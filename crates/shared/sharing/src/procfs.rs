@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_link::sharing::ObjectId;
-use afield_linux::proc::{Maps, MapsEntry};
+use afield_linux::proc::{Maps, MapsEntry, empty_if_gone};
 use rustix::fs::{AtFlags, CWD, SealFlags, StatxFlags};
 
 const DELETED: &[u8] = b" (deleted)";
@@ -97,9 +97,9 @@ impl View {
 }
 
 /// The shared mappings of a process; none if it has ended or is hidden from the caller.
-pub(crate) fn views(tid: i32) -> Vec<View> {
-    let maps = Maps::of(tid).unwrap_or_default();
-    maps.iter().filter_map(|entry| View::of(tid, &entry)).collect()
+pub(crate) fn views(tid: i32) -> std::io::Result<Vec<View>> {
+    let maps = empty_if_gone(Maps::of(tid))?;
+    Ok(maps.iter().filter_map(|entry| View::of(tid, &entry)).collect())
 }
 
 /// A descriptor of a file or memfd that some process maps with `MAP_SHARED`.
@@ -186,7 +186,8 @@ pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
 /// Returns whether a process might share memory, without looking at any other process. True if it has a
 /// writable shared mapping, or uses a memfd, shared anonymous memory or a file in `/dev/shm`.
 pub fn may_share(tid: i32) -> bool {
-    views(tid).iter().any(View::binds) || links(tid).any(|(_, object)| object.is_ipc())
+    views(tid).map_or(true, |views| views.iter().any(View::binds))
+        || links(tid).any(|(_, object)| object.is_ipc())
 }
 
 #[cfg(test)]

@@ -10,14 +10,13 @@ use crate::survey::Process;
 
 /// Returns the files that the processes `pids` map shared, and that none of `all` maps for writing.
 pub fn read_mappings(all: &[Process], pids: &[u32]) -> Vec<ReadMapping> {
+    // The caller repeats this search every second, so a failed read only delays a result.
+    let views = |tid| views(tid).unwrap_or_default();
     let mut files = BTreeMap::new();
     for &Process { pid, tid, .. } in all.iter().filter(|process| pids.contains(&process.pid)) {
-        let program = std::fs::read_to_string(format!("/proc/{tid}/comm")).unwrap_or_default();
         for View { object, .. } in views(tid) {
             // Almost every program maps a locale or font cache, which is replaced and never rewritten.
-            if !object.path.starts_with(b"/usr/")
-                && classify(&object.path, true, program.trim_end()).is_some()
-            {
+            if !object.path.starts_with(b"/usr/") && classify(&object.path, true).is_some() {
                 let file = files.entry(object.id).or_insert(ReadMapping {
                     path: object.path,
                     inode: object.id.1,

@@ -50,22 +50,26 @@ pub struct Survey {
 
 impl Survey {
     /// Finds the processes in `all` that share memory, directly or transitively, with the pids in `seeds`.
-    pub fn take(all: &[Process], seeds: &[u32]) -> Self {
-        let user = |process: &Process| User {
-            process: *process,
-            views: procfs::views(process.tid),
-            files: Vec::new(),
-            is_member: seeds.contains(&process.pid),
+    pub fn take(all: &[Process], seeds: &[u32]) -> std::io::Result<Self> {
+        let user = |process: &Process| {
+            procfs::views(process.tid).map(|views| User {
+                process: *process,
+                views,
+                files: Vec::new(),
+                is_member: seeds.contains(&process.pid),
+            })
         };
         let (first, others): (Vec<&Process>, Vec<&Process>) =
             all.iter().partition(|process| seeds.contains(&process.pid));
         let may_share = first.iter().any(|process| procfs::may_share(process.tid));
-        let mut users: Vec<User> = first.into_iter().map(user).collect();
+        let mut users: Vec<User> = first.into_iter().map(user).collect::<Result<_, _>>()?;
         let maps_any = |users: &[User]| users.iter().any(|user| user.is_member && !user.views.is_empty());
         if !may_share && !maps_any(&users) {
-            return Self { users };
+            return Ok(Self { users });
         }
-        users.extend(others.into_iter().map(user));
+        for process in others {
+            users.push(user(process)?);
+        }
         let binding = users
             .iter()
             .flat_map(|user| &user.views)
@@ -84,7 +88,7 @@ impl Survey {
         }
         let mut survey = Self { users };
         while survey.grow() {}
-        survey
+        Ok(survey)
     }
 
     /// Adds processes to a migration if they share memory with an already included process. Returns whether

@@ -86,7 +86,7 @@ impl PtracePeer {
 
 /// Returns whether home's kernel dumps core for a process with this `RLIMIT_CORE`.
 fn is_dumped(limit: u64) -> bool {
-    let pattern = std::fs::read_to_string("/proc/sys/kernel/core_pattern").unwrap_or_default();
+    let pattern = afield_home_sys::proc::read("sys/kernel/core_pattern").unwrap_or_default();
     match pattern.starts_with('|') {
         // The kernel uses a limit of 1 to recognize the core dump handler itself.
         true => limit != 1,
@@ -247,7 +247,7 @@ fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> 
     if matches!(number, nr::EXECVE | nr::EXECVEAT) {
         // The errno alone would suggest a wrong file mode.
         let text = format!(
-            "process {pid} cannot come home to execute a descriptor that is open only there; execute the file by name, or run the program at home"
+            "process {pid} cannot come home to execute a descriptor that is open only there, or a 32-bit or unreadable program; run the job with `--on home`, or name the calling program in `stay`"
         );
         session.notice_once(pid, text)?;
     } else if !LOCKING.contains(&number) {

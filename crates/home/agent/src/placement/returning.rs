@@ -13,7 +13,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_coordination::events;
-use afield_export::files::Occupancy;
 use afield_home_sys::ptrace_scope::Scope;
 use afield_home_sys::thread::lock;
 use afield_proto::place::Place;

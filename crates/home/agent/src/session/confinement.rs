@@ -132,8 +132,11 @@ impl Occupancy for Session {
     fn has_guests(&self) -> bool {
         self.deputies.count() > 0
     }
+}
 
-    fn is_compiler(&self, pid: u32) -> bool {
+impl Session {
+    /// Returns whether guest `pid` is a compiler driver in a spread job.
+    pub(crate) fn is_compiler(&self, pid: u32) -> bool {
         self.deputy(pid).is_some_and(|deputy| {
             deputy.job_record.supervisor.is_some()
                 && afield_sched::is_compiler_name(afield_proto::activity::program_name(

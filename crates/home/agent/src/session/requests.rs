@@ -19,7 +19,7 @@ use afield_proto::trips::{Cause, Operation};
 use afield_streams::backlog::Disposition;
 use afield_streams::table::{Cancelled, Exit};
 use tracing::debug;
-use zerocopy::FromBytes;
+use zerocopy::{FromBytes, IntoBytes};
 
 use super::admission;
 use super::confinement::reporting;
@@ -71,7 +71,17 @@ impl Session {
         prefetch::for_request(self, &request.payload, reply)?;
         let (id, asker) = (request.id, requester_pid(&request.payload));
         if let Some((program, why)) = self.files.unusable_program(&request.payload, reply) {
-            self.report_unusable(asker, &program, why)?;
+            let may_come = self.deputy(asker).is_some_and(|deputy| {
+                let status = lock(&deputy.status);
+                status.started && !status.stays && self.confinement.view().is_plain()
+            });
+            match ReplyHeader::read_from_prefix(reply) {
+                Ok((mut header, _)) if may_come => {
+                    header.error = -afield_link::rendezvous::EXECUTE_AT_HOME;
+                    *reply = header.as_bytes().to_vec();
+                }
+                _ => self.report_unusable(asker, &program, why)?,
+            }
         }
         drop(request);
         record_locks::finish_file(self, id, asker, outcome, validity, reply)

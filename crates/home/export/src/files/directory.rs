@@ -270,7 +270,10 @@ impl FileService {
         // Probing for writers opens the file, which watchers at home would see. That is acceptable for a
         // guest's request, but not for a prefetch.
         let unasked = directory.is_prefetch.load(Ordering::Relaxed);
-        if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT) || unasked && is_recently_changed(&stat) {
+        if stat.stx_attributes.contains(StatxAttributes::AUTOMOUNT)
+            || unasked && is_recently_changed(&stat)
+            || super::overlay_links::is_ambiguous(file, &stat)
+        {
             return nothing;
         }
         let place = Some((directory.node.0.id, name));

@@ -12,6 +12,7 @@
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::ffi::{CStr, CString};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
@@ -52,6 +53,8 @@ pub struct Identity {
     birth_nanoseconds: u32,
     /// The file type: the `S_IFMT` bits of the mode.
     pub kind: u32,
+    /// Zero, or a hash of the name of a file that [only its name](super::overlay_links) identifies.
+    link: u64,
 }
 
 impl Identity {
@@ -65,7 +68,17 @@ impl Identity {
             birth_seconds: stat.stx_btime.tv_sec,
             birth_nanoseconds: stat.stx_btime.tv_nsec,
             kind: u32::from(stat.stx_mode) & libc::S_IFMT,
+            link: 0,
         }
+    }
+
+    pub(super) fn for_link(self, parent: u64, name: &CStr) -> Self {
+        let link = BuildHasherDefault::<DefaultHasher>::default().hash_one((parent, name)) | 1;
+        Self { link, ..self }
+    }
+
+    fn matches(self, stat: &Statx) -> bool {
+        Self { link: 0, ..self } == Self::of(stat)
     }
 }
 
@@ -178,9 +191,6 @@ pub struct Inode {
     /// True if home's copy of this temporary file lacks data. The node held the data, and the last attempt to
     /// write it back to home failed.
     pub is_incomplete: AtomicBool,
-    /// Whether this file holds intermediate assembly code, which one child of a compiler driver such as `gcc`
-    /// writes for another to read.
-    pub is_intermediate: AtomicBool,
 }
 
 impl Inode {
@@ -196,10 +206,10 @@ impl Inode {
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
             reader: Mutex::default(),
-            unwatchable: AtomicBool::new(false),
+            // fanotify reports such a link with the same file handle as the others.
+            unwatchable: AtomicBool::new(identity.link != 0),
             spill_error: AtomicI32::new(0),
             is_incomplete: AtomicBool::new(false),
-            is_intermediate: AtomicBool::new(false),
         }
     }
 
@@ -245,8 +255,7 @@ impl Inode {
     /// Returns true if this open inode is a temporary file that only one job uses. The node may keep such a
     /// file's data instead of sending it home.
     pub fn is_private(&self) -> bool {
-        self.is_intermediate.load(Ordering::Relaxed)
-            || self.resident().is_some_and(|resident| resident.file.is_private())
+        self.resident().is_some_and(|resident| resident.file.is_private())
     }
 
     /// Fails with `EIO` if home's copy of this file is incomplete. A node may hold a temporary file's data
@@ -597,7 +606,7 @@ impl InodeTable {
         let directory = self.descriptor(&parent, credentials)?;
         let stat =
             credentials.as_service(|| layers.stat_entry(&directory.entry(&name)).map_err(gone_is_stale))?;
-        if Identity::of(&stat) == node.identity {
+        if node.identity.matches(&stat) {
             return Ok(stat);
         }
         // Another thread may have opened the inode just before its name was replaced.
@@ -752,7 +761,7 @@ impl InodeTable {
         };
         while let Some((next, name)) = chain.pop() {
             let opened = layers.lookup(&descriptor.entry(&name)).map_err(gone_is_stale)?;
-            if Identity::of(&layers.stat(&opened)?) != next.identity {
+            if !next.identity.matches(&layers.stat(&opened)?) {
                 return Err(Errno::STALE);
             }
             descriptor = self.cache_descriptor(&next, opened);

@@ -39,9 +39,6 @@ impl Peers {
 pub trait Occupancy: Send + Sync {
     /// Returns true if any guest is running on the node being served.
     fn has_guests(&self) -> bool;
-
-    /// Returns true if guest `pid` is a compiler driver, such as `gcc`, in a job started with `--spread`.
-    fn is_compiler(&self, pid: u32) -> bool;
 }
 
 impl FileService {

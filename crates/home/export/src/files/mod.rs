@@ -46,6 +46,7 @@ pub(crate) mod layered;
 pub mod locks;
 mod names;
 mod open;
+mod overlay_links;
 mod post_op;
 pub mod prefetch;
 mod retained;

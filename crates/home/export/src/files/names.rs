@@ -15,6 +15,7 @@ use rustix::io::Errno;
 use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
 use super::inodes::{Identity, Inode, PathDescriptor, open_path, stat_descriptor};
+use super::overlay_links;
 use super::validity::{Cacheability, cache_timeout};
 use super::{FileService, Result};
 use crate::chain::{NewFile, Next, host_file};
@@ -65,12 +66,17 @@ impl FileService {
         // identity.
         let identity = Identity::of(&stat);
         self.inodes.supersede(&identity);
-        if let Some(node) = self.inodes.enter_resident(&identity, (parent, name)) {
+        let is_ambiguous = overlay_links::is_ambiguous(directory, &stat);
+        if !is_ambiguous && let Some(node) = self.inodes.enter_resident(&identity, (parent, name)) {
             return self.finish_lookup(node, None, stat, stamp);
         }
         let descriptor = layers.lookup(&entry)?;
         let stat = layers.stat(&descriptor)?;
-        let node = self.inodes.enter(Identity::of(&stat), Some((parent, name)));
+        let identity = match is_ambiguous {
+            true => self.identify_link(&descriptor, &stat, (parent, name)),
+            false => Identity::of(&stat),
+        };
+        let node = self.inodes.enter(identity, Some((parent, name)));
         let descriptor = self.inodes.cache_descriptor(&node, descriptor);
         self.finish_lookup(node, Some(descriptor), stat, stamp)
     }

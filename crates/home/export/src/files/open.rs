@@ -517,14 +517,7 @@ impl FileService {
                     let locks = record.open_flags & CREATE_LOCKED != 0;
                     let lock = |file| rustix::fs::flock(file, FlockOperation::NonBlockingLockExclusive);
                     let locked = locks && handle.lockable().and_then(lock).is_ok();
-                    let is_intermediate = self.is_intermediate(request.header.pid, name, asked);
-                    return self.created(
-                        (file, handle),
-                        flags,
-                        (locked, is_intermediate),
-                        Some((parent, name)),
-                        reply,
-                    );
+                    return self.created((file, handle), flags, locked, Some((parent, name)), reply);
                 }
                 Err(Errno::EXIST) if !asked.contains(OFlags::EXCL) => {}
                 Err(errno) => return Err(errno),
@@ -568,14 +561,14 @@ impl FileService {
         let file = self
             .layers_for(request.header.pid)
             .create_unnamed(&directory.file, flags | make, mode)?;
-        self.created(file, flags, (false, false), None, reply)
+        self.created(file, flags, false, None, reply)
     }
 
     fn created(
         &self,
         (reached, file): (File, Box<dyn Handle>),
         flags: OFlags,
-        (locked, is_intermediate): (bool, bool),
+        locked: bool,
         place: Option<(u64, &std::ffi::CStr)>,
         reply: &mut Reply<'_>,
     ) -> Result<()> {
@@ -598,8 +591,7 @@ impl FileService {
         };
         match opened {
             Ok(mut open) => {
-                node.is_intermediate.store(is_intermediate, Ordering::Relaxed);
-                if is_intermediate || reached.file.is_private() && self.is_alone() {
+                if reached.file.is_private() && self.is_alone() {
                     open.open_flags |= open_reply_flag::RETAIN;
                 }
                 if locked && let Ok(file) = self.open_file(open.handle, node.id) {

@@ -1,7 +1,6 @@
 //! Supports temporary files whose data is stored on the node. Until the node sends that data, home keeps a
 //! sparse file of the same size.
 
-use std::ffi::CStr;
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::Ordering;
 
@@ -25,16 +24,6 @@ fn modified_at(tv_sec: i64, tv_nsec: i64) -> Timestamps {
 }
 
 impl FileService {
-    /// Returns whether a new file is gcc's temporary assembly file, `ccXXXXXX.s`. Such a file's data can stay
-    /// on the node: only gcc's children learn the random name, and they run on the same node.
-    pub(super) fn is_intermediate(&self, pid: u32, name: &CStr, flags: OFlags) -> bool {
-        let session = || self.inodes.owner.get()?.upgrade();
-        matches!(name.to_bytes(), [b'c', b'c', _, _, _, _, _, _, b'.', b's'])
-            && flags.contains(OFlags::EXCL)
-            && !self.inodes.chain.redirects()
-            && session().is_some_and(|session| session.is_compiler(pid))
-    }
-
     /// Updates a file's size and modification time for a write whose data is stored only on the node.
     pub(super) fn write_retained(
         &self,

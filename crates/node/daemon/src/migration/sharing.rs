@@ -39,7 +39,9 @@ fn processes(guests: &Guests) -> Vec<Process> {
         .collect()
 }
 
-fn survey(guests: &Guests, seeds: &[u32]) -> Survey {
+/// Only [`describe`] has to fail with this error: it repeats the survey, and refuses the move if an earlier one
+/// missed anything.
+fn survey(guests: &Guests, seeds: &[u32]) -> std::io::Result<Survey> {
     Survey::take(&processes(guests), seeds)
 }
 
@@ -50,7 +52,7 @@ pub fn read_mappings(guests: &Guests, pids: &[u32]) -> Vec<ReadMapping> {
 /// Returns the guests that share memory with the guests in `seeds` and so must migrate with them. Also
 /// returns the group's POSIX shared memory objects.
 pub fn sharers(guests: &Guests, seeds: &[u32]) -> Sharers {
-    let survey = survey(guests, seeds);
+    let survey = survey(guests, seeds).unwrap_or_default();
     let posix = survey.objects().into_iter().filter(|object| object.is_posix());
     Sharers {
         pids: survey.members(),
@@ -89,7 +91,7 @@ pub(super) fn deferred(supervisor: &SupervisorState, (pid, leader): (u32, i32)) 
     if !is_involved(supervisor, (pid, leader)) {
         return Vec::new();
     }
-    let survey = survey(&supervisor.mount.guests, &[pid]);
+    let survey = survey(&supervisor.mount.guests, &[pid]).unwrap_or_default();
     carried(supervisor, &survey, pid)
         .iter()
         .map(|file| file.number)
@@ -108,7 +110,7 @@ pub(super) fn describe(
     pages: &mut Pages,
 ) -> Result<SharedDescriptors, Refusal> {
     let leader = supervisor.mount.guests.leader_of(pid).ok_or("it has ended")?;
-    let survey = survey(&supervisor.mount.guests, &[pid]);
+    let survey = survey(&supervisor.mount.guests, &[pid])?;
     let files = carried(supervisor, &survey, pid);
     let missing = descriptors_of(leader)
         .map(|(number, _)| number)

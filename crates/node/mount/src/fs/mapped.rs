@@ -174,19 +174,9 @@ pub fn note(shared: &Arc<Shared>, pid: u32, object: Option<u64>) {
     }
     mapped.active.store(true, Ordering::SeqCst);
     drop(held);
-    if object.is_none() && is_linker(shared, pid) {
-        // Sending only the changed bytes would take dozens of small writes per page.
-        return;
-    }
     // Have the pages reread, so that they are snapshotted before the first store.
     let new = shared.files.snapshots.begin(nodes(shared));
     invalidate_pages(shared, new);
-}
-
-fn is_linker(shared: &Shared, pid: u32) -> bool {
-    let leader = shared.guests.lock().process(pid).map(|process| process.leader);
-    let name = leader.and_then(|tid| std::fs::read_to_string(format!("/proc/{tid}/comm")).ok());
-    name.is_some_and(|name| afield_link::rendezvous::is_linker(name.trim_end()))
 }
 
 /// Returns the inodes that may have dirty mapped pages.

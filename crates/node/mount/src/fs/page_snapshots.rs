@@ -195,7 +195,13 @@ fn differences(before: &[u8], after: &[u8]) -> Vec<Range<usize>> {
             _ => places.push(at..at + 1),
         }
     }
-    let mut gap = 3;
+
+    // A new page that is being filled, as by a linker, would otherwise take dozens of small writes.
+    let mut gap = if before.iter().all(|&byte| byte == 0) {
+        PAGE_BYTES
+    } else {
+        3
+    };
     while places.len() > PARTS_MAX {
         let mut joined: Vec<Range<usize>> = Vec::new();
         for place in places {

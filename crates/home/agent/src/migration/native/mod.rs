@@ -390,7 +390,8 @@ pub(super) fn survey(agent: &Agent, seeds: &[u32]) -> Result<Survey, Refusal> {
     let joining = all
         .iter()
         .filter(|process| process.may_join && seeds.contains(&process.pid));
-    let survey = Survey::take(&all, &joining.map(|process| process.pid).collect::<Vec<_>>());
+    let survey =
+        Survey::take(&all, &joining.map(|process| process.pid).collect::<Vec<_>>()).map_err(read_error)?;
     if let Some(pid) = survey.outsider() {
         return Err(format!(
             "it shares a memfd with process {pid}, which runs on a node; move that process home first"

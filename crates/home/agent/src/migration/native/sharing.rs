@@ -5,7 +5,6 @@ use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 
-use afield_home_sys::proc;
 use afield_image::{Image, Pages};
 use afield_link::migration::Refusal;
 use afield_link::rendezvous;
@@ -40,10 +39,6 @@ fn find_on_nodes(agent: &Agent, object: &Object, device: u64) -> Option<OwnedFd>
 /// Returns the path of one of a group's shared objects that another process could still map, by name or through
 /// a descriptor.
 pub(super) fn reachable_path(agent: &Agent, survey: &Survey) -> Option<String> {
-    let program = match survey.members()[..] {
-        [pid] => proc::read(&format!("{pid}/comm")).unwrap_or_default(),
-        _ => String::new(),
-    };
     let find_file = |object: &Object| {
         find_by_name(object).or_else(|| {
             let (_, device) = directory_above(as_path(&object.path))?;
@@ -51,7 +46,7 @@ pub(super) fn reachable_path(agent: &Agent, survey: &Survey) -> Option<String> {
         })
     };
     let object = survey.objects().into_iter().find(|object| {
-        rendezvous::classify(&object.path, true, program.trim_end()).is_some()
+        rendezvous::classify(&object.path, true).is_some()
             && (survey.open_files(object.id).next().is_some()
                 || !object.is_memory && find_file(object).is_some())
     })?;

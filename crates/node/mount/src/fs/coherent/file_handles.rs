@@ -13,38 +13,11 @@ use crate::fs::{Request, lock};
 use crate::session::Shared;
 
 impl Coherence {
-    /// Serves a FUSE `OPEN` without contacting home, if a matching file handle from home is cached. Returns a
-    /// new node-allocated file handle for the kernel.
-    pub fn open_cached(&self, request: &Request<'_>) -> Option<u64> {
-        let key = self.open_key(request)?;
-        lock(&self.state).opens.open(key)
-    }
-
-    /// Releases a FUSE file handle returned by [`open_cached`](Self::open_cached). No file lock may have been
-    /// taken through the handle.
-    pub fn release_cached(&self, shared: &Shared, node: u64, handle: u64) {
-        let key = OpenKey {
-            node,
-            flags: 0,
-            directory: false,
-        };
-        let released = lock(&self.state).opens.release(handle);
-        self.close(
-            shared,
-            Vec::from_iter(released.unwrap_or_else(|home| Some((home, key)))),
-        );
-    }
-
     /// Invalidates the cached file handles of inode `node`. The next FUSE `OPEN` of the file must therefore
     /// go to home.
     pub fn drop_cached_handles(&self, shared: &Shared, node: u64) {
         let closings = lock(&self.state).opens.invalidate(node);
         self.close(shared, closings);
-    }
-
-    /// Translates a node-allocated FUSE file handle into home's handle for the same file.
-    pub fn home_handle(&self, handle: u64) -> Option<u64> {
-        lock(&self.state).opens.home(handle)
     }
 }
 

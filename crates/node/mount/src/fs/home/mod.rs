@@ -9,7 +9,6 @@ mod locked_files;
 mod new_directories;
 mod pending;
 pub mod retained;
-pub mod unflushed;
 
 use std::collections::{BTreeSet, HashSet};
 use std::ffi::CString;
@@ -65,7 +64,6 @@ pub struct Home {
     readers: Mutex<HashSet<u64>>,
     /// The inode and handle of each open file that home has marked with [`open_reply_flag::HAS_WRITER`].
     written_elsewhere: Mutex<BTreeSet<(u64, u64)>>,
-    unflushed: unflushed::UnflushedFiles,
     /// The kernel's FUSE poll handles for polled files in home's tree. Home does not report when these files
     /// become ready, so their pollers are woken periodically.
     polled: Mutex<HashSet<u64>>,
@@ -102,7 +100,6 @@ impl Home {
             direct: AtomicBool::new(false),
             readers: Mutex::default(),
             written_elsewhere: Mutex::default(),
-            unflushed: Mutex::default(),
             polled: Mutex::default(),
             locked: Mutex::default(),
             replacing: Mutex::default(),
@@ -165,7 +162,6 @@ impl Home {
             }
             Opcode::Release => {
                 if let Ok(release) = request.record::<ReleaseRequest>() {
-                    self.release_unflushed(shared, request.header.node, &release);
                     lock(&self.readers).remove(&release.handle);
                     lock(&self.written_elsewhere).remove(&(request.header.node, release.handle));
                     self.locked_files.closed(release.handle);
@@ -286,12 +282,10 @@ impl Home {
                 if let Some(contents) = &shared.files.contents {
                     contents.annotate_open(request);
                 }
-                Some(PendingRequest::Open(PendingOpen::new(
-                    opcode,
-                    request.header.node,
-                    flags,
-                    way,
-                )))
+                Some(PendingRequest::Open(PendingOpen {
+                    inner: request.header.pid,
+                    ..PendingOpen::new(opcode, request.header.node, flags, way)
+                }))
             }
             Opcode::Create => {
                 let flags = request.record::<CreateRequest>().map_or(0, |create| create.flags);
@@ -354,9 +348,6 @@ impl Home {
     /// Answers a FUSE request on home's file tree from the node's caches, or forwards the request to home.
     pub(super) fn relay(&self, shared: &Arc<Shared>, mut request: Request<'_>) -> Result<Outcome, i32> {
         let unique = request.header.unique;
-        if let Some(reply) = self.answer_unflushed(shared, &request) {
-            return Ok(Outcome::Reply(reply));
-        }
         if let Some(reply) = self.locked_files.answer(&request) {
             return Ok(Outcome::Reply(reply));
         }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{EntryReply, FileSystemReply, IoctlReply, Opcode, OpenReply, ReplyHeader};
+use afield_link::rendezvous::EXECUTE_AT_HOME;
 use afield_link::stream::LinkError;
 use afield_link::wire::WireError;
 use zerocopy::{FromBytes, IntoBytes};
@@ -98,6 +99,8 @@ pub struct PendingOpen {
     /// The time at which the open was requested. Home's reply reflects all writes to files that guests had
     /// closed by then.
     pub(super) requested_at: Instant,
+    /// The calling thread's ID in the sandbox's pid namespace, or zero if the file is being created.
+    pub(super) inner: u32,
 }
 
 impl PendingOpen {
@@ -113,6 +116,7 @@ impl PendingOpen {
             open_key: way,
             create: None,
             requested_at: Instant::now(),
+            inner: 0,
         }
     }
 }
@@ -183,6 +187,15 @@ pub fn replied(
         PendingRequest::Owner { opcode } if error == 0 => {
             if let Some(owners) = home.owners() {
                 owners.hide_in_reply(opcode, body);
+            }
+        }
+        PendingRequest::Open(how) if error == -EXECUTE_AT_HOME => {
+            if let Some((tid, _)) = shared.guests.find_inner(how.inner) {
+                return Ok(Some(Box::new(move |reply| TracerCommand::Correct {
+                    tid,
+                    correction: Correction::ExecuteAtHome,
+                    reply,
+                })));
             }
         }
         PendingRequest::Open(how) if error == 0 => {

@@ -1,8 +1,7 @@
 //! Keeps the data of a job's private temporary files on the node.
 //!
 //! Home holds such a file's name, attributes and locks. The node holds the data in an unnamed file, and
-//! reports writes to home in order but without their data. Writes to assembly files (`.s`) are reported in
-//! batches, because gcc makes many small ones.
+//! reports writes to home in order but without their data.
 //!
 //! The node copies the data to home before a guest leaves the node, before a deputy opens the file, or when
 //! the node's disk is nearly full. Until home confirms the transfer, writes go to both machines, so a failed
@@ -44,9 +43,6 @@ const SPILL_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 struct Retained {
     data: File,
-    /// True if this temporary file is a compiler's assembly output (`.s`). Writes to such a file are reported
-    /// to home in batches, so its modification time there may lag.
-    is_assembly: bool,
     /// True once the node has begun copying this temporary file to home. Later writes must update the file
     /// both on the node and at home.
     ///
@@ -62,9 +58,7 @@ struct Retained {
 /// the node's copy when home replies.
 #[derive(Debug)]
 enum Awaited {
-    Create {
-        is_assembly: bool,
-    },
+    Create,
     Truncate(Arc<Retained>, u64),
     Allocate(Arc<Retained>, AllocateRequest),
     /// Home's reply carries the link count of the temporary file with this inode. A count of 0 means that the
@@ -91,9 +85,6 @@ struct State {
 #[derive(Debug, Default)]
 pub struct RetainedFiles {
     state: Mutex<State>,
-    /// Writes to temporary files that have yet to be reported to home. The data itself stays on the node.
-    /// There is at most one entry per open file, and the mutex is held while the entries are sent.
-    deferred: Mutex<Vec<(RequestHeader, WriteRequest)>>,
 }
 
 /// A guard held while a guest migrates away. Until it is dropped, new temporary files store their data at
@@ -156,7 +147,6 @@ impl RetainedFiles {
     pub(super) fn send(&self, shared: &Shared, bytes: &[u8]) -> Result<(), LinkError> {
         let (header, body) = RequestHeader::read_from_prefix(bytes).unwrap_or_default();
         let whole = || {
-            self.send_deferred(shared)?;
             shared
                 .writer
                 .write_frame(Kind::File, header.unique | FILE_ID, &[bytes])
@@ -176,14 +166,6 @@ impl RetainedFiles {
             Ok(offset) => {
                 record.offset = offset;
                 record.write_flags |= write_flag::RETAINED;
-                let is_unawaited = record.write_flags
-                    & (write_flag::BEHIND | write_flag::WANTS_REPLY | write_flag::CACHE)
-                    == write_flag::BEHIND;
-                if file.is_assembly && is_unawaited {
-                    self.defer(header, record);
-                    return Ok(());
-                }
-                self.send_deferred(shared)?;
                 send(shared, header, record.as_bytes(), &[])
             }
             Err(_) => {
@@ -195,36 +177,13 @@ impl RetainedFiles {
         }
     }
 
-    /// Queues a report telling home about a write to a temporary file. The written data stays on the node.
-    /// For each open file, only the write that ends at the highest offset needs reporting.
-    fn defer(&self, header: RequestHeader, record: WriteRequest) {
-        let end = |record: &WriteRequest| record.offset.saturating_add(record.size.into());
-        let mut deferred = lock(&self.deferred);
-        match deferred
-            .iter_mut()
-            .find(|(_, other)| other.handle == record.handle)
-        {
-            Some((_, other)) if end(other) > end(&record) => {}
-            Some(earlier) => *earlier = (header, record),
-            None => deferred.push((header, record)),
-        }
-    }
-
-    fn send_deferred(&self, shared: &Shared) -> Result<(), LinkError> {
-        lock(&self.deferred)
-            .drain(..)
-            .try_for_each(|(header, record)| send(shared, header, record.as_bytes(), &[]))
-    }
-
     /// Records a FUSE request that may affect a temporary file stored on the node. This covers creation,
     /// truncation and `fallocate`. The node's copy is updated only when home reports success.
     fn expect(&self, header: &RequestHeader, body: &[u8]) -> Option<()> {
         let mut state = lock(&self.state);
         let file = state.files.get(&header.node).cloned();
         let awaited = match Opcode::from_wire(header.opcode)? {
-            Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create {
-                is_assembly: body.ends_with(b".s\0"),
-            },
+            Opcode::Create | Opcode::TemporaryFile if state.departures == 0 => Awaited::Create,
             Opcode::Open if OpenRequest::read_from_prefix(body).ok()?.0.flags & libc::O_TRUNC as u32 != 0 => {
                 Awaited::Truncate(file?, 0)
             }
@@ -248,12 +207,11 @@ impl RetainedFiles {
         let Some(awaited) = state.awaited.remove(&unique) else {
             return false;
         };
-        if let (Awaited::Create { is_assembly }, Ok((entry, rest))) =
-            (&awaited, EntryReply::read_from_prefix(body))
+        if let (Awaited::Create, Ok((entry, rest))) = (&awaited, EntryReply::read_from_prefix(body))
             && OpenReply::read_from_prefix(rest)
                 .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::RETAIN != 0)
             && shared.leases.is_none()
-            && let Some(file) = Retained::new(state.files.len(), *is_assembly)
+            && let Some(file) = Retained::new(state.files.len())
         {
             state.files.insert(entry.node, Arc::new(file));
         }
@@ -335,7 +293,6 @@ impl RetainedFiles {
         };
         let copy = || {
             *lock(&file.is_mirrored) = true;
-            self.send_deferred(shared).map_err(|_| Errno::IO)?;
             let (mut offset, end) = (0, rustix::fs::fstat(&file.data)?.st_size as u64);
             while offset < end {
                 let _order = lock(&file.is_mirrored);
@@ -368,7 +325,7 @@ impl RetainedFiles {
         state.departures += 1;
         state
             .awaited
-            .retain(|_, awaited| !matches!(awaited, Awaited::Create { .. }));
+            .retain(|_, awaited| !matches!(awaited, Awaited::Create));
         let nodes: Vec<u64> = state.files.keys().copied().collect();
         drop(state);
         let departure = Departure(self);
@@ -390,7 +347,7 @@ impl RetainedFiles {
 impl Retained {
     /// Creates an unnamed file on the node to store the data of a guest's temporary file. Returns `None` on
     /// error, or if `count`, the number of such files already open, has reached half of `RLIMIT_NOFILE`.
-    fn new(count: usize, is_assembly: bool) -> Option<Self> {
+    fn new(count: usize) -> Option<Self> {
         let maximum = getrlimit(Resource::Nofile).maximum;
         setrlimit(
             Resource::Nofile,
@@ -408,7 +365,6 @@ impl Retained {
             data: rustix::fs::open(std::env::temp_dir(), flags, Mode::RUSR | Mode::WUSR)
                 .ok()?
                 .into(),
-            is_assembly,
             is_mirrored: Mutex::new(false),
             lookups: AtomicU64::new(0),
         })
