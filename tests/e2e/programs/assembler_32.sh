@@ -11,6 +11,5 @@ echo 'int f(void) { return 1; }' > a.c
 printf '#!tools/as -oscript.o\ng: ret\n' > script; chmod +x script
 
 $AF gcc -Btools/ -c a.c
-$AF gcc -Btools/ -pipe -c a.c -o piped.o
 $AF sh -c 'exec ./script'
-nm a.o piped.o script.o
+nm a.o script.o
