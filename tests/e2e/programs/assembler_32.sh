@@ -12,4 +12,12 @@ printf '#!tools/as -oscript.o\ng: ret\n' > script; chmod +x script
 
 $AF gcc -Btools/ -c a.c
 $AF sh -c 'exec ./script'
-nm a.o script.o
+
+# With a pipe from its vfork parent, the assembler's process cannot move, so the compilation starts again at home.
+if [ "$AF" ]; then
+    export afield=${AF%% *} AFIELD_GO=gcc AFIELD_STAY=grep,afield
+    $afield run --spread sh -ec 'until gcc -Btools/ -pipe -c a.c -o piped.o || exit; $afield log | grep "starts again" > /dev/null; do :; done'
+else
+    gcc -Btools/ -pipe -c a.c -o piped.o
+fi
+nm a.o piped.o script.o

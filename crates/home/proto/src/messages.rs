@@ -24,6 +24,9 @@ use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Statu
 /// Version of the protocol between home's afield daemon and its local clients.
 pub const PROTOCOL: u32 = 28;
 
+/// The reason in [`ToDeputy::SessionEnded`] when a program must start again although its node is healthy.
+pub const NEEDS_HOME: &str = "it executes a program that can run only at home";
+
 /// The handshake message that each side sends first.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Greeting {

@@ -18,11 +18,12 @@ use afield_home_sys::process::limit_of;
 use afield_home_sys::thread::lock;
 use afield_image::ThreadId;
 use afield_link::wire::CallHeader;
+use afield_proto::messages::NEEDS_HOME;
 
 use super::{Destination, FailedCall, RetryPolicy, ReturnReason, Watcher, debugging};
 use crate::process::deputies::DeputyEntry;
 use crate::session::{Outstanding, Session, SessionError};
-use crate::{Agent, listener};
+use crate::{Agent, listener, recovery};
 
 /// Minimum `RLIMIT_CORE` at which the kernel writes a core file.
 const PAGE_BYTES: u64 = 4096;
@@ -245,6 +246,17 @@ fn bring(
 /// stays on its node. Also reports the call to the user as unsupported, unless it is a memory-locking call.
 fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> Result<(), SessionError> {
     if matches!(number, nr::EXECVE | nr::EXECVEAT) {
+        // Sending the whole program to the node was a wrong prediction, which a spread job can undo.
+        if let Some(deputy) = session.deputy(pid)
+            && let Some(supervisor) = &deputy.job_record.supervisor
+            && session.confinement.view().is_plain()
+            && recovery::is_recoverable(session, &deputy.job_record)
+        {
+            supervisor.tell_shares(deputy.job);
+            recovery::evict_everywhere(session, &deputy.job_record, NEEDS_HOME);
+            return Ok(());
+        }
+
         // The errno alone would suggest a wrong file mode.
         let text = format!(
             "process {pid} cannot come home to execute a descriptor that is open only there, or a 32-bit or unreadable program; run the job with `--on home`, or name the calling program in `stay`"

@@ -73,7 +73,9 @@ impl Session {
         if let Some((program, why)) = self.files.unusable_program(&request.payload, reply) {
             let may_come = self.deputy(asker).is_some_and(|deputy| {
                 let status = lock(&deputy.status);
-                status.started && !status.stays && self.confinement.view().is_plain()
+                // A program of a spread job that cannot move may still start again at home.
+                let is_spread = deputy.job_record.supervisor.is_some();
+                status.started && (is_spread || !status.stays) && self.confinement.view().is_plain()
             });
             match ReplyHeader::read_from_prefix(reply) {
                 Ok((mut header, _)) if may_come => {

@@ -4,6 +4,7 @@ use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use afield_deputy::rerun::AGENT_DIED;
+use afield_proto::messages::NEEDS_HOME;
 use afield_sched::Program;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
@@ -54,7 +55,9 @@ impl Supervisor {
             {
                 self.without_agent(AGENT_DIED);
             }
-        } else if let (Some(node), Some(_)) = (lost, &self.agent) {
+        } else if let (Some(node), Some(_)) = (lost, &self.agent)
+            && !why.starts_with(NEEDS_HOME.as_bytes())
+        {
             self.placing.refused(node);
             if self
                 .nodes
