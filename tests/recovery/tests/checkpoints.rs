@@ -116,10 +116,24 @@ scenarios! {
     version_1_is_restored: "sample version-1-home";
     version_1_with_increments_is_restored: "sample version-1-node";
     a_temporary_name_is_not_saved: "temporary_name";
+    databases_resume_from_an_early_checkpoint: "databases";
+    a_second_writer_prevents_resuming: "second_writer";
+    nothing_is_guessed_without_a_log: "no_log";
+    a_killed_restore_changes_nothing: "killed_restore";
+    an_emptied_log_is_continued: "requeued_log";
     refusals_name_their_cause: "refusals";
     a_scripts_log_is_not_cut_back: "shared_log";
     commands_reach_into_namespaces: "namespaces";
     losses_are_named: "losses node";
+}
+
+#[test]
+fn random_file_operations_resume() {
+    let seed = afield_e2e::Random::seeded("random_file_operations_resume").number();
+    scenario(
+        &format!("file_model {seed} {}", afield_e2e::rounds(3, 20)),
+        Mode::TCP,
+    );
 }
 
 #[test]

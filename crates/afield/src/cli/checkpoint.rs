@@ -29,8 +29,8 @@ pub struct Checkpoint {
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "Files are reopened at their offsets, and cut back if the process was appending to them. Standard\n\
-                  streams that were terminals or pipes become this command's.\n\
+    after_help = "Files return to their state at the checkpoint where that is certain; removed bytes are saved.\n\
+                  Standard streams that were terminals or pipes become this command's.\n\
                   Exit status: the restored process's; 125 if afield itself fails."
 )]
 pub struct Restore {
@@ -39,7 +39,10 @@ pub struct Restore {
     /// `home`, `embedded`, a trusted node, or ssh://HOST
     #[arg(long, value_name = "NODE", default_value = "home")]
     pub on: String,
-    /// Do not cut files back, and accept files that have become shorter
+    /// Show what would happen to files, and restore nothing
+    #[arg(long)]
+    pub dry_run: bool,
+    /// Continue with the files as they are, even if they have changed
     #[arg(long)]
     pub keep_files: bool,
     /// Fail instead of warning if the process cannot have its former pid

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use afield_checkpoint::Checkpoint;
-use afield_checkpoint::effects::ResumeFile;
 use afield_checkpoint::restore::{self, Pids, Resumption};
 use afield_home_sys::{proc, process};
 use afield_link::wire::presentable;
@@ -26,6 +25,9 @@ use crate::failure::Failure;
 
 /// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// The subdirectory of the state directory for bytes that restores remove.
+const STORE: &str = "removed";
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::internal(strip_os_error_codes(&error.to_string()))
@@ -164,6 +166,8 @@ fn schedule(
         file: absolute(file).into(),
         is_kept: periodic.checkpoint_file.is_some(),
         is_resumed: false,
+        continues_us: None,
+        store: settings.state.join(STORE).into(),
         node: settings
             .target()
             .ok()
@@ -246,16 +250,20 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
             _ => Pids::PreferFormer,
         },
         keep_files: choice.keep_files,
+        store: settings.state.join(STORE),
         runtime: settings.runtime(),
         agent_arguments: run::agent_arguments(options),
         schedule: schedule(&choice.periodic, &root_name(&checkpoint), &settings, options)?,
         resumption: None,
     };
+
+    let failed = |error| failure(format!("cannot restore {}: {error}", choice.file.display()));
+    if choice.dry_run {
+        output(&restore::dry_run(checkpoint, &how).map_err(failed)?)?;
+        return Ok(0);
+    }
     let Err(error) = restore::restore(checkpoint, how);
-    Err(failure(format!(
-        "cannot restore {}: {error}",
-        choice.file.display()
-    )))
+    Err(failed(error))
 }
 
 /// Resumes a job from its last periodic checkpoint, after its node or home's daemon has failed. Returns only
@@ -276,14 +284,14 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     );
     // The agent may have died.
     let is_input_unread = requests::schedule(&runtime, pid, None).unwrap_or(false);
-    let record = ResumeFile::take(&requests::resume_file(&runtime, pid)).map_err(|error| failed(&error))?;
-    let file = PathBuf::from(&record.schedule.file);
+    let schedule = Schedule::take(&requests::resume_file(&runtime, pid)).map_err(|error| failed(&error))?;
+    let file = PathBuf::from(&schedule.file);
     let checkpoint = Checkpoint::open(&file).map_err(|error| failed(&error))?;
-    options.config = record.schedule.config.clone().map(Into::into);
+    options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
-    let nodes = usable_nodes(&runtime, record.schedule.node.as_ref(), &options).unwrap_or_default();
+    let nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
     let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
-    resumption.effects = record.effects(checkpoint.state.taken_us, !is_input_unread);
+    resumption.has_read_input = !is_input_unread;
     resumption.announcement = format!(
         "{why}; resuming {} ({pid}) {} from its last checkpoint: up to {:.1} s of work is repeated",
         root_name(&checkpoint),
@@ -298,11 +306,12 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
         force: false,
         pids: Pids::Former,
         keep_files: false,
+        store: schedule.store.clone().into(),
         runtime,
         agent_arguments: run::agent_arguments(&options),
         schedule: Some(Schedule {
             is_resumed: true,
-            ..record.schedule
+            ..schedule
         }),
         resumption: Some(resumption),
     };

@@ -36,6 +36,7 @@ mod session;
 mod stats;
 #[cfg(test)]
 mod tests;
+mod undo;
 mod views;
 
 use std::collections::HashMap;

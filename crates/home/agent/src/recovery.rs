@@ -17,7 +17,7 @@ use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp};
 use afield_proto::messages::ToDeputy;
 use afield_rerun::fence::{self, Fence};
-use afield_rerun::files::{Recorder, RecordingLayer};
+use afield_rerun::files::{DeputyFiles, Recorder, RecordingLayer};
 use afield_rerun::{Journal, Severity};
 use afield_streams::table::Exit;
 use afield_view::View;
@@ -49,6 +49,8 @@ const KILL_TIME: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub struct JobRecovery {
     recorder: OnceLock<Arc<Recorder>>,
+    /// `Some` if the job's changes are logged for periodic checkpoints.
+    pub checkpointed: OnceLock<Option<Arc<DeputyFiles>>>,
     /// The id by which the node refers to the job's inherited standard error.
     ///
     /// Home needs the id to let error messages through while it blocks a guest's other writes, as it does
@@ -72,14 +74,14 @@ impl JobRecovery {
     /// log shared with the job's deputy; with `None`, nothing is logged.
     pub fn record_in(&self, journal: Option<Journal>) {
         if let Some(journal) = journal {
-            let _ = self.recorder.set(Arc::new(Recorder::new(journal)));
+            let _ = self.recorder.set(Arc::new(Recorder::for_rerun(journal)));
         }
     }
 
     /// Returns the log of the job's side effects, such as file changes, if one is kept. The log shows whether
     /// the job can still be restarted after a node failure.
     pub fn journal(&self) -> Option<&Arc<Journal>> {
-        self.recorder.get().map(|recorder| recorder.journal())
+        self.recorder.get()?.journal()
     }
 }
 
@@ -107,7 +109,7 @@ impl Recovery {
         let recorders = Arc::clone(&self.recorders);
         let find = move |pid: u32| lock(&recorders).get(&pid).and_then(Weak::upgrade);
         chain.register(Level::Journal, Arc::new(RecordingLayer(find)));
-        chain.register(Level::Journal, Arc::new(afield_checkpoint::effects::AppendLayer));
+        chain.register(Level::Journal, Arc::new(RecordingLayer(crate::undo::recorder_of)));
         chain
     }
 
@@ -115,18 +117,17 @@ impl Recovery {
     /// it. If the guest's job is restartable, the changes are logged so that they can be undone.
     pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
         self.fence.admit(deputy.pid, deputy.forked_by);
+        crate::undo::admit(deputy);
         let job = &deputy.job_record.recovery;
         let mut recorders = lock(&self.recorders);
         if recorders.len() == recorders.capacity() {
             recorders.retain(|_, recorder| recorder.strong_count() > 0);
         }
-        match job.recorder.get() {
-            Some(recorder) => {
+        match job.recorder.get().zip(job.journal()) {
+            Some((recorder, journal)) => {
                 // These layers have state besides home's files, which the undo log would not restore.
                 if view.scratch.is_some() || !view.encrypt.is_empty() {
-                    recorder
-                        .journal()
-                        .rule_out(Severity::Noticeable, "it has a scratch or encryption layer");
+                    journal.rule_out(Severity::Noticeable, "it has a scratch or encryption layer");
                 }
                 lock(&job.pids).insert(deputy.pid);
                 recorders.insert(deputy.pid, Arc::downgrade(recorder))
@@ -411,6 +412,9 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
             Severity::Noticeable
         };
         journal.rule_out(severity, "one of its processes has moved home");
+    }
+    if let Some(files) = crate::undo::files_of(deputy).filter(|_| is_present()) {
+        files.recorder.set_partial();
     }
     is_present()
 }

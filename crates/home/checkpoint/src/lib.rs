@@ -8,11 +8,11 @@
 mod channels;
 mod container;
 mod copies;
-pub mod effects;
 mod error;
 mod locks;
 mod objects;
 mod programs;
+mod read_watch;
 mod reading;
 mod record;
 pub mod restore;
@@ -25,9 +25,9 @@ mod tests;
 pub mod tree;
 
 pub use container::{FileError, Reader, Writer};
-pub use effects::Effects;
 pub use error::Error;
 pub use programs::Programs;
+pub use read_watch::ReadWatch;
 pub use reading::Checkpoint;
 pub use record::{Digests, Recorder};
 pub use state::{MemoryRecords, Process, State};

@@ -173,6 +173,9 @@ pub(crate) struct SavedFile {
     pub size: u64,
     /// Modification time, in seconds and nanoseconds.
     pub modified: (i64, i64),
+    /// Missing in checkpoints of the first release.
+    #[serde(default)]
+    pub identity: Option<afield_rerun::files::Identity>,
     pub is_unlinked: bool,
     pub is_mapped: bool,
     pub is_written: bool,

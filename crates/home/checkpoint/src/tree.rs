@@ -13,7 +13,7 @@ pub(crate) fn status_numbers(pid: u32, name: &str) -> Vec<u32> {
     proc::Status::of(pid).map_or(Vec::new(), |status| status.numbers(name.trim_end_matches(':')))
 }
 
-pub(crate) fn parent(pid: u32) -> Option<u32> {
+pub fn parent(pid: u32) -> Option<u32> {
     stat_number(pid, 4)
 }
 

@@ -2,8 +2,9 @@
 
 use std::ffi::OsString;
 use std::os::fd::{AsFd, OwnedFd};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
+use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
 
@@ -59,8 +60,7 @@ pub struct RestoreRequest {
     /// The current paths of the files that the saved processes use, in the order in which the checkpoint
     /// lists them.
     pub paths: Vec<OsString>,
-    /// The new deputy for each process in the checkpoint. If the list is empty, home's daemon connects to the
-    /// node but restores nothing.
+    /// The new deputy for each process in the checkpoint.
     pub deputies: Vec<NewDeputy>,
 }
 
@@ -82,16 +82,39 @@ pub struct Schedule {
     pub interval: Duration,
     /// The absolute path of the checkpoint file.
     pub file: OsString,
+    /// The directory for the bytes that resuming removes from files.
+    pub store: OsString,
     /// Whether to keep the checkpoint file after the job ends.
     pub is_kept: bool,
     /// True if the job was resumed from the checkpoint file, so that the file already holds a usable
     /// checkpoint.
     pub is_resumed: bool,
+    /// The time of the checkpoint in `file`, if the job continues from it on a node and so extends its undo log.
+    pub continues_us: Option<u64>,
     /// The job's `--config` option, used to find another node on which to resume the job from its checkpoint.
     pub config: Option<OsString>,
     /// The address and name of the node on which the job was started. They are stored here because the
     /// configuration file may not list that node.
     pub node: Option<(Place, String)>,
+}
+
+impl Schedule {
+    /// Writes the [`resume_file`] at `path`.
+    pub fn store(&self, path: &Path) -> io::Result<()> {
+        let temporary = path.with_extension("new");
+        fs::write(
+            &temporary,
+            afield_link::wire::encode(self).map_err(io::Error::other)?,
+        )?;
+        fs::rename(temporary, path)
+    }
+
+    /// Reads and removes the [`resume_file`] at `path`.
+    pub fn take(path: &Path) -> io::Result<Self> {
+        let bytes = fs::read(path)?;
+        fs::remove_file(path)?;
+        afield_link::wire::decode(&bytes).map_err(io::Error::other)
+    }
 }
 
 /// A report on a checkpoint that has been written.

@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -71,8 +72,6 @@ pub(crate) enum Word {
     AutomaticLeft,
     Retries,
     RetriesLeft,
-    /// Total length in bytes of the complete entries in the undo log of the program's file changes.
-    LogLength,
     /// Number of tokens that the program holds from make's job server. The value is signed (two's
     /// complement), since a program can return more tokens than it took.
     Tokens,
@@ -95,7 +94,7 @@ pub(crate) enum Word {
 /// program can run again if its node is lost.
 #[derive(Debug)]
 pub struct Journal {
-    pub(crate) file: File,
+    pub(crate) file: Arc<File>,
     pub(crate) memory: Mapping,
 }
 
@@ -125,7 +124,7 @@ impl Journal {
     pub fn open(file: OwnedFd) -> io::Result<Self> {
         Ok(Self {
             memory: Mapping::new(file.as_fd(), LOG_START)?,
-            file: file.into(),
+            file: Arc::new(file.into()),
         })
     }
 
@@ -210,10 +209,17 @@ impl Journal {
         };
         self.set(budget, self.get(budget).saturating_sub(1));
         self.word(Word::Attempt).fetch_add(1, SeqCst);
-        for word in [Word::ReasonsClaimed, Word::LogLength, Word::Closed] {
+        for word in [Word::ReasonsClaimed, Word::Closed] {
             self.set(word, 0);
         }
         self.streams().for_each(|stream| stream.rewind());
+
+        if let Err(error) = crate::files::Log::of_journal(self).set_length(0) {
+            self.rule_out(
+                Severity::Noticeable,
+                &format!("its undo log cannot be emptied: {error}"),
+            );
+        }
     }
 
     /// Records that the program has read from an inherited regular file, whose offset must therefore be reset

@@ -3,10 +3,13 @@
 
 use std::io::IoSlice;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use afield_export::chain::Extent;
 use afield_export::files::{WriteTimer, allows_write_behind};
 use afield_home_sys::object;
+use afield_rerun::files::Recorder;
 use afield_rerun::streams::Tap;
 use rustix::fs::{CWD, FileType, Mode, OFlags, SealFlags, fcntl_get_seals};
 use rustix::io::{Errno, ReadWriteFlags};
@@ -55,6 +58,8 @@ pub struct Output {
     /// Records the data that guests write to this file, so that the output is not repeated if the program is
     /// restarted after losing its node.
     pub(crate) tap: Tap,
+    /// Set for a regular file of a job with periodic checkpoints.
+    pub(crate) recorder: Option<Arc<Recorder>>,
 }
 
 impl Output {
@@ -89,6 +94,7 @@ impl Output {
             slow_since: None,
             has_failed: false,
             tap: Tap::default(),
+            recorder: None,
         };
         Some((output, file))
     }
@@ -152,6 +158,12 @@ impl Output {
     /// Returns the errno; `EAGAIN` if nothing fits.
     pub fn write(&mut self, file: BorrowedFd<'_>, data: &[u8]) -> Result<usize, i32> {
         let began = (self.sort == OutputKind::File).then(WriteTimer::now);
+        let change = self
+            .recorder
+            .as_ref()
+            .map(|recorder| extent(file, data).map(|extent| recorder.changing(file, extent)));
+        let _change = change.transpose().map_err(Errno::raw_os_error)?;
+
         let mut written = 0;
         while written < data.len() {
             let write = |part: &[u8]| rustix::io::pwritev2(file, &[IoSlice::new(part)], u64::MAX, self.flags);
@@ -172,6 +184,14 @@ impl Output {
         }
         Ok(written)
     }
+}
+
+/// Returns where `write` would put `data` in a regular file.
+fn extent(file: BorrowedFd<'_>, data: &[u8]) -> rustix::io::Result<Extent> {
+    Ok(match rustix::fs::fcntl_getfl(file)?.contains(OFlags::APPEND) {
+        true => Extent::End(data.len() as u64),
+        false => Extent::At(rustix::fs::tell(file)?, data.len() as u64),
+    })
 }
 
 /// Whether a device is an alias that may lead to a different terminal when reopened: `/dev/tty0`, `/dev/tty`,

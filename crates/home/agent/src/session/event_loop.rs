@@ -191,6 +191,10 @@ impl Session {
     }
 
     fn pass_reply(&self, deputy: &Arc<DeputyEntry>, frame: &Frame) -> Result<(), SessionError> {
+        if let Some(files) = crate::undo::files_of(deputy) {
+            files.end(deputy.pid, frame.id);
+        }
+
         let asked = self.pending.with(frame.id, |what| {
             let (kind, of, operation) = match what? {
                 Outstanding::Call(of, operation) => (Kind::CallReply, of, *operation),

@@ -405,13 +405,21 @@ impl Session {
                 Ok(open) => self.files.transfer_locked_file(u64::from_le_bytes(open), node),
                 Err(_) => admission::open(self, &deputy, node, header.argument.get() as u32)?,
             };
+            let handle = self.new_handles(1);
+            let file = file.and_then(|file| {
+                let noted =
+                    crate::undo::files_of(&deputy).map_or(Ok(()), |files| files.insert(handle, &file));
+                noted
+                    .map(|()| file)
+                    .map_err(|error| error.raw_os_error().unwrap_or(libc::EIO))
+            });
             return match file {
                 Err(errno) => self.fail_operation(frame.id, errno),
                 Ok(descriptor) => {
                     self.pending
                         .insert(frame.id, Outstanding::Handle(Arc::clone(&deputy), operation))?;
                     let message = ToDeputy::Open {
-                        handle: self.new_handles(1),
+                        handle,
                         flags: header.argument.get() as u32,
                         offset: header.offset.get(),
                         is_open,
@@ -460,6 +468,9 @@ impl Session {
         if op == Some(HandleOp::Close) {
             self.deliver(&deputy, Kind::Handle, frame.id, &frame.payload)?;
         } else if let Some(payload) = admission::admit(self, &deputy, frame)? {
+            if let Some(files) = crate::undo::files_of(&deputy) {
+                files.begin(frame.id, header, data);
+            }
             self.deliver(&deputy, Kind::Handle, frame.id, &payload)?;
         }
         match passing {

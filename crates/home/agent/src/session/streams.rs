@@ -36,6 +36,10 @@ impl Deputy for DeputyEntry {
     fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
         self.job_record.recovery.journal()
     }
+
+    fn recorder(&self) -> Option<Arc<afield_rerun::files::Recorder>> {
+        crate::undo::files_of(self).map(|files| Arc::clone(&files.recorder))
+    }
 }
 
 /// The hook that sends pending updates ahead of each frame to a node. Cache invalidations travel this way, as

@@ -17,7 +17,7 @@ use zerocopy::IntoBytes;
 
 use super::Recorder;
 use super::files::proc_path;
-use crate::effects::ReadWatch;
+use crate::ReadWatch;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};
 use crate::objects::{Contents, Object};

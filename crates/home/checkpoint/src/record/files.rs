@@ -40,7 +40,7 @@ pub(crate) fn tail_digest(path: &Path, end: u64) -> Option<String> {
     Some(blake3::hash(&tail).to_string())
 }
 
-pub(super) fn proc_path(file: &OwnedFd) -> PathBuf {
+pub(crate) fn proc_path(file: &OwnedFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
 }
 
@@ -68,6 +68,7 @@ impl Files {
             mode: status.mode(),
             size: status.len(),
             modified: (status.mtime(), status.mtime_nsec()),
+            identity: Some(afield_rerun::files::Status::of(file)?.identity),
             is_unlinked,
             ..SavedFile::default()
         };
@@ -89,6 +90,17 @@ impl Files {
             saved.tail = tail_digest(&proc_path(file), saved.size);
         }
         Ok(index)
+    }
+
+    /// Adds what the restored process will open by `path`, if it is a directory, so that a restore can compare it.
+    pub fn add_directory(&mut self, path: &[u8]) -> Result<(), Error> {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        if !path.starts_with(b"/proc/")
+            && let Ok(directory) = rustix::fs::open(path, flags, Mode::empty())
+        {
+            self.add(&directory).context(shown(path))?;
+        }
+        Ok(())
     }
 
     /// Adds a memory-mapped file to the checkpoint's file table, and returns its index there.

@@ -16,8 +16,8 @@ use afield_link::wire::{Descriptor, Inherited};
 use self::descriptions::OpenFile;
 pub use self::files::Digests;
 use self::files::Files;
-pub(crate) use self::files::{digest, tail_digest};
-use crate::effects::ReadWatch;
+pub(crate) use self::files::{digest, proc_path, tail_digest};
+use crate::ReadWatch;
 use crate::error::{Context, Error};
 use crate::locks::{Lock, LockKind};
 use crate::objects::Object;
@@ -114,7 +114,12 @@ impl Recorder {
                     let object = *private.get(&object).ok_or(Error::Inconsistent)?;
                     Target::Private { object, end }
                 }
-                object => Target::Portable(object),
+                object => {
+                    if let Inherited::Path { path, .. } = &object {
+                        self.files.add_directory(path)?;
+                    }
+                    Target::Portable(object)
+                }
             };
             descriptors.push((number, target));
         }
@@ -157,6 +162,11 @@ impl Recorder {
             image,
         });
         Ok(())
+    }
+
+    /// Returns the time that identifies the checkpoint.
+    pub fn taken_us(&self) -> u64 {
+        self.state.taken_us
     }
 
     fn lose(&mut self, pid: u32, what: &str) {

@@ -130,7 +130,7 @@ fn find_survivors(state: &State, resumption: &mut Resumption) -> HashMap<usize, 
             Kind::Terminal | Kind::Socket(_) => true,
             // Input that the lost process has read is gone, and a peer would receive requests twice.
             Kind::External => match state.standard_stream(index, 0) {
-                Some(0) => !resumption.effects.has_read_input,
+                Some(0) => !resumption.has_read_input,
                 stream => stream.is_some() || !reads(description.flags),
             },
             Kind::End { .. } | Kind::Channel { .. } | Kind::Pidfd(_) | Kind::Inotify => false,
@@ -195,7 +195,7 @@ impl Opener<'_> {
                 let is_stream = !saved.is_regular() || self.files.writers.logs.contains(&file);
                 let opened = match survivor {
                     Some(survivor) if !is_stream => {
-                        self.files.check_length(file, &survivor, flags)?;
+                        let offset = self.files.offset(file, offset)?;
                         // The shell that redirected to this file shares the offset.
                         rustix::fs::seek(&survivor, SeekFrom::Start(offset as u64))
                             .context(path.display())?;

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 
 use afield_deputy::run::descriptors::Inventory;
 use afield_image::sys::ptrace;
@@ -10,6 +11,7 @@ use afield_image::{Credentials, Restore, ThreadId};
 use afield_link::wire::{self, Inherited};
 use afield_proto::channel::Incoming;
 use afield_proto::checkpoint::{self, NewDeputy, RestoreRequest};
+use afield_rerun::files::LogDirectory;
 
 use super::descriptors::first_mapped;
 use super::files::Files;
@@ -31,9 +33,6 @@ pub(super) struct Loader<'a> {
     /// the threads get new ids. The processes are in the same order as in `channels`.
     pub ids: Vec<ThreadIds>,
     pub channels: &'a [OwnedFd],
-    /// Whether the restore has yet to undo what was appended to files after the checkpoint. A restore on a
-    /// node postpones this until the node is known to be reachable.
-    pub rewinds_files: bool,
 }
 
 /// Rewords a migration error for a restore. The message then suggests `afield restore --force` instead of
@@ -45,7 +44,7 @@ pub(super) fn reword(why: &str) -> Error {
 impl Loader<'_> {
     /// Loads the checkpoint and resumes its programs, at home or on a node. One process has already been
     /// forked for each saved process; this first waits until all of them are ready.
-    pub fn load(&self, files: Files<'_>) -> Result<(), Error> {
+    pub fn load(&self, mut files: Files<'_>) -> Result<(), Error> {
         let (state, options) = (&self.checkpoint.state, self.options);
         for channel in self.channels {
             // If a process could not be forked, this is the end of file, and its parent reports the reason.
@@ -65,8 +64,14 @@ impl Loader<'_> {
         if !options.nodes.is_empty() || options.schedule.is_some() {
             let started = afield_deputy::run::start_agent(&options.runtime, &options.agent_arguments);
             started.map_err(|error| Error::Refused(error.to_string()))?;
-            // The agent must see the first files that the processes append to.
-            if let Err(error) = checkpoint::schedule(&options.runtime, pid, options.schedule.clone()) {
+            // The agent must see the processes' first changes to files.
+            let schedule = options.schedule.clone().map(|mut schedule| {
+                let logs = [&options.file, Path::new(&schedule.file)].map(LogDirectory::beside);
+                let continues = !options.nodes.is_empty() && logs[0].path() == logs[1].path();
+                schedule.continues_us = continues.then_some(state.taken_us);
+                schedule
+            });
+            if let Err(error) = checkpoint::schedule(&options.runtime, pid, schedule) {
                 notify(&format!("no further checkpoints will be taken: {error}"));
             }
         }
@@ -79,6 +84,7 @@ impl Loader<'_> {
         };
         // Without a schedule, the agent leaves the checkpoint to the user.
         let threads = threads.inspect_err(|_| _ = checkpoint::schedule(&options.runtime, pid, None))?;
+        files.rewind.commit();
         drop(files);
 
         for thread in threads {
@@ -193,15 +199,6 @@ impl Loader<'_> {
                 paths: files.paths.iter().map(Into::into).collect(),
                 deputies: deputies.clone(),
             };
-            if self.rewinds_files {
-                let connect = RestoreRequest {
-                    deputies: Vec::new(),
-                    ..request.clone()
-                };
-                checkpoint::restore(&self.options.runtime, connect, &[])
-                    .map_err(|error| reword(&error.to_string()))?;
-                files.rewind(self.checkpoint, None)?;
-            }
             result = checkpoint::restore(&self.options.runtime, request, self.channels)
                 .map_err(|error| reword(&error.to_string()));
             if result.is_ok() {

@@ -6,6 +6,7 @@
 //! For a restore at home, a *loader* process uses ptrace to restore memory and threads into the skeletons.
 //! For a restore on a node, home's daemon restores them there, and the skeletons become deputies.
 
+mod changes;
 mod descriptors;
 mod files;
 mod groups;
@@ -16,6 +17,7 @@ mod namespaces;
 mod proxy;
 mod reaper;
 mod resumption;
+mod rewind;
 mod skeleton;
 mod walks;
 
@@ -34,13 +36,15 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use afield_proto::text::strip_os_error_codes;
 
-use self::files::{Files, Writers};
+use self::changes::Changes;
+use self::files::Files;
 use self::groups::Groups;
 pub use self::ids::Pids;
 use self::ids::{Layout, ThreadIds};
 use self::loader::Loader;
 pub use self::lookup::enter;
 pub use self::resumption::Resumption;
+use self::rewind::Rewind;
 use self::skeleton::Skeletons;
 use crate::channels::{Channel, Fifo};
 use crate::error::{Context, Error};
@@ -57,9 +61,10 @@ pub struct Options {
     /// Restore even if the CPU lacks features that the programs may use.
     pub force: bool,
     pub pids: Pids,
-    /// Whether to leave the processes' output files as they are. Normally, a restore checks their lengths and
-    /// removes what was appended after the checkpoint.
+    /// Whether to continue with the files as they are, instead of returning them to the checkpoint.
     pub keep_files: bool,
+    /// The directory that receives the bytes which a restore removes from files.
+    pub store: PathBuf,
     pub runtime: RuntimeDir,
     /// The command-line arguments that make afield run as home's daemon.
     pub agent_arguments: Vec<OsString>,
@@ -74,22 +79,16 @@ pub struct Options {
 /// The caller must be single-threaded. This function forks, so it may return in a child. That child must
 /// print the error and exit with status 125.
 pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infallible, Error> {
-    let mut notices = checkpoint.substitute_programs()?;
+    let (ids, layout, notices) = prepare(&mut checkpoint, &options)?;
     let checkpoint = &checkpoint;
     let state = &checkpoint.state;
     let root = state.process(state.root).ok_or(Error::Inconsistent)?;
-    check(checkpoint, &options)?;
-    if options.resumption.is_none() {
-        check_original(state, root)?;
-    }
-    process::raise_limit(libc::RLIMIT_NOFILE);
-    let ids = state
-        .processes
-        .iter()
-        .map(|process| ThreadIds::find(checkpoint, process));
-    let ids = ids.collect::<Result<Vec<_>, _>>()?;
-    let layout = Layout::choose(state, &ids, &options, &mut notices)?;
-    let writers = Writers::find(state, options.resumption.is_some());
+
+    let (rewind, writers) = {
+        let changes = Changes::find(checkpoint, &options)?;
+        (Rewind::begin(&changes, state, &mut options)?, changes.writers)
+    };
+
     let mut credentials = Credentials::own()?;
     signals::set_disposition(libc::SIGCHLD, signals::Disposition::Default, 0).context("SIGCHLD")?;
 
@@ -110,16 +109,10 @@ pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infal
     std::env::set_current_dir(directory)
         .context(format_args!("working directory {}", directory.display()))?;
     let mut resumption = options.resumption.take();
-    let files = Files::locate(checkpoint, options.keep_files, writers)?;
+    let files = Files::locate(checkpoint, rewind, writers)?;
     let tables = descriptors::open_all(state, &files, options.nodes.is_empty(), resumption.as_mut())?;
-    let rewinds_files = resumption.is_none() && !options.nodes.is_empty();
-    if !rewinds_files {
-        files.rewind(
-            checkpoint,
-            resumption.as_ref().map(|resumption| &resumption.effects),
-        )?;
-    }
     resumption.inspect(|resumption| resumption.announce(state));
+    files.rewind.notices.iter().for_each(|text| notify(text));
     notices.iter().for_each(|text| notify(text));
 
     let groups = Groups::new(state, root, layout == Layout::InPlace);
@@ -140,7 +133,6 @@ pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infal
         credentials,
         ids,
         channels: &channels,
-        rewinds_files,
     };
     let loaded = loader.load(files);
     match (loaded, reaper) {
@@ -152,6 +144,28 @@ pub fn restore(mut checkpoint: Checkpoint, mut options: Options) -> Result<Infal
             process::exit(EXIT_OWN_FAILURE.into())
         }
     }
+}
+
+/// Makes the checks that concern processes. Returns their thread ids, their layout, and notices for the user.
+fn prepare(
+    checkpoint: &mut Checkpoint,
+    options: &Options,
+) -> Result<(Vec<ThreadIds>, Layout, Vec<String>), Error> {
+    let mut notices = checkpoint.substitute_programs()?;
+    let (checkpoint, state) = (&*checkpoint, &checkpoint.state);
+    check(checkpoint, options)?;
+    if options.resumption.is_none() {
+        check_original(state, state.process(state.root).ok_or(Error::Inconsistent)?)?;
+    }
+
+    process::raise_limit(libc::RLIMIT_NOFILE);
+    let ids = state
+        .processes
+        .iter()
+        .map(|process| ThreadIds::find(checkpoint, process));
+    let ids = ids.collect::<Result<Vec<_>, _>>()?;
+    let layout = Layout::choose(state, &ids, options, &mut notices)?;
+    Ok((ids, layout, notices))
 }
 
 /// Creates the skeletons, and returns in the loader.
@@ -205,6 +219,20 @@ fn check_original(state: &State, root: &Process) -> Result<(), Error> {
         }
     }
     Ok(())
+}
+
+/// Makes a restore's checks, prints its warnings, and returns a line for each change to files that it would make.
+pub fn dry_run(mut checkpoint: Checkpoint, options: &Options) -> Result<String, Error> {
+    let (.., notices) = prepare(&mut checkpoint, options)?;
+    let changes = Changes::find(&checkpoint, options)?;
+    notices
+        .iter()
+        .chain(&changes.notices)
+        .for_each(|text| notify(text));
+    Ok(match &changes.steps[..] {
+        [] => "would change no file\n".to_owned(),
+        steps => steps.iter().map(|step| format!("would {step}\n")).collect(),
+    })
 }
 
 fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {

@@ -9,7 +9,7 @@ use rustix::fs::{Mode, OFlags};
 
 use crate::error::{Context, Error};
 use crate::state::{Kind, State};
-use crate::{Effects, tree};
+use crate::tree;
 
 /// Maximum wait for a job's old processes to be reaped after a node failure. Their pids must be free before
 /// the job's checkpoint is restored.
@@ -21,7 +21,8 @@ pub struct Resumption {
     /// The files that the deputy had open when its guest's node failed. The restore reuses those that match
     /// files in the checkpoint.
     pub(super) inherited: Vec<OwnedFd>,
-    pub effects: Effects,
+    /// Whether the job may have read from the pipe or socket that is its standard input.
+    pub has_read_input: bool,
     /// The message that tells the user that the job is resuming from a checkpoint. It must be printed after
     /// the restore has truncated the job's standard error, or it would be erased.
     pub announcement: String,
@@ -49,7 +50,7 @@ impl Resumption {
         end_descendants();
         Ok(Self {
             inherited,
-            effects: Effects::default(),
+            has_read_input: true,
             announcement: String::new(),
         })
     }
@@ -68,7 +69,7 @@ impl Resumption {
         } else {
             ""
         };
-        let input = match is_external(0) && self.effects.has_read_input {
+        let input = match is_external(0) && self.has_read_input {
             true => "; its standard input cannot be rewound, so reading it will fail",
             false => "",
         };

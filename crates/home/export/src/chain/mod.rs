@@ -26,7 +26,7 @@ use crate::files::layered::Peers;
 pub use host::host_file;
 pub use layer::Layer;
 pub use objects::{
-    Attribute, Contents, Entry, EntryIntent, File, Handle, Intent, Listed, NameMap, NewFile, Object,
+    Attribute, Contents, Entry, EntryIntent, Extent, File, Handle, Intent, Listed, NameMap, NewFile, Object,
 };
 
 /// The result of a file operation. An error is returned to the guest.

@@ -62,6 +62,38 @@ pub trait Handle: AsFd + Debug + Send + Sync {
     fn lockable(&self) -> Result<BorrowedFd<'_>> {
         Ok(self.as_fd())
     }
+
+    /// Announces a change through `as_fd`. The caller holds the result until the change is made.
+    #[must_use]
+    fn changing(&self, _extent: Extent) -> Box<dyn Send + '_> {
+        Box::new(())
+    }
+}
+
+/// The part of a file that a change affects.
+#[derive(Debug, Clone, Copy)]
+pub enum Extent {
+    /// An offset and a length.
+    At(u64, u64),
+    /// This many new bytes at the end.
+    End(u64),
+    /// The size, and everything from this offset on.
+    From(u64),
+    /// No data.
+    Attributes,
+}
+
+impl Extent {
+    /// Returns what `fallocate` affects.
+    pub fn of_allocation(mode: FallocateFlags, offset: u64, length: u64) -> Self {
+        if mode.intersects(FallocateFlags::PUNCH_HOLE | FallocateFlags::ZERO_RANGE) {
+            Self::At(offset, length)
+        } else if FallocateFlags::KEEP_SIZE.contains(mode) {
+            Self::End(offset.saturating_add(length))
+        } else {
+            Self::From(offset)
+        }
+    }
 }
 
 impl Handle for OwnedFd {

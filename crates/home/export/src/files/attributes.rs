@@ -193,6 +193,7 @@ impl FileService {
         if has(set_flag::SIZE) {
             if has(set_flag::HANDLE) {
                 let open = self.open_file(record.handle, node)?;
+                let _change = open.handle.changing(crate::chain::Extent::From(record.size));
                 match open.translated(true)? {
                     Some(contents) => contents.set_size(record.size)?,
                     None => rustix::fs::ftruncate(open.as_fd(), record.size)?,

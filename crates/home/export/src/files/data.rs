@@ -20,7 +20,7 @@ use super::decode::{Reply, Request};
 use super::inodes::stat_descriptor;
 use super::open::OpenFile;
 use super::{COPY_BYTES_MAX, DATA_BYTES_MAX, FileService, Outcome, Result, sys, write_behind};
-use crate::chain::{Contents, Intent, Next, host_file};
+use crate::chain::{Contents, Extent, Intent, Next, host_file};
 
 /// `RWF_NOAPPEND`: write at the offset although the file was opened to append.
 const NO_APPEND: ReadWriteFlags = ReadWriteFlags::from_bits_retain(0x20);
@@ -162,6 +162,9 @@ impl FileService {
         let record: AllocateRequest = request.record()?;
         let file = self.open_file(record.handle, request.header.node)?;
         let mode = FallocateFlags::from_bits_retain(record.mode);
+        let _change = file
+            .handle
+            .changing(Extent::of_allocation(mode, record.offset, record.length));
         match file.translated(true)? {
             Some(contents) => contents.allocate(mode, record.offset, record.length),
             None => rustix::fs::fallocate(file.as_fd(), mode, record.offset, record.length),
@@ -339,6 +342,11 @@ fn write_at(file: &OpenFile, data: RawSlice<'_>, offset: u64, flags: u32) -> Res
     } else if asked.contains(OFlags::DSYNC) {
         how |= ReadWriteFlags::DSYNC;
     }
+
+    let _change = file.handle.changing(match asked.contains(OFlags::APPEND) {
+        true => Extent::End(data.length() as u64),
+        false => Extent::At(offset, data.length() as u64),
+    });
     rustix::io::retry_on_intr(|| sys::write(file.as_fd(), data, offset, how))
 }
 
@@ -349,6 +357,7 @@ fn copy_in_kernel(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Re
     }
     let (mut offset_in, mut offset_out) = (range.offset_in, range.offset_out);
     let length = range.length.min(COPY_BYTES_MAX) as usize;
+    let _change = to.handle.changing(Extent::At(offset_out, length as u64));
     rustix::fs::copy_file_range(from, Some(&mut offset_in), to, Some(&mut offset_out), length)
 }
 

@@ -37,6 +37,9 @@ impl FileService {
         }
         let has = |flag| record.write_flags & flag != 0;
         let end = record.offset.checked_add(record.size.into()).ok_or(Errno::FBIG)?;
+        let _change = file
+            .handle
+            .changing(crate::chain::Extent::At(record.offset, record.size.into()));
         if !has(write_flag::CACHE) && end > stat_descriptor(&file)?.stx_size {
             fs::ftruncate(&file, end)?;
         } else {

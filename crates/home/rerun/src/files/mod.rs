@@ -1,164 +1,141 @@
-//! An undo log of a program's changes to home's files.
+//! The undo log of a job's changes to home's files, for reruns and for checkpoints.
 //!
-//! Home's afield daemon logs each change before making it ([`RecordingLayer`]). If the program's node is
-//! lost, the deputy reverts the changes, newest first ([`undo`]). The daemon may have died between logging a
-//! change and making it, so each undo step first checks the file system.
+//! The agent logs each change before making it ([`Recorder`]). After a loss, the log is compared with the file
+//! system, which yields a [`Plan`] or a conflict. A [`Transaction`] executes the plan, and can revert it.
 //!
-//! The log holds a copy of each file that the program truncates or removes, since a restarted program may
-//! need that file as input. Home cannot tell which files were read, because a node may serve reads from its
-//! cache.
+//! A rerun's log is part of its [`Journal`](crate::Journal). A checkpoint's is a [`LogDirectory`].
 
+mod directory;
+mod handles;
+mod layer;
+mod location;
+mod log;
+mod plan;
 mod record;
-mod rollback;
+mod store;
 #[cfg(test)]
 mod tests;
+mod transaction;
 
-use std::ffi::OsString;
 use std::io;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
 
-use rustix::fs::{FileType, Statx};
+use afield_link::wire::presentable;
+use rustix::fs::{AtFlags, CWD, FileType, Statx, StatxFlags};
 use serde::{Deserialize, Serialize};
 
-use crate::Journal;
-use crate::journal::{LOG_START, Word};
-pub use record::{Recorder, RecordingLayer};
-pub use rollback::{UndoError, undo};
+pub use directory::LogDirectory;
+pub use handles::DeputyFiles;
+pub use layer::RecordingLayer;
+pub use log::{Coverage, Log, Piece};
+pub use plan::Plan;
+pub use record::Recorder;
+pub use store::Store;
+pub use transaction::{Action, Step, Transaction};
 
-/// Maximum size of one program's undo log, including the copies of files.
-const LOG_BYTES_MAX: u64 = 512 << 20;
+/// Why changes to files were not undone.
+#[derive(Debug, thiserror::Error)]
+pub enum UndoError {
+    #[error("its undo log is unreadable: {0}")]
+    Log(io::Error),
+    #[error("another process has changed {}", shown(.0))]
+    Conflict(PathBuf),
+    #[error("{} cannot be put back: {source}", shown(path))]
+    File { path: PathBuf, source: io::Error },
+}
 
-/// Identifies a file by device, inode number and birth time, since inode numbers are reused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-struct Identity(u32, u32, u64, i64, u32);
+fn shown(path: &Path) -> String {
+    presentable(&path.to_string_lossy())
+}
 
-/// The attributes of a file that the undo log compares or restores.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-struct Status {
-    identity: Identity,
-    mode: u32,
-    /// The uid and gid that own the file.
-    owner: (u32, u32),
-    size: u64,
-    modified: (i64, u32),
+/// Undoes a lost program's changes to files. Changes nothing if another process has changed one of them.
+pub fn undo(journal: &crate::Journal) -> Result<(), UndoError> {
+    let plan = Plan::for_rerun(&Log::of_journal(journal))?;
+    Transaction::new(None).apply(&plan.steps)
+}
+
+/// Identifies a file. The birth time is included because inode numbers are reused.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Identity {
+    pub device: u64,
+    pub inode: u64,
+    /// Zero if the file system does not record it.
+    pub born: (i64, u32),
+}
+
+impl Identity {
+    /// Compares files of the same path. Device numbers differ between boots, and between clients of NFS.
+    pub fn matches(&self, other: &Self) -> bool {
+        (self.inode, self.born) == (other.inode, other.born)
+    }
+}
+
+/// The attributes of a file that are compared or restored.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub struct Status {
+    pub identity: Identity,
+    pub mode: u32,
+    /// The uid and gid.
+    pub owner: (u32, u32),
+    pub links: u32,
+    pub size: u64,
+    pub modified: (i64, u32),
 }
 
 impl Status {
-    fn of(stat: Statx) -> Self {
-        let born = stat.stx_btime;
+    fn new(stat: Statx) -> Self {
         Self {
-            identity: Identity(
-                stat.stx_dev_major,
-                stat.stx_dev_minor,
-                stat.stx_ino,
-                born.tv_sec,
-                born.tv_nsec,
-            ),
+            identity: Identity {
+                device: rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor),
+                inode: stat.stx_ino,
+                born: (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec),
+            },
             mode: stat.stx_mode.into(),
             owner: (stat.stx_uid, stat.stx_gid),
+            links: stat.stx_nlink,
             size: stat.stx_size,
             modified: (stat.stx_mtime.tv_sec, stat.stx_mtime.tv_nsec),
         }
     }
 
-    fn kind(&self) -> FileType {
+    fn read(directory: impl AsFd, name: impl rustix::path::Arg) -> io::Result<Self> {
+        let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH;
+        let wanted = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
+        Ok(Self::new(rustix::fs::statx(directory, name, flags, wanted)?))
+    }
+
+    /// Like `fstat`.
+    pub fn of(file: impl AsFd) -> io::Result<Self> {
+        Self::read(file, c"")
+    }
+
+    /// Like `lstat`, but returns `None` if there is no such file.
+    pub fn at(path: &Path) -> io::Result<Option<Self>> {
+        use io::ErrorKind::{NotADirectory, NotFound};
+        match Self::read(CWD, path) {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            found => found.map(Some),
+        }
+    }
+
+    pub fn kind(&self) -> FileType {
         FileType::from_raw_mode(self.mode)
+    }
+
+    /// Returns whether nothing has changed between two states of a file. Only a regular file's size and
+    /// time count: those of a directory or FIFO change with any use.
+    fn is_same_version(&self, other: &Self) -> bool {
+        self.mode == other.mode
+            && (!self.kind().is_file() || (self.size, self.modified) == (other.size, other.modified))
     }
 }
 
-/// One of a program's changes to home's files, as recorded in its undo log. Unless noted otherwise, a
-/// `Status` field holds the file's attributes before the change.
-#[derive(Debug, Serialize, Deserialize)]
-enum Change {
-    Created(OsString),
-    /// The file at this path was removed. The undo log holds its contents or link target.
-    Removed(OsString, Status),
-    /// The file at this path was truncated. The undo log holds its previous contents.
-    Truncated(OsString, Status),
-    Renamed {
-        from: OsString,
-        to: OsString,
-        file: Identity,
-    },
-    /// The program set the mode or timestamps of the file at this path. The `Status` holds the previous
-    /// values.
-    Touched(OsString, Status),
-    /// The program created or linked this file, opened it for writing, or set its attributes. A rollback
-    /// treats changes to the file as the program's own, and may undo them.
-    Owned(Identity),
-    /// The program closed a file, which then had these attributes. Any later change was made by another
-    /// process.
-    Closed(Status),
-}
-
-/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`).
-///
-/// When a node fails, afield undoes an interrupted rustc's file changes, but must leave this file in place.
-/// cargo may already be compiling dependent crates that read it.
+/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`). A rerun must leave it in place,
+/// because cargo may already be compiling dependent crates that read it.
 fn is_used_early(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "rmeta")
         && path
             .file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b"lib") && name != "lib.rmeta")
-}
-
-/// Size of the header of an undo-log entry: two 32-bit lengths, for the encoded change and for the saved file
-/// data.
-const PREFIX_BYTES: usize = 8;
-
-/// Appends a file change to the undo log, with the `data` needed to revert it. Readers of the log see the
-/// entry only once it is complete.
-fn append(journal: &Journal, change: &Change, data: &mut dyn io::Read) -> io::Result<()> {
-    let encoded = postcard::to_stdvec(change).map_err(io::Error::other)?;
-    let start = LOG_START as u64 + journal.get(Word::LogLength);
-    let data_start = start + (PREFIX_BYTES + encoded.len()) as u64;
-    let mut end = data_start;
-    let mut buffer = [0; 16 << 10];
-    loop {
-        check_space(end - LOG_START as u64)?;
-        match data.read(&mut buffer)? {
-            0 => break,
-            count => {
-                journal.file.write_all_at(&buffer[..count], end)?;
-                end += count as u64;
-            }
-        }
-    }
-    let lengths = [encoded.len() as u32, (end - data_start) as u32].map(u32::to_ne_bytes);
-    journal
-        .file
-        .write_all_at(&[lengths.as_flattened(), &encoded].concat(), start)?;
-    journal.set(Word::LogLength, end - LOG_START as u64);
-    Ok(())
-}
-
-/// Fails if `length` bytes exceed the size limit for the undo log of a program's file changes.
-fn check_space(length: u64) -> io::Result<()> {
-    match length <= LOG_BYTES_MAX {
-        true => Ok(()),
-        false => Err(io::Error::other(format!(
-            "it has replaced more than {} MiB",
-            LOG_BYTES_MAX >> 20
-        ))),
-    }
-}
-
-/// Returns all changes in the undo log with their data, oldest first.
-fn read(journal: &Journal) -> io::Result<Vec<(Change, Vec<u8>)>> {
-    let (mut offset, mut changes) = (LOG_START as u64, Vec::new());
-    let end = offset + journal.get(Word::LogLength);
-    while offset < end {
-        let mut lengths = [[0; 4]; 2];
-        journal.file.read_exact_at(lengths.as_flattened_mut(), offset)?;
-        offset += PREFIX_BYTES as u64;
-        let mut parts = lengths.map(|length| vec![0; u32::from_ne_bytes(length) as usize]);
-        for part in &mut parts {
-            journal.file.read_exact_at(part, offset)?;
-            offset += part.len() as u64;
-        }
-        let [encoded, data] = parts;
-        changes.push((postcard::from_bytes(&encoded).map_err(io::Error::other)?, data));
-    }
-    Ok(changes)
 }

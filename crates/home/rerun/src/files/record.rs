@@ -1,424 +1,434 @@
-//! Logs how to undo each change that a guest makes to home's files. If the guest's node is lost, the changes
-//! are undone before the program restarts.
+//! Writes an undo log. A failure never fails the guest's operation, but marks the log as unusable.
 
 use std::collections::{HashMap, HashSet};
-use std::ffi::CStr;
+use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
-use std::{fmt, io};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_export::chain::{Attribute, Entry, File, Handle, Intent, Layer, NewFile, Next, Result};
+use afield_export::chain::Extent;
 use afield_home_sys::thread::lock;
-use rustix::fs::{AtFlags, FileType, Mode, OFlags, RenameFlags, XattrFlags};
-use rustix::io::Errno;
+use rustix::fs::{FileType, OFlags};
+use rustix::time::{ClockId, clock_gettime};
 
-use super::{Change, Identity, Status, append, check_space, is_used_early};
-use crate::journal::Word;
+use super::location::{link, proc_path, reopen};
+use super::log::{Latest, Record, slot};
+use super::{Coverage, Identity, Log, Status};
 use crate::{Journal, Severity};
 
-/// Writes an undo log of a program's changes to home's files, so that the program can be restarted if its
-/// node is lost. The log covers all of the program's processes, on any node, until the next restart.
-#[derive(Debug)]
-pub struct Recorder {
-    journal: Arc<Journal>,
-    /// The program's restart count when this undo-log writer was created. The writer stops logging once the
-    /// count changes.
-    attempt: u64,
-    /// The files that the program may change without further undo-log entries. Locked during each change, so
-    /// that changes are logged in order.
-    owned: Mutex<Owned>,
-}
+/// The limit of a rerun's log, which is in memory.
+const MEMORY_BYTES_MAX: u64 = 512 << 20;
 
-/// The files that a program has created, truncated or hard-linked. They determine whether a further change
-/// needs an undo-log entry, and whether it can be undone.
+/// The limits of a checkpoint's log. At a quarter of either, it asks for an early checkpoint.
+const DISK_BYTES_MAX: u64 = 4 << 30;
+const ENTRIES_MAX: u64 = 4 << 20;
+
+/// Former contents are saved in blocks of this size, each at most once.
+const BLOCK_BYTES: u64 = 4096;
+
+/// The most data in one entry. A larger file that is removed is retained by a hard link if possible. Smaller
+/// ones are copied, because the job could notice the link in `st_nlink`.
+const COPY_BYTES_MAX: u64 = 1 << 20;
+
+/// Logs the changes of all of a job's processes, on any node.
 #[derive(Debug, Default)]
-struct Owned {
-    /// The directory entries that the program has created.
-    names: HashSet<PathBuf>,
-    /// The files that the program has created or truncated, each with its number of handles that are open for
-    /// writing.
-    contents: HashMap<Identity, u32>,
-    /// The existing files that the program has hard-linked. Modifying one rules out an automatic restart,
-    /// because the undo log restores files by path and these files have several paths.
-    linked: HashSet<Identity>,
+pub struct Recorder {
+    /// For a rerun: the journal, and the attempt that is recorded.
+    pub(super) rerun: Option<(Arc<Journal>, u64)>,
+    /// Locked during each change to names, so that those are logged in order.
+    state: Mutex<State>,
 }
 
-impl Recorder {
-    /// Creates a writer for the undo log in `journal`. Each start or restart of the program needs a new
-    /// writer.
-    pub fn new(journal: Journal) -> Self {
+#[derive(Debug, Default)]
+pub(super) struct State {
+    pub writer: Option<Writer>,
+    /// The number of logs begun.
+    interval: u64,
+    is_broken: bool,
+}
+
+/// A log, and what it holds so far.
+#[derive(Debug)]
+pub(super) struct Writer {
+    pub log: Log,
+    files: HashMap<Identity, Tracked>,
+    entries: u64,
+    retained_bytes: u64,
+    /// Whether the program has created an `.rmeta` file.
+    pub has_new_metadata: bool,
+}
+
+#[derive(Debug)]
+struct Tracked {
+    latest: Latest,
+    /// The position of `latest` in the log.
+    position: u64,
+    is_new: bool,
+    is_retained: bool,
+    former_size: u64,
+    saved_blocks: HashSet<u64>,
+    /// The number of unfinished changes, and the bytes that they write.
+    pending: (u32, u64),
+    /// The size that the unfinished changes can give the file. More is another process's doing.
+    size_max: u64,
+}
+
+impl Writer {
+    fn new(log: Log) -> Self {
         Self {
-            attempt: journal.reruns(),
-            journal: Arc::new(journal),
-            owned: Mutex::default(),
+            log,
+            files: HashMap::new(),
+            entries: 0,
+            retained_bytes: 0,
+            has_new_metadata: false,
         }
     }
 
-    pub fn journal(&self) -> &Arc<Journal> {
-        &self.journal
+    pub fn is_new(&self, file: &Status) -> bool {
+        file.links == 0 || self.files.get(&file.identity).is_some_and(|file| file.is_new)
     }
 
-    fn is_recording(&self) -> bool {
-        self.journal.is_reversible() && self.journal.reruns() == self.attempt
+    pub fn is_modified(&self, file: &Status) -> bool {
+        self.files
+            .get(&file.identity)
+            .is_some_and(|file| file.latest.is_modified)
     }
 
-    fn rule_out(&self, action: &str, path: &Path) {
-        self.journal.rule_out(
-            Severity::Noticeable,
-            &format!("it has {action} {}", path.display()),
+    fn check_space(&self, bytes: u64) -> io::Result<()> {
+        let limit = if self.log.directory.is_some() {
+            DISK_BYTES_MAX
+        } else {
+            MEMORY_BYTES_MAX
+        };
+        if self.log.length().saturating_add(bytes) > limit {
+            return Err(io::Error::other(format!(
+                "it has replaced more than {} MiB",
+                limit >> 20
+            )));
+        }
+        match self.entries < ENTRIES_MAX {
+            true => Ok(()),
+            false => Err(io::Error::other("it has made too many changes")),
+        }
+    }
+
+    pub fn append(&mut self, record: &Record, data: &[u8]) -> io::Result<u64> {
+        self.check_space(data.len() as u64)?;
+        self.entries += 1;
+        self.log.append(record, data)
+    }
+
+    fn tracked(&mut self, file: &Status) -> io::Result<&mut Tracked> {
+        Ok(self
+            .files
+            .get_mut(&file.identity)
+            .ok_or(io::ErrorKind::NotFound)?)
+    }
+
+    fn update(&mut self, file: &Status, change: impl FnOnce(&mut Tracked)) -> io::Result<()> {
+        // The file may have been removed during a write.
+        self.files.get_mut(&file.identity).map_or(Ok(()), |tracked| {
+            change(tracked);
+            self.log.rewrite(tracked.position, &tracked.latest)
+        })
+    }
+
+    /// Logs a file's state before its first change. Before later ones, notes whether it is still as the job
+    /// left it.
+    pub fn observe(&mut self, status: Status, is_new: bool) -> io::Result<()> {
+        if let Some(known) = self.files.get(&status.identity).filter(|_| !is_new) {
+            return match known.pending.0 > 0 || known.latest.status.is_same_version(&status) {
+                true => Ok(()),
+                false => self.update(&status, |known| known.latest.is_shared = true),
+            };
+        }
+
+        let latest = Latest {
+            status,
+            changing_since: None,
+            is_modified: false,
+            is_shared: false,
+        };
+        let tracked = Tracked {
+            latest,
+            position: self.append(&Record::File { status, is_new }, &slot(&latest)?)?,
+            is_new,
+            is_retained: false,
+            former_size: if is_new || !status.kind().is_file() {
+                0
+            } else {
+                status.size
+            },
+            saved_blocks: HashSet::new(),
+            pending: (0, 0),
+            size_max: 0,
+        };
+        self.files.insert(status.identity, tracked);
+        Ok(())
+    }
+
+    /// Logs the name by which `file` was opened, if it still has it.
+    pub fn name(&mut self, file: BorrowedFd<'_>, status: &Status) -> io::Result<()> {
+        let path = std::fs::read_link(proc_path(file))?;
+        // A restore gives unlinked files such names for a moment.
+        let is_temporary = path
+            .file_name()
+            .is_some_and(|name| name.as_encoded_bytes().starts_with(b".afield-"));
+        if !is_temporary && Status::at(&path)?.is_some_and(|found| found.identity == status.identity) {
+            self.append(&Record::Named(path.into(), status.identity), &[])?;
+        }
+        Ok(())
+    }
+
+    /// Logs those former contents in `range` that are not in the log yet.
+    fn save(&mut self, file: BorrowedFd<'_>, status: &Status, range: Range<u64>) -> io::Result<()> {
+        let tracked = self.tracked(status)?;
+        let size = tracked.former_size.min(status.size);
+        let (end, saved_bytes) = (
+            range.end.min(size),
+            tracked.saved_blocks.len() as u64 * BLOCK_BYTES,
         );
+        if range.start >= end {
+            return Ok(());
+        }
+        self.check_space((end - range.start).saturating_sub(saved_bytes))?;
+
+        let saved = &mut self.tracked(status)?.saved_blocks;
+        let blocks = range.start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
+        let blocks: Vec<u64> = blocks.filter(|block| saved.insert(*block)).collect();
+        let runs = blocks.chunk_by(|block, next| block + 1 == *next);
+        for run in runs.flat_map(|run| run.chunks((COPY_BYTES_MAX / BLOCK_BYTES) as usize)) {
+            let offset = run[0] * BLOCK_BYTES;
+            let mut data = vec![0; (run.len() as u64 * BLOCK_BYTES).min(size - offset) as usize];
+            reopen(file, OFlags::RDONLY)?.read_exact_at(&mut data, offset)?;
+            self.append(&Record::Data(status.identity, offset), &data)?;
+        }
+        Ok(())
     }
 
-    /// Rules out an automatic restart if a step in writing the undo log has failed. Returns the step's value,
-    /// or `None` on error. The guest's file operation proceeds either way.
-    fn check<T, E: Into<io::Error>>(&self, result: std::result::Result<T, E>) -> Option<T> {
-        let reason = |error: E| format!("its changes to files cannot be undone: {}", error.into());
-        result
-            .map_err(|error| self.journal.rule_out(Severity::Noticeable, &reason(error)))
-            .ok()
-    }
+    /// Logs what it takes to bring back a file that is about to lose a name.
+    pub fn preserve(&mut self, file: BorrowedFd<'_>, status: &Status) -> io::Result<()> {
+        if self.is_new(status) || self.tracked(status)?.is_retained || status.kind().is_dir() {
+            return Ok(());
+        }
 
-    fn log(&self, change: &Change) {
-        self.check(append(&self.journal, change, &mut io::empty()));
-    }
+        let needs_inode = || {
+            let has_attributes = rustix::fs::listxattr_query(proc_path(file)).is_ok_and(|size| size > 0);
+            has_attributes || status.size > COPY_BYTES_MAX || status.links > 1 || !status.kind().is_file()
+        };
+        if let Some(directory) = &self.log.directory
+            && needs_inode()
+            && link(file, &directory.join(self.entries.to_string())).is_ok()
+        {
+            self.tracked(status)?.is_retained = true;
+            self.retained_bytes = self.retained_bytes.saturating_add(status.size);
+            return self
+                .append(&Record::Retained(status.identity, self.entries), &[])
+                .map(drop);
+        }
 
-    /// Appends `change` to the program's undo log, together with the current contents of `file`, so that a
-    /// rollback can restore them.
-    fn save(&self, next: Next<'_>, file: &File, status: Status, change: &Change) -> io::Result<()> {
-        check_space(self.journal.get(Word::LogLength).saturating_add(status.size))?;
         match status.kind() {
-            FileType::RegularFile if status.size > 0 => {
-                let open = next
-                    .open(file, OFlags::NOATIME)
-                    .or_else(|_| next.open(file, OFlags::RDONLY))?;
-                append(
-                    &self.journal,
-                    change,
-                    &mut std::fs::File::from(open.as_fd().try_clone_to_owned()?),
-                )
+            FileType::RegularFile => self.save(file, status, 0..u64::MAX),
+            FileType::Symlink => {
+                let target = rustix::fs::readlinkat(file, c"", Vec::new())?;
+                self.append(&Record::Data(status.identity, 0), target.as_bytes())
+                    .map(drop)
             }
-            FileType::RegularFile | FileType::Directory => append(&self.journal, change, &mut io::empty()),
-            FileType::Symlink => append(&self.journal, change, &mut next.read_link(file)?.as_bytes()),
+            FileType::Fifo | FileType::Socket if self.log.directory.is_some() => Ok(()),
             _ => Err(io::Error::other("it has removed a special file")),
         }
     }
 
-    /// Runs `change`, which writes undo-log entries and modifies a file. If `change` fails, removes those
-    /// entries from the log.
-    fn transaction<T>(&self, change: impl FnOnce(&mut Owned) -> Result<T>) -> Result<T> {
-        let mut owned = lock(&self.owned);
-        let length = self.journal.get(Word::LogLength);
-        change(&mut owned).inspect_err(|_| self.journal.set(Word::LogLength, length))
-    }
-
-    fn path(&self, next: Next<'_>, entry: &Entry<'_>) -> PathBuf {
-        self.check(next.entry_path(entry)).unwrap_or_default()
-    }
-
-    /// Runs `create`, which adds the directory entry `entry`, and records the addition in the undo log.
-    fn add<T>(&self, next: Next<'_>, entry: &Entry<'_>, create: impl FnOnce() -> Result<T>) -> Result<T> {
-        self.transaction(|owned| {
-            // If the agent died before withdrawing the log entry, the existing file would be removed.
-            match next.stat_entry(entry) {
-                Err(Errno::NOENT) => {}
-                Err(errno) => return Err(errno),
-                Ok(_) => return Err(Errno::EXIST),
-            }
-            let path = self.path(next, entry);
-            self.log(&Change::Created(path.clone().into()));
-            let created = create()?;
-            if let Some(stat) = self.check(next.stat_entry(entry)) {
-                self.log(&Change::Owned(Status::of(stat).identity));
-            }
-            owned.names.insert(path);
-            Ok(created)
-        })
-    }
-
-    /// Logs how to recreate a directory entry that is about to be removed or replaced.
-    fn save_entry(&self, next: Next<'_>, owned: &Owned, entry: &Entry<'_>, path: &Path) {
-        if let Ok(file) = next.lookup(entry)
-            && let Some(status) = self.check(next.stat(&file)).map(Status::of)
-            // Undoing a rename needs the directory that the file came from.
-            && (status.kind() == FileType::Directory || !owned.names.contains(path))
-        {
-            self.check(self.save(next, &file, status, &Change::Removed(path.into(), status)));
+    /// Forgets a file if it has lost its last name, because its inode number may be reused.
+    pub fn forget_unlinked(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
+        // NFS cannot report on a removed directory.
+        match Status::of(file) {
+            Ok(status) if status.links == 0 => _ = self.files.remove(&status.identity),
+            Err(error) if error.kind() != io::ErrorKind::StaleNetworkFileHandle => return Err(error),
+            _ => {}
         }
+        Ok(())
     }
 
-    /// Runs `open`, which opens an existing file for writing, and records that in the undo log.
-    fn rewrite<T>(
-        &self,
-        next: Next<'_>,
-        file: &File,
-        flags: OFlags,
-        open: impl FnOnce() -> Result<T>,
-    ) -> Result<T> {
-        self.transaction(|owned| {
-            let status = Status::of(next.stat(file)?);
-            self.log(&Change::Owned(status.identity));
-            if owned.contents.contains_key(&status.identity) {
-                return open();
-            }
-            let path = self.check(next.path(file)).unwrap_or_default();
-            let is_setting = path.starts_with("/proc") || path.starts_with("/sys");
-            if flags.contains(OFlags::APPEND) {
-                self.rule_out("appended to", &path);
-            } else if is_setting
-                || owned.linked.contains(&status.identity)
-                || status.size > 0 && !flags.contains(OFlags::TRUNC)
-            {
-                self.rule_out("modified", &path);
-            } else {
-                self.check(self.save(next, file, status, &Change::Truncated(path.into(), status)));
-            }
-            open()
-        })
-    }
+    /// Returns false if the change needs no undoing.
+    fn begin_change(&mut self, file: BorrowedFd<'_>, extent: Extent) -> io::Result<bool> {
+        let status = Status::of(file)?;
+        let is_first = !self.files.contains_key(&status.identity);
+        let is_stream = !status.kind().is_file() && !matches!(extent, Extent::Attributes);
+        if status.links == 0 || is_stream || is_first && is_setting(&std::fs::read_link(proc_path(file))?) {
+            return Ok(false);
+        }
+        self.observe(status, false)?;
+        if !self.is_new(&status) && !self.is_modified(&status) {
+            self.name(file, &status)?;
+        }
 
-    /// Wraps a file that was opened for writing, so that its attributes are added to the undo log when it is
-    /// closed. A rollback uses them to detect later changes by other processes.
-    fn track(self: Arc<Self>, file: &File, handle: Box<dyn Handle>) -> Box<dyn Handle> {
-        let Some(stat) = self.check(Next::HOST.stat(file)) else {
-            return handle;
+        let tracked = self.tracked(&status)?;
+        let (count, bytes) = tracked.pending;
+        let size = if count == 0 { status.size } else { tracked.size_max };
+        let (range, length, size_max) = match extent {
+            Extent::At(offset, length) => {
+                // Unfinished writes may yet advance a shared file position.
+                let end = offset.saturating_add(length).saturating_add(bytes);
+                (offset..end, length, size.max(end))
+            }
+            Extent::End(length) => (0..0, length, size.saturating_add(length)),
+            Extent::From(offset) => (offset..u64::MAX, 0, u64::MAX),
+            Extent::Attributes => (0..0, 0, size),
         };
-        *lock(&self.owned)
-            .contents
-            .entry(Status::of(stat).identity)
-            .or_default() += 1;
-        Box::new(Written {
-            handle,
-            file: Arc::clone(file),
-            recorder: self,
+        self.save(file, &status, range)?;
+
+        self.update(&status, |tracked| {
+            (tracked.pending, tracked.size_max) = ((count + 1, bytes.saturating_add(length)), size_max);
+            tracked.latest.changing_since = Some(clock_gettime(ClockId::Realtime).tv_sec);
+        })?;
+        Ok(true)
+    }
+
+    fn end_change(&mut self, file: BorrowedFd<'_>) -> io::Result<()> {
+        let status = Status::of(file)?;
+        self.update(&status, |tracked| {
+            let latest = &mut tracked.latest;
+            // A change that was denied must not be undone, since that would be denied too.
+            latest.is_modified |= !tracked.saved_blocks.is_empty()
+                || !latest.status.is_same_version(&status)
+                || latest.status.owner != status.owner;
+            latest.is_shared |= status.kind().is_file() && status.size > tracked.size_max;
+            latest.status = status;
+
+            tracked.pending.0 = tracked.pending.0.saturating_sub(1);
+            if tracked.pending.0 == 0 {
+                (tracked.pending.1, latest.changing_since) = (0, None);
+            }
         })
     }
 }
 
-/// A file that a restartable program has open for writing. Its attributes are added to the program's undo log
-/// when it is closed.
+pub(super) fn is_setting(path: &Path) -> bool {
+    path.starts_with("/proc") || path.starts_with("/sys")
+}
+
+impl Recorder {
+    /// Creates the recorder for one run of a program.
+    pub fn for_rerun(journal: Journal) -> Self {
+        let (log, attempt) = (Log::of_journal(&journal), journal.reruns());
+        let recorder = Self {
+            rerun: Some((Arc::new(journal), attempt)),
+            ..Self::default()
+        };
+        recorder.switch_to(Some(log));
+        recorder
+    }
+
+    pub fn journal(&self) -> Option<&Arc<Journal>> {
+        self.rerun.as_ref().map(|(journal, _)| journal)
+    }
+
+    /// Continues in another log, or stops recording. The job must be stopped.
+    pub fn switch_to(&self, log: Option<Log>) {
+        let mut state = lock(&self.state);
+        *state = State {
+            writer: log.map(Writer::new),
+            interval: state.interval + 1,
+            is_broken: false,
+        };
+    }
+
+    /// Notes that a process of the job runs natively, where its changes are not logged.
+    pub fn set_partial(&self) {
+        self.write(&mut self.lock(), |writer| writer.log.degrade(Coverage::Partial));
+    }
+
+    /// Writes the log to disk.
+    pub fn flush(&self) {
+        self.write(&mut self.lock(), |writer| writer.log.flush());
+    }
+
+    /// Returns whether the log is unusable, or large enough for an early checkpoint.
+    pub fn needs_checkpoint(&self) -> bool {
+        let state = self.lock();
+        let is_large = |writer: &Writer| {
+            writer.log.length().saturating_add(writer.retained_bytes) > DISK_BYTES_MAX / 4
+                || writer.entries > ENTRIES_MAX / 4
+        };
+        state.is_broken || state.writer.as_ref().is_some_and(is_large)
+    }
+
+    pub(super) fn is_obsolete(&self) -> bool {
+        self.rerun
+            .as_ref()
+            .is_some_and(|(journal, attempt)| !journal.is_reversible() || journal.reruns() != *attempt)
+    }
+
+    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+        let mut state = lock(&self.state);
+        state.writer.take_if(|_| self.is_obsolete());
+        state
+    }
+
+    /// Runs `step` if there is a log. An error ends that log.
+    pub(super) fn write<T>(
+        &self,
+        state: &mut State,
+        step: impl FnOnce(&mut Writer) -> io::Result<T>,
+    ) -> Option<T> {
+        let error = match step(state.writer.as_mut()?) {
+            Ok(value) => return Some(value),
+            Err(error) => error,
+        };
+
+        let (mut log, reason) = (
+            state.writer.take()?.log,
+            format!("its changes to files cannot be undone: {error}"),
+        );
+        state.is_broken = true;
+        match self.journal() {
+            Some(journal) => journal.rule_out(Severity::Noticeable, &reason),
+            None => {
+                let marked = log.degrade(Coverage::Broken);
+                tracing::warn!(?log.directory, ?marked, "{reason}");
+            }
+        }
+        None
+    }
+
+    /// Logs what a change to `file` will replace. Drop the result once the change is made.
+    pub fn changing<F: AsFd>(self: &Arc<Self>, file: F, extent: Extent) -> Changing<F> {
+        let mut state = self.lock();
+        let is_logged = self.write(&mut state, |writer| writer.begin_change(file.as_fd(), extent));
+        Changing {
+            recorder: (is_logged == Some(true)).then(|| Arc::clone(self)),
+            interval: state.interval,
+            file,
+        }
+    }
+}
+
+/// An unfinished change to a file. Dropping it logs the resulting state.
 #[derive(Debug)]
-struct Written {
-    handle: Box<dyn Handle>,
-    file: File,
-    recorder: Arc<Recorder>,
+#[must_use]
+pub struct Changing<F: AsFd> {
+    recorder: Option<Arc<Recorder>>,
+    interval: u64,
+    file: F,
 }
 
-impl AsFd for Written {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.handle.as_fd()
+impl<F: AsFd> Changing<F> {
+    /// Leaves the change unfinished in the log, because it may yet happen.
+    pub(super) fn abandon(mut self) {
+        self.recorder = None;
     }
 }
 
-impl Handle for Written {}
-
-impl Drop for Written {
+impl<F: AsFd> Drop for Changing<F> {
     fn drop(&mut self) {
-        let mut owned = lock(&self.recorder.owned);
-        if self.recorder.is_recording()
-            && let Ok(status) = Next::HOST.stat(&self.file).map(Status::of)
-            && let Some(writers) = owned.contents.get_mut(&status.identity)
+        if let Some(recorder) = &self.recorder
+            && let mut state = recorder.lock()
+            && state.interval == self.interval
         {
-            *writers = writers.saturating_sub(1);
-            if *writers == 0 {
-                self.recorder.log(&Change::Closed(status));
-            }
+            recorder.write(&mut state, |writer| writer.end_change(self.file.as_fd()));
         }
-    }
-}
-
-/// The file-system layer that logs how to undo guests' changes to home's files. It sits below all other
-/// layers. `F` maps a guest's pid to its undo-log writer, or to `None` if the guest's changes are not logged.
-pub struct RecordingLayer<F>(pub F);
-
-impl<F> fmt::Debug for RecordingLayer<F> {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str("RecordingLayer")
-    }
-}
-
-impl<F: Fn(u32) -> Option<Arc<Recorder>>> RecordingLayer<F> {
-    fn recorder(&self, next: Next<'_>) -> Option<Arc<Recorder>> {
-        self.0(next.pid()).filter(|recorder| recorder.is_recording())
-    }
-
-    /// Marks the requesting program as unsafe to rerun after a node failure, unless that program created
-    /// `file`.
-    ///
-    /// Call for attribute changes that cannot be undone. Files that the program created are exempt because
-    /// they are deleted before a rerun.
-    fn require_new(&self, next: Next<'_>, file: &File) {
-        if let Some(recorder) = self.recorder(next)
-            && let Some(path) = recorder.check(next.path(file))
-            && !lock(&recorder.owned).names.contains(&path)
-        {
-            recorder.rule_out("changed the attributes of", &path);
-        }
-    }
-}
-
-impl<F: Fn(u32) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer<F> {
-    fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
-        if Intent::of_open(flags) == Intent::Change
-            && let Some(recorder) = self.recorder(next)
-        {
-            let handle = recorder.rewrite(next, file, flags, || next.open(file, flags))?;
-            return Ok(recorder.track(file, handle));
-        }
-        next.open(file, flags)
-    }
-
-    fn create(
-        &self,
-        next: Next<'_>,
-        entry: &Entry<'_>,
-        flags: OFlags,
-        mode: Mode,
-    ) -> Result<(File, Box<dyn Handle>)> {
-        let Some(recorder) = self.recorder(next) else {
-            return next.create(entry, flags, mode);
-        };
-        if flags.contains(OFlags::APPEND) {
-            // Other programs are likely to append to the same file.
-            recorder.rule_out("appended to", &recorder.path(next, entry));
-        }
-        let (file, handle) = recorder.add(next, entry, || next.create(entry, flags, mode))?;
-        let handle = recorder.track(&file, handle);
-        Ok((file, handle))
-    }
-
-    fn create_unnamed(
-        &self,
-        next: Next<'_>,
-        directory: &File,
-        flags: OFlags,
-        mode: Mode,
-    ) -> Result<(File, Box<dyn Handle>)> {
-        let (file, mut handle) = next.create_unnamed(directory, flags, mode)?;
-        if let Some(recorder) = self.recorder(next) {
-            handle = recorder.track(&file, handle);
-        }
-        Ok((file, handle))
-    }
-
-    fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
-        match self.recorder(next) {
-            Some(recorder) => recorder.add(next, entry, || next.make(entry, new)),
-            None => next.make(entry, new),
-        }
-    }
-
-    fn link(&self, next: Next<'_>, file: &File, entry: &Entry<'_>) -> Result<()> {
-        match self.recorder(next) {
-            Some(recorder) => {
-                let identity = Status::of(next.stat(file)?).identity;
-                recorder.add(next, entry, || next.link(file, entry))?;
-                lock(&recorder.owned).linked.insert(identity);
-                Ok(())
-            }
-            None => next.link(file, entry),
-        }
-    }
-
-    fn remove(&self, next: Next<'_>, entry: &Entry<'_>, flags: AtFlags) -> Result<()> {
-        let Some(recorder) = self.recorder(next) else {
-            return next.remove(entry, flags);
-        };
-        recorder.transaction(|owned| {
-            let path = recorder.path(next, entry);
-            // rustc unlinks the old file just before it renames the new one, which readers could notice.
-            let has_replacement = || {
-                owned
-                    .names
-                    .iter()
-                    .any(|name| name.extension() == path.extension())
-            };
-            if recorder.attempt > 0
-                && is_used_early(&path)
-                && !owned.names.contains(&path)
-                && has_replacement()
-            {
-                return Err(Errno::BUSY);
-            }
-            recorder.save_entry(next, owned, entry, &path);
-            next.remove(entry, flags)?;
-            owned.names.remove(&path);
-            Ok(())
-        })
-    }
-
-    fn rename(&self, next: Next<'_>, from: &Entry<'_>, to: &Entry<'_>, flags: RenameFlags) -> Result<()> {
-        let Some(recorder) = self.recorder(next) else {
-            return next.rename(from, to, flags);
-        };
-        recorder.transaction(|owned| {
-            let (source, target) = (recorder.path(next, from), recorder.path(next, to));
-            let status = Status::of(next.stat_entry(from)?);
-            // Renaming a file to one of its own names does nothing.
-            if next
-                .stat_entry(to)
-                .is_ok_and(|stat| Status::of(stat).identity == status.identity)
-            {
-                return next.rename(from, to, flags);
-            }
-            if flags.contains(RenameFlags::EXCHANGE) {
-                recorder.rule_out("exchanged", &target);
-            } else if flags.is_empty() {
-                recorder.save_entry(next, owned, to, &target);
-            }
-            recorder.log(&Change::Renamed {
-                from: source.clone().into(),
-                to: target.clone().into(),
-                file: status.identity,
-            });
-            next.rename(from, to, flags)?;
-            match owned.names.remove(&source) {
-                true => owned.names.insert(target),
-                false => owned.names.remove(&target),
-            };
-            if status.kind() == FileType::Directory {
-                owned.names.retain(|name| !name.starts_with(&source));
-            }
-            Ok(())
-        })
-    }
-
-    fn set_attribute(&self, next: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
-        let set = || next.set_attribute(file, attribute);
-        match (self.recorder(next), attribute) {
-            (None, _) => set(),
-            (Some(recorder), Attribute::Size(_)) => recorder.rewrite(next, file, OFlags::TRUNC, set),
-            (Some(_), Attribute::Owner(..)) => {
-                self.require_new(next, file);
-                set()
-            }
-            (Some(recorder), Attribute::Mode(_) | Attribute::Times(_)) => recorder.transaction(|owned| {
-                let status = Status::of(next.stat(file)?);
-                let path = recorder.check(next.path(file)).unwrap_or_default();
-                if owned.linked.contains(&status.identity) && !owned.contents.contains_key(&status.identity) {
-                    recorder.rule_out("modified", &path);
-                }
-                recorder.log(&Change::Owned(status.identity));
-                recorder.log(&Change::Touched(path.into(), status));
-                set()
-            }),
-        }
-    }
-
-    fn set_xattr(
-        &self,
-        next: Next<'_>,
-        file: &File,
-        name: &CStr,
-        value: &[u8],
-        flags: XattrFlags,
-    ) -> Result<()> {
-        self.require_new(next, file);
-        next.set_xattr(file, name, value, flags)
-    }
-
-    fn remove_xattr(&self, next: Next<'_>, file: &File, name: &CStr) -> Result<()> {
-        self.require_new(next, file);
-        next.remove_xattr(file, name)
     }
 }

@@ -76,6 +76,10 @@ pub trait Deputy: Send + Sync {
     fn journal(&self) -> Option<&Arc<afield_rerun::Journal>> {
         None
     }
+    /// Returns the writer of the undo log, if the job has periodic checkpoints.
+    fn recorder(&self) -> Option<Arc<afield_rerun::files::Recorder>> {
+        None
+    }
 }
 
 /// Number of reads or writes on a guest's socket before read-ahead and write-behind start. For fewer, the

@@ -15,15 +15,20 @@ impl StreamTable {
     /// Starts recording the I/O on a pipe, terminal or file that a job inherited. afield needs the recording
     /// to restart a guest whose node is lost. Does nothing unless a restartable guest has the file open.
     pub(super) fn attach_tap(&self, handle: u64, flow: &mut Flow) {
-        let mut holders = self
+        let holders = self
             .entries
             .get(&handle)
             .into_iter()
             .flat_map(|entry| &entry.holders);
-        let journal = holders.find_map(|holder| match holder {
-            Holder::Guest(pid) => self.deputies.get(pid)?.upgrade()?.journal().cloned(),
+        let mut deputies = holders.filter_map(|holder| match holder {
+            Holder::Guest(pid) => self.deputies.get(pid)?.upgrade(),
             _ => None,
         });
+        if let Some(output) = flow.output.as_mut().filter(|output| !output.is_pollable()) {
+            output.recorder = deputies.clone().find_map(|deputy| deputy.recorder());
+        }
+
+        let journal = deputies.find_map(|deputy| deputy.journal().cloned());
         let Some(journal) = journal else { return };
         if let Some(output) = &mut flow.output {
             output.tap = Tap::new(&journal, flow.file.as_fd(), false);

@@ -2,20 +2,24 @@
 //!
 //! Home's daemon writes the checkpoint's location to a file, so that the job's deputy can restore the job
 //! after a node failure. The deputy turns periodic checkpoints off during the restore.
+//!
+//! Each checkpoint begins a new undo log of the job's changes to files.
 
 use std::collections::HashMap;
 use std::os::fd::OwnedFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::ThreadId;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
-use afield_checkpoint::effects::{EffectLog, ReadWatch};
-use afield_checkpoint::{State, Writer};
+use afield_checkpoint::{ReadWatch, State, Writer};
 use afield_home_sys::thread::{lock, spawn};
 use afield_home_sys::{proc, process};
-use afield_link::migration::Refusal;
+use afield_link::migration::{MovedGuest, Refusal};
+use afield_link::wire::Inherited;
 use afield_proto::checkpoint::{SaveRequest, Schedule, resume_file};
+use afield_rerun::files::{DeputyFiles, LogDirectory};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 
 use super::save::Series;
@@ -24,6 +28,9 @@ use crate::migration::RetryPolicy;
 
 /// Delay of a job's first checkpoint. It doubles with each failed attempt, up to the job's interval.
 const FIRST_DELAY: Duration = Duration::from_secs(1);
+
+/// How often the size of a job's undo log is checked.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The jobs with periodic checkpoints, by the pid of their first process.
 #[derive(Debug, Default)]
@@ -39,7 +46,11 @@ impl Schedules {
 /// The state of one job's periodic checkpoints (`--checkpoint-every`).
 #[derive(Debug)]
 pub(super) struct Scheduled {
-    pub log: Arc<EffectLog>,
+    schedule: Schedule,
+    /// Holds the schedule while the job can resume, even if the agent dies.
+    resume_file: PathBuf,
+    logs: LogDirectory,
+    files: Arc<DeputyFiles>,
     thread: OnceLock<ThreadId>,
     /// Records whether the job has read standard input since its last checkpoint. Also records whether
     /// periodic checkpoints were cancelled. The mutex is held while a checkpoint is committed, so that no
@@ -62,9 +73,85 @@ impl Scheduled {
         }
         writer.commit(state)?;
         last.input = input;
-        self.log
-            .publish(state.taken_us)
+        if let Err(error) = self.logs.remove_before(Some(state.taken_us)) {
+            tracing::warn!("{}: {error}", self.logs.path().display());
+        }
+        self.schedule
+            .store(&self.resume_file)
             .map_err(|error| format!("the agent's directory: {error}"))
+    }
+
+    /// Tells the undo log which files a stopped guest's deputy holds, and returns their handles.
+    pub fn note_handles(
+        &self,
+        guest: &MovedGuest,
+        resolve: &super::Resolver<'_>,
+    ) -> Result<Vec<u64>, Refusal> {
+        let mut handles = Vec::new();
+        for object in guest
+            .spawn
+            .descriptors
+            .iter()
+            .map(|open| &open.object)
+            .chain(&guest.mapped)
+        {
+            if let Inherited::Handle { handle, .. } = *object {
+                self.files.insert(handle, resolve(object)?)?;
+                handles.push(handle);
+            }
+        }
+        Ok(handles)
+    }
+
+    /// Begins the undo log of the checkpoint for which the job is stopped.
+    pub fn begin_log(&self, taken_us: u64, handles: &[u64], has_natives: bool) -> Result<(), Refusal> {
+        let last = lock(&self.last);
+        if last.is_final {
+            return Err("the job is resuming".into());
+        }
+
+        let log = self
+            .logs
+            .begin(taken_us)
+            .map_err(|error| format!("{}: {error}", self.logs.path().display()))?;
+        self.files.retain(handles);
+        self.files.recorder.switch_to(Some(log));
+        if has_natives {
+            self.files.recorder.set_partial();
+        }
+        Ok(())
+    }
+
+    /// Removes an ended job's checkpoint and logs, unless the user has named the file or the job could not
+    /// resume.
+    fn finish(&self) -> io::Result<()> {
+        let was_resumable = fs::remove_file(&self.resume_file).is_ok();
+        if Path::new(&self.schedule.file).exists() && (self.schedule.is_kept || !was_resumable) {
+            self.files.recorder.flush();
+            return Ok(());
+        }
+
+        self.files.recorder.switch_to(None);
+        self.logs.remove_before(None)?;
+        if was_resumable {
+            fs::remove_file(&self.schedule.file)?;
+        }
+        Ok(())
+    }
+
+    /// Waits for `delay`, or with `heeds_log` until the undo log is large. Returns false if the job has ended
+    /// or is resuming.
+    fn await_turn(&self, pidfd: &OwnedFd, delay: Duration, heeds_log: bool) -> bool {
+        let due = Instant::now() + delay;
+        loop {
+            let left = due.saturating_duration_since(Instant::now());
+            if process::ends_within(pidfd, left.min(LOG_CHECK_INTERVAL)) || lock(&self.last).is_final {
+                return false;
+            }
+            if left <= LOG_CHECK_INTERVAL || heeds_log && self.files.recorder.needs_checkpoint() {
+                return true;
+            }
+        }
     }
 
     /// Periodically checkpoints process `pid` and its descendants, until it exits or the checkpoints are
@@ -73,7 +160,7 @@ impl Scheduled {
         let _ = self.thread.set(std::thread::current().id());
         let Schedule {
             interval, ref file, ..
-        } = self.log.schedule;
+        } = self.schedule;
         let request = SaveRequest {
             pid,
             file: file.clone(),
@@ -81,8 +168,8 @@ impl Scheduled {
             exit: false,
         };
         let mut series = Series::new(agent, request, 0, Some(self));
-        let (mut delay, mut failures, mut may_warn) = (FIRST_DELAY, 0, !self.log.schedule.is_resumed);
-        while !process::ends_within(pidfd, delay.min(interval)) && !lock(&self.last).is_final {
+        let (mut delay, mut failures, mut may_warn) = (FIRST_DELAY, 0, !self.schedule.is_resumed);
+        while self.await_turn(pidfd, delay.min(interval), failures == 0) {
             let guest = agent
                 .find_guest(pid)
                 .filter(|(deputy, _)| lock(&deputy.status).started);
@@ -142,8 +229,11 @@ impl Scheduled {
             }
         }
         series.forget_exited();
-        if !lock(&self.last).is_final {
-            self.log.finish();
+        crate::undo::end(&self.files);
+        if !lock(&self.last).is_final
+            && let Err(error) = self.finish()
+        {
+            tracing::warn!(pid, "its checkpoint is not removed: {error}");
         }
         lock(&agent.schedules.0).retain(|_, other| !std::ptr::eq(&**other, self));
     }
@@ -158,6 +248,8 @@ pub(super) fn replace(agent: &Arc<Agent>, pid: u32, schedule: Option<Schedule>) 
     let is_input_unread = former.is_some_and(|former| {
         let mut last = lock(&former.last);
         last.is_final = true;
+        former.files.recorder.flush();
+        former.files.recorder.switch_to(None);
         // The thread may wait for a silent node for a long time.
         former
             .thread
@@ -172,15 +264,22 @@ pub(super) fn replace(agent: &Arc<Agent>, pid: u32, schedule: Option<Schedule>) 
         let Some(pidfd) = pidfd else {
             return Ok(is_input_unread);
         };
-        let log = EffectLog::begin(pid, resume_file(&agent.options.runtime, pid), schedule);
-        if log.schedule.is_resumed {
-            log.publish(0)?;
-        }
         let scheduled = Arc::new(Scheduled {
-            log,
+            resume_file: resume_file(&agent.options.runtime, pid),
+            logs: LogDirectory::beside(schedule.file.as_ref()),
+            files: Arc::default(),
+            schedule,
             thread: OnceLock::new(),
             last: Mutex::default(),
         });
+        if let Some(taken_us) = scheduled.schedule.continues_us {
+            scheduled.begin_log(taken_us, &[], false)?;
+        }
+        if scheduled.schedule.is_resumed {
+            scheduled.schedule.store(&scheduled.resume_file)?;
+        }
+
+        crate::undo::begin(pid, &scheduled.files);
         lock(&agent.schedules.0).insert(pid, Arc::clone(&scheduled));
         let agent = Arc::clone(agent);
         spawn("checkpoints", move || {

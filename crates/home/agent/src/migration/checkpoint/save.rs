@@ -224,7 +224,7 @@ impl<'a> Series<'a> {
     /// was not copied while they ran.
     fn record(&self, members: &mut Members<'_>, output: &mut Output<'_, '_>) -> Result<Recorder, Refusal> {
         let (mut recorder, order) = (Recorder::new(self.request.pid), output.report.pids.clone());
-        self.scheduled.inspect(|scheduled| scheduled.log.mark());
+        let mut handles = Vec::new();
         output.writer.defer();
         let is_native = |pid: &u32| {
             members
@@ -243,6 +243,7 @@ impl<'a> Series<'a> {
                     first: member.first_record.unwrap_or(stopped),
                     stopped,
                 };
+                let is_guest = matches!(member.location, Location::Node(..));
                 let (Snapshot { guest, image }, resolve) = match &mut member.location {
                     Location::Home(native) => native.describe(group.as_ref().ok_or("it is not stopped")?)?,
                     Location::Node(guest, _) => guest.describe_with_files(pid, &order)?,
@@ -251,12 +252,18 @@ impl<'a> Series<'a> {
                     return Err(rows::ROOT_DIRECTORY.refusal("").into());
                 }
                 afield_sharing::check_system_v(pid, &image)?;
+                if let Some(scheduled) = self.scheduled.filter(|_| is_guest) {
+                    handles.extend(scheduled.note_handles(&guest, &resolve)?);
+                }
                 recorder.add((guest, image), memory, resolve)?;
                 Ok(output.copy(pid, member)??)
             });
             recorded.map_err(|refusal| members.blame(pid, refusal))?;
         }
         recorder.capture(&mut output.writer, self.client, |pid| members.is_spare(pid))?;
+        if let Some(scheduled) = self.scheduled {
+            scheduled.begin_log(recorder.taken_us(), &handles, group.is_some())?;
+        }
         Ok(recorder)
     }
 

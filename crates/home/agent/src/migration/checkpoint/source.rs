@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::ffi::OsStringExt;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,9 +55,6 @@ pub(super) fn restore(
         Client::of_move(client.as_fd()),
     );
     let target = session.map_err(|error| error.to_string())?;
-    if request.deputies.is_empty() {
-        return Ok(());
-    }
     let checkpoint = Checkpoint::open(request.file.as_ref())?;
     let state = &checkpoint.state;
     let members = state.processes.iter().zip(&request.deputies).zip(channels);
@@ -152,6 +149,18 @@ impl Source for Stored<'_> {
             channel.try_clone()?,
             Incoming::default(),
         ));
+        if let Some(files) = crate::undo::admit(&deputy) {
+            for descriptor in inventory.descriptors() {
+                if let Inherited::Handle { handle, .. } = descriptor.object {
+                    let path = format!("/proc/{pid}/fd/{}", descriptor.number);
+                    let file = std::fs::File::options()
+                        .read(true)
+                        .custom_flags(libc::O_PATH)
+                        .open(path)?;
+                    files.insert(handle_first + handle, file)?;
+                }
+            }
+        }
         deputy.hold();
         lock(&deputy.status).command = join_arguments(&process.arguments);
         let handoff = DeputyHandoff {

@@ -1,0 +1,60 @@
+//! Finds the undo log of a process whose job has periodic checkpoints.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, Weak};
+
+use afield_checkpoint::tree;
+use afield_home_sys::thread::lock;
+use afield_rerun::files::{DeputyFiles, Recorder};
+
+use crate::process::deputies::DeputyEntry;
+
+type Jobs = Mutex<BTreeMap<u32, Weak<DeputyFiles>>>;
+
+/// The jobs, by the pid of their first process. Global, because a job's guests may be in any session.
+static ROOTS: Jobs = Mutex::new(BTreeMap::new());
+
+/// The job of each recent guest; a dangling entry means none. A guest's requests may outlast its deputy.
+static MEMBERS: Jobs = Mutex::new(BTreeMap::new());
+
+/// Assigns process `pid` and its descendants to `job`.
+pub(crate) fn begin(pid: u32, job: &Arc<DeputyFiles>) {
+    lock(&MEMBERS).retain(|_, job| job.strong_count() > 0);
+    lock(&ROOTS).insert(pid, Arc::downgrade(job));
+}
+
+/// Call when the job's first process has ended. Its remaining guests keep the log.
+pub(crate) fn end(job: &Arc<DeputyFiles>) {
+    lock(&ROOTS).retain(|_, other| other.as_ptr() != Arc::as_ptr(job));
+}
+
+fn by_ancestry(pid: u32) -> Option<Arc<DeputyFiles>> {
+    let first = (!lock(&ROOTS).is_empty()).then_some(pid);
+    std::iter::successors(first, |pid| tree::parent(*pid)).find_map(|pid| lock(&ROOTS).get(&pid)?.upgrade())
+}
+
+/// Registers a new guest, and returns its job's files if they are logged.
+pub(crate) fn admit(deputy: &DeputyEntry) -> Option<&Arc<DeputyFiles>> {
+    let job = deputy
+        .job_record
+        .recovery
+        .checkpointed
+        .get_or_init(|| by_ancestry(deputy.pid));
+    match job.is_none() && lock(&ROOTS).is_empty() {
+        true => lock(&MEMBERS).remove(&deputy.pid),
+        false => lock(&MEMBERS).insert(deputy.pid, job.as_ref().map(Arc::downgrade).unwrap_or_default()),
+    };
+    job.as_ref()
+}
+
+pub(crate) fn files_of(deputy: &DeputyEntry) -> Option<&Arc<DeputyFiles>> {
+    deputy.job_record.recovery.checkpointed.get()?.as_ref()
+}
+
+pub(crate) fn recorder_of(pid: u32) -> Option<Arc<Recorder>> {
+    let known = lock(&MEMBERS).get(&pid).map(Weak::upgrade);
+    // A process that leaves home reopens its files before it is registered.
+    known
+        .unwrap_or_else(|| by_ancestry(pid))
+        .map(|job| Arc::clone(&job.recorder))
+}

@@ -1,0 +1,136 @@
+//! Logs the changes that deputies make to the files that they hold: inherited, shared and locked ones.
+//!
+//! The agent relays each such operation and its reply. It holds only `O_PATH` descriptors, because a duplicate
+//! would prolong the job's locks, and reads file positions from `/proc`.
+
+use std::collections::HashMap;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+
+use afield_abi::fuse::{SetAttributesRequest, set_flag};
+use afield_export::chain::Extent;
+use afield_home_sys::thread::lock;
+use afield_link::wire::{HandleHeader, HandleOp};
+use rustix::fs::{self, FallocateFlags, Mode, OFlags};
+use zerocopy::FromBytes;
+
+use super::location::proc_path;
+use super::record::Changing;
+use super::{Recorder, Status};
+
+type Changes = Vec<Changing<Arc<OwnedFd>>>;
+
+/// The regular files that a job's deputies hold.
+#[derive(Debug, Default)]
+pub struct DeputyFiles {
+    pub recorder: Arc<Recorder>,
+    by_handle: Mutex<HashMap<u64, Arc<OwnedFd>>>,
+    /// The unanswered operations, by pid and request id.
+    pending: Mutex<HashMap<(u32, u64), Changes>>,
+}
+
+impl DeputyFiles {
+    /// Notes which file a handle refers to.
+    pub fn insert(&self, handle: u64, file: impl AsFd) -> io::Result<()> {
+        if Status::of(&file)?.kind().is_file() {
+            let pinned = fs::open(proc_path(&file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
+            lock(&self.by_handle).insert(handle, Arc::new(pinned));
+        }
+        Ok(())
+    }
+
+    /// Forgets all other handles, and the operations of deputies that have died. The job must be stopped.
+    pub fn retain(&self, handles: &[u64]) {
+        lock(&self.by_handle).retain(|handle, _| handles.contains(handle));
+        lock(&self.pending)
+            .drain()
+            .flat_map(|(_, changes)| changes)
+            .for_each(Changing::abandon);
+    }
+
+    /// Logs what an operation will replace. Call before passing it to the deputy.
+    pub fn begin(&self, id: u64, header: &HandleHeader, data: &[u8]) {
+        let Some(file) = lock(&self.by_handle).get(&header.handle.get()).cloned() else {
+            return;
+        };
+        let extents = self
+            .recorder
+            .write(&mut self.recorder.lock(), |_| extents(&file, header, data));
+        for extent in extents.into_iter().flatten() {
+            let change = self.recorder.changing(Arc::clone(&file), extent);
+            lock(&self.pending)
+                .entry((header.pid.get(), id))
+                .or_default()
+                .push(change);
+        }
+    }
+
+    /// Logs the result of an operation that the deputy has answered.
+    pub fn end(&self, pid: u32, id: u64) {
+        lock(&self.pending).remove(&(pid, id));
+    }
+}
+
+impl Drop for DeputyFiles {
+    fn drop(&mut self) {
+        self.retain(&[]);
+    }
+}
+
+/// Returns the parts of `file` that an operation may change. The deputy rejects malformed operations.
+fn extents(file: &OwnedFd, header: &HandleHeader, data: &[u8]) -> io::Result<Vec<Extent>> {
+    let extent = match HandleOp::from_wire(header.op.get()) {
+        Some(HandleOp::Write) => {
+            let length = u64::max(data.len() as u64, header.area_length.get().into());
+            let extent = |(position, flags): (u64, u64)| match flags & libc::O_APPEND as u64 {
+                0 => Extent::At(header.offset.get().try_into().unwrap_or(position), length),
+                _ => Extent::End(length),
+            };
+            return Ok(writers(header.pid.get(), file)?.into_iter().map(extent).collect());
+        }
+        Some(HandleOp::Allocate) => data.first_chunk().map(|length| {
+            let mode = FallocateFlags::from_bits_retain(header.argument.get() as u32);
+            Extent::of_allocation(mode, header.offset.get() as u64, u64::from_le_bytes(*length))
+        }),
+        Some(HandleOp::SetAttributes) => Some(match SetAttributesRequest::read_from_prefix(data) {
+            Ok((request, _)) if request.valid & set_flag::SIZE != 0 => Extent::From(request.size),
+            _ => Extent::Attributes,
+        }),
+        _ => None,
+    };
+    Ok(Vec::from_iter(extent))
+}
+
+/// Returns the position and flags of each descriptor through which process `pid` can write to `file`.
+fn writers(pid: u32, file: &OwnedFd) -> io::Result<Vec<(u64, u64)>> {
+    let (wanted, mut found) = (fs::fstat(file)?, Vec::new());
+    let numbers = match afield_link::open_files::numbers_in(&format!("/proc/{pid}/fd")) {
+        // A deputy that is being killed has no memory map, and writes nothing.
+        Err(_)
+            if std::fs::read(format!("/proc/{pid}/cmdline"))
+                .unwrap_or_default()
+                .is_empty() =>
+        {
+            Vec::new()
+        }
+        numbers => numbers?,
+    };
+
+    for number in numbers {
+        // Other descriptors may be closed meanwhile.
+        if let Ok(open) = fs::stat(format!("/proc/{pid}/fd/{number}"))
+            && (open.st_dev, open.st_ino) == (wanted.st_dev, wanted.st_ino)
+            && let Ok(info) = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}"))
+        {
+            let field = |name, radix| {
+                let text = info.lines().find_map(|line| line.strip_prefix(name));
+                u64::from_str_radix(text.unwrap_or_default().trim(), radix).map_err(io::Error::other)
+            };
+            found.push((field("pos:", 10)?, field("flags:", 8)?));
+        }
+    }
+    found.retain(|(_, flags)| flags & libc::O_ACCMODE as u64 != 0);
+    found.dedup();
+    Ok(found)
+}

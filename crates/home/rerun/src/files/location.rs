@@ -1,0 +1,102 @@
+//! Access to the files that an undo log names.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{self, AtFlags, CWD, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
+use rustix::io::Errno;
+
+use super::Status;
+
+pub(super) fn proc_path(file: impl AsFd) -> PathBuf {
+    format!("/proc/thread-self/fd/{}", file.as_fd().as_raw_fd()).into()
+}
+
+/// Gives `file` the further name `path`.
+pub(super) fn link(file: impl AsFd, path: &Path) -> rustix::io::Result<()> {
+    fs::linkat(CWD, proc_path(&file), CWD, path, AtFlags::SYMLINK_FOLLOW)
+}
+
+/// Opens the regular file behind a descriptor of any access mode.
+pub(super) fn reopen(file: impl AsFd, flags: OFlags) -> io::Result<File> {
+    let open = |more| fs::open(proc_path(&file), flags | more | OFlags::CLOEXEC, Mode::empty());
+    with_access(&file, || open(OFlags::NOATIME).or_else(|_| open(OFlags::empty()))).map(File::from)
+}
+
+/// Runs `work`, if need be with the owner's read and write permission on `file`, which the job may have
+/// removed after its changes.
+pub(super) fn with_access<T>(file: impl AsFd, work: impl Fn() -> rustix::io::Result<T>) -> io::Result<T> {
+    match work() {
+        Err(Errno::ACCESS) => {}
+        result => return Ok(result?),
+    }
+
+    let mode = Mode::from_raw_mode(Status::of(&file)?.mode);
+    fs::chmod(proc_path(&file), mode | Mode::RUSR | Mode::WUSR).map_err(|_| Errno::ACCESS)?;
+    let result = work();
+    fs::chmod(proc_path(&file), mode)?;
+    Ok(result?)
+}
+
+/// Sets a file's mode and, where permitted, its owner and modification time.
+pub(super) fn set_attributes(file: impl AsFd, status: &Status) -> io::Result<()> {
+    let (mut mode, (user, group)) = (status.mode, status.owner);
+    let (user, group) = (Uid::from_raw_unchecked(user), Gid::from_raw_unchecked(group));
+    if Status::of(&file)?.owner != status.owner
+        && fs::chownat(&file, c"", Some(user), Some(group), AtFlags::EMPTY_PATH).is_err()
+    {
+        // Another user's program must not gain this user's privileges.
+        mode &= !(libc::S_ISUID | libc::S_ISGID);
+    }
+    if Status::of(&file)?.mode != mode {
+        fs::chmod(proc_path(&file), Mode::from_raw_mode(mode))?;
+    }
+
+    let time = |tv_sec, tv_nsec| Timespec { tv_sec, tv_nsec };
+    let times = Timestamps {
+        last_access: time(0, fs::UTIME_OMIT),
+        last_modification: time(status.modified.0, status.modified.1.into()),
+    };
+    match fs::utimensat(&file, c"", &times, AtFlags::EMPTY_PATH) {
+        Ok(()) | Err(Errno::PERM) => Ok(()),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// A directory and a name. The path is resolved without following symbolic links: logged paths contain none,
+/// and a node could plant one to redirect the rollback.
+pub(super) struct Location<'a> {
+    pub directory: OwnedFd,
+    pub name: &'a OsStr,
+}
+
+fn pin(directory: impl AsFd, name: &OsStr) -> io::Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    Ok(fs::openat(directory, name, flags, Mode::empty())?)
+}
+
+impl<'a> Location<'a> {
+    pub fn of(path: &'a Path) -> io::Result<Self> {
+        let (parent, name) = path.parent().zip(path.file_name()).ok_or(Errno::INVAL)?;
+        // The seccomp filter of a jailed job denies `openat2`.
+        let directory = parent.iter().try_fold(pin(CWD, "/".as_ref())?, pin)?;
+        Ok(Self { directory, name })
+    }
+
+    /// Returns an `O_PATH` descriptor of the file.
+    pub fn pin(&self) -> io::Result<OwnedFd> {
+        pin(&self.directory, self.name)
+    }
+
+    /// Runs `work`, which adds or removes the name, with a path for it.
+    pub fn edit<T>(&self, work: impl Fn(&Path) -> rustix::io::Result<T>) -> io::Result<T> {
+        with_access(&self.directory, || work(&self.path()))
+    }
+
+    pub fn path(&self) -> PathBuf {
+        proc_path(&self.directory).join(self.name)
+    }
+}

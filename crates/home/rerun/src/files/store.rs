@@ -1,0 +1,154 @@
+//! The store of the bytes that restores have removed: a directory per restore, with ordinary files.
+//!
+//! `N-NAME` is a removed file, and `N-NAME.from-OFFSET` holds a file's replaced parts from that offset on,
+//! with holes between them. `index` lists the original paths.
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::ops::Range;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustix::fs::{FlockOperation, flock};
+
+use super::{Piece, shown};
+
+/// The limits for earlier restores' directories. The newest one stays whatever its size.
+const BYTES_MAX: u64 = 1 << 30;
+const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+/// One restore's part of the store. Its directory is created on first use.
+#[derive(Debug)]
+pub struct Store {
+    root: PathBuf,
+    /// The directory and its index, which is locked against trimming.
+    open: Option<(PathBuf, File)>,
+    count: u64,
+}
+
+impl Store {
+    pub fn new(root: PathBuf) -> Self {
+        Self {
+            root,
+            open: None,
+            count: 0,
+        }
+    }
+
+    /// Returns the directory, if anything has been saved.
+    pub fn directory(&self) -> Option<&Path> {
+        self.open.as_ref().map(|(directory, _)| &**directory)
+    }
+
+    fn create(&self) -> io::Result<(PathBuf, File)> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.root)?;
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let directory = self.root.canonicalize()?.join(now.as_micros().to_string());
+        DirBuilder::new().mode(0o700).create(&directory)?;
+
+        let index = File::create_new(directory.join("index"))?;
+        if let Err(errno) = flock(&index, FlockOperation::NonBlockingLockExclusive) {
+            tracing::debug!("{} is not locked: {errno}", directory.display());
+        }
+        Ok((directory, index))
+    }
+
+    fn failed(&self, error: io::Error) -> io::Error {
+        io::Error::other(format!("saving its contents in {}: {error}", shown(&self.root)))
+    }
+
+    /// Returns an unused path for the file `original`, or for its parts from `offset` on.
+    pub(super) fn reserve(&mut self, original: &Path, offset: Option<u64>) -> io::Result<PathBuf> {
+        let open = self
+            .open
+            .take()
+            .map_or_else(|| self.create(), Ok)
+            .map_err(|error| self.failed(error))?;
+        let (directory, index) = self.open.insert(open);
+
+        self.count += 1;
+        let stem = shown(original.file_name().unwrap_or_default().as_ref());
+        let suffix = offset.map(|offset| format!(".from-{offset}")).unwrap_or_default();
+        let name = format!("{}-{stem:.50}{suffix}", self.count);
+        writeln!(index, "{name}\t{}", shown(original))?;
+        Ok(directory.join(name))
+    }
+
+    /// Saves parts of `file` on disk, and returns the pieces that put them back.
+    pub(super) fn save_parts(
+        &mut self,
+        path: &Path,
+        file: &Arc<File>,
+        ranges: impl Iterator<Item = Range<u64>>,
+    ) -> io::Result<Vec<Piece>> {
+        let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
+        let Some(first) = ranges.iter().map(|range| range.start).min() else {
+            return Ok(Vec::new());
+        };
+        let path = self.reserve(path, Some(first))?;
+
+        let save = || {
+            let (saved, mut pieces) = (Arc::new(File::create_new(path)?), Vec::new());
+            for Range { start, end } in ranges {
+                let (length, offset) = (end - start, start - first);
+                Piece {
+                    source: Arc::clone(file),
+                    start,
+                    length,
+                    offset,
+                }
+                .write_to(&saved)?;
+                pieces.push(Piece {
+                    source: Arc::clone(&saved),
+                    start: offset,
+                    length,
+                    offset: start,
+                });
+            }
+            saved.sync_all().map(|()| pieces)
+        };
+        save().map_err(|error| self.failed(error))
+    }
+
+    /// Removes what this restore has saved. Call once all of it is back in place.
+    pub fn discard(self) -> io::Result<()> {
+        self.open
+            .map(|(directory, _)| directory)
+            .map_or(Ok(()), fs::remove_dir_all)
+    }
+
+    /// Removes the oldest directories of other restores that exceed the limits.
+    pub fn trim(self) -> io::Result<()> {
+        let Some(own) = self.directory() else {
+            return Ok(());
+        };
+        let mut others = Vec::new();
+        for entry in fs::read_dir(self.root.canonicalize()?)? {
+            let entry = entry?;
+            if let Ok(time_us) = entry.file_name().to_string_lossy().parse()
+                && entry.path() != own
+            {
+                others.push((Duration::from_micros(time_us), entry.path()));
+            }
+        }
+        others.sort();
+
+        let (now, mut bytes) = (SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(), 0);
+        for (time, directory) in others.iter().rev() {
+            for entry in fs::read_dir(directory)? {
+                bytes += entry?.metadata()?.blocks() * 512;
+            }
+            let is_locked = |index| {
+                flock(index, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK)
+            };
+            if (bytes > BYTES_MAX || now.saturating_sub(*time) > AGE_MAX)
+                && !File::open(directory.join("index")).is_ok_and(is_locked)
+            {
+                fs::remove_dir_all(directory)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,357 @@
+//! Changes files so that the changes can be reverted. Before each step, the bytes that it removes go into a
+//! [`Store`], and the opposite step is noted.
+
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::fs::File;
+use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+use rustix::fs::{self, CWD, FileType, Mode, OFlags, RenameFlags};
+use rustix::io::Errno;
+
+use super::location::{Location, link, reopen, set_attributes, with_access};
+use super::{Identity, Piece, Status, Store, UndoError, shown};
+
+/// One change to the file system.
+#[derive(Debug)]
+pub struct Step {
+    pub path: PathBuf,
+    pub action: Action,
+}
+
+#[derive(Debug)]
+pub enum Action {
+    /// Writes `pieces` in order to a file that is still as `found`, and gives it `status`.
+    Rewrite {
+        found: Status,
+        status: Status,
+        pieces: Vec<Piece>,
+    },
+    /// Removes a file, which must still have this status.
+    Remove(Option<Status>),
+    /// Removes a directory unless other programs have put files there.
+    RemoveDirectory,
+    /// Creates a hard link to `original` if possible, and otherwise a file from `pieces`.
+    Create {
+        status: Status,
+        pieces: Vec<Piece>,
+        /// A name that the file has before the first step.
+        original: Option<PathBuf>,
+        /// Whether `original` stays in place, and has contents that `pieces` lack.
+        is_retained: bool,
+    },
+    Rename(PathBuf),
+}
+
+impl Action {
+    pub fn at(self, path: &Path) -> Step {
+        Step {
+            path: path.into(),
+            action: self,
+        }
+    }
+
+    pub fn create(status: Status, pieces: Vec<Piece>) -> Self {
+        Self::Create {
+            status,
+            pieces,
+            original: None,
+            is_retained: false,
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let path = shown(&self.path);
+        match &self.action {
+            Action::Rewrite { pieces, .. } if !pieces.is_empty() => write!(formatter, "rewrite {path}"),
+            Action::Rewrite { found, status, .. } if found.kind().is_file() && found.size > status.size => {
+                write!(
+                    formatter,
+                    "cut {path} from {} to {} bytes",
+                    found.size, status.size
+                )
+            }
+            Action::Rewrite { .. } => write!(formatter, "reset the attributes of {path}"),
+            Action::Remove(_) | Action::RemoveDirectory => write!(formatter, "remove {path}"),
+            Action::Create { .. } => write!(formatter, "recreate {path}"),
+            Action::Rename(to) => write!(formatter, "rename {path} to {}", shown(to)),
+        }
+    }
+}
+
+/// The steps that have been executed so far.
+#[derive(Debug)]
+pub struct Transaction {
+    /// Without a store, nothing is saved, and nothing can be reverted.
+    pub store: Option<Store>,
+    opposites: Vec<Step>,
+    /// The files that may need further names, by their logged identity.
+    linkable: HashMap<Identity, OwnedFd>,
+}
+
+fn expect(found: &Status, expected: &Status) -> io::Result<()> {
+    match found.is_same_version(expected) {
+        true => Ok(()),
+        false => Err(io::Error::other("another process is changing it")),
+    }
+}
+
+/// Writes the parts of `pieces` that lie within `size`, and sets that size.
+fn fill(file: &File, pieces: &[Piece], size: u64) -> io::Result<()> {
+    for piece in pieces.iter().filter(|piece| piece.offset < size) {
+        Piece {
+            length: piece.length.min(size - piece.offset),
+            ..piece.clone()
+        }
+        .write_to(file)?;
+    }
+    file.set_len(size)
+}
+
+/// Returns a file's contents. A link's target is copied to memory.
+fn contents(file: &OwnedFd) -> io::Result<Vec<Piece>> {
+    let source = match Status::of(file)?.kind() {
+        FileType::RegularFile => reopen(file, OFlags::RDONLY)?,
+        FileType::Symlink => {
+            let memory = File::from(fs::memfd_create("afield-link", fs::MemfdFlags::CLOEXEC)?);
+            memory.write_all_at(fs::readlinkat(file, c"", Vec::new())?.as_bytes(), 0)?;
+            memory
+        }
+        _ => return Ok(Vec::new()),
+    };
+    Ok(vec![Piece {
+        length: source.metadata()?.len(),
+        source: Arc::new(source),
+        start: 0,
+        offset: 0,
+    }])
+}
+
+/// Creates an empty file of the given type, or a symbolic link.
+fn make(location: &Location<'_>, kind: FileType, pieces: &[Piece]) -> io::Result<()> {
+    match kind {
+        FileType::Directory => location.edit(|path| fs::mkdir(path, Mode::RWXU)),
+        FileType::Symlink => {
+            let target = pieces.first().ok_or(Errno::INVAL)?.read_small()?;
+            location.edit(|path| fs::symlink(std::ffi::OsStr::from_bytes(&target), path))
+        }
+        _ => location.edit(|path| fs::mknodat(CWD, path, kind, Mode::RUSR | Mode::WUSR, 0)),
+    }
+}
+
+/// Gives a new file its contents and attributes.
+fn complete(file: &OwnedFd, status: &Status, pieces: &[Piece]) -> io::Result<()> {
+    if status.kind().is_file() {
+        let open = reopen(file, OFlags::RDWR)?;
+        fill(&open, pieces, status.size)?;
+        open.sync_data()?;
+    }
+    set_attributes(file, status)
+}
+
+impl Transaction {
+    pub fn new(store: Option<Store>) -> Self {
+        Self {
+            store,
+            opposites: Vec::new(),
+            linkable: HashMap::new(),
+        }
+    }
+
+    /// Executes `steps` up to the first error.
+    pub fn apply(&mut self, steps: &[Step]) -> Result<(), UndoError> {
+        let failed = |step: &Step, source| UndoError::File {
+            path: step.path.clone(),
+            source,
+        };
+        for step in steps {
+            if let Action::Create {
+                status,
+                original: Some(path),
+                is_retained: false,
+                ..
+            } = &step.action
+                && let Entry::Vacant(entry) = self.linkable.entry(status.identity)
+            {
+                let pinned = Location::of(path).and_then(|location| location.pin());
+                entry.insert(pinned.map_err(|error| failed(step, error))?);
+            }
+        }
+
+        steps
+            .iter()
+            .try_for_each(|step| self.execute(step).map_err(|error| failed(step, error)))
+    }
+
+    /// Reverts all steps, and returns the failures. Files that have changed again are left alone, except for
+    /// `messages`, to which the caller prints.
+    pub fn revert(&mut self, messages: Option<Identity>) -> Vec<UndoError> {
+        let (mut reversal, mut errors) = (Self::new(None), Vec::new());
+        reversal.linkable = std::mem::take(&mut self.linkable);
+        while let Some(mut step) = self.opposites.pop() {
+            if let Action::Rewrite { found, .. } = &mut step.action
+                && Some(found.identity) == messages
+                && let Ok(Some(now)) = Status::at(&step.path)
+            {
+                *found = now;
+            }
+            errors.extend(reversal.apply(&[step]).err());
+        }
+        errors
+    }
+
+    fn execute(&mut self, Step { path, action }: &Step) -> io::Result<()> {
+        let location = Location::of(path)?;
+        match action {
+            Action::Rewrite {
+                found,
+                status,
+                pieces,
+            } => self.rewrite(path, &location.pin()?, (found, status), pieces)?,
+            Action::Remove(expected) => self.remove(path, &location, expected.as_ref())?,
+            Action::RemoveDirectory => {
+                let status = Status::of(location.pin()?)?;
+                match location.edit(|path| fs::rmdir(path)) {
+                    Ok(()) => self.opposites.push(Action::create(status, Vec::new()).at(path)),
+                    Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            Action::Create {
+                status,
+                pieces,
+                original,
+                is_retained,
+            } => {
+                let retained = original.as_ref().filter(|_| *is_retained);
+                let retained = retained.map(|path| Location::of(path)?.pin()).transpose()?;
+                self.create(path, &location, status, pieces, retained)?;
+            }
+            Action::Rename(to) => {
+                rename(&location, &Location::of(to)?)?;
+                self.opposites.push(Action::Rename(path.clone()).at(to));
+            }
+        }
+        Ok(())
+    }
+
+    fn rewrite(
+        &mut self,
+        path: &Path,
+        file: &OwnedFd,
+        (found, status): (&Status, &Status),
+        pieces: &[Piece],
+    ) -> io::Result<()> {
+        let has_contents = found.kind().is_file() && (!pieces.is_empty() || found.size != status.size);
+        expect(&Status::of(file)?, found)?;
+        let open = has_contents
+            .then(|| reopen(file, OFlags::RDWR).map(Arc::new))
+            .transpose()?;
+
+        let mut saved = Vec::new();
+        if let (Some(store), Some(open)) = (&mut self.store, &open) {
+            let replaced = pieces
+                .iter()
+                .map(|piece| piece.offset..piece.offset.saturating_add(piece.length).min(found.size));
+            saved = store.save_parts(path, open, replaced.chain(Some(status.size..found.size)))?;
+            expect(&Status::of(file)?, found)?;
+        }
+
+        // A step that fails halfway must be reverted too.
+        let filled = open.map_or(Ok(()), |open| fill(&open, pieces, status.size));
+        let result = filled.and_then(|()| set_attributes(file, status));
+        self.opposites.push(
+            Action::Rewrite {
+                found: Status::of(file)?,
+                status: *found,
+                pieces: saved,
+            }
+            .at(path),
+        );
+        result
+    }
+
+    fn remove(&mut self, path: &Path, location: &Location<'_>, expected: Option<&Status>) -> io::Result<()> {
+        let file = location.pin()?;
+        let status = Status::of(&file)?;
+        let original = self
+            .store
+            .as_mut()
+            .map(|store| store.reserve(path, None))
+            .transpose()?;
+        if let Some(saved) = &original
+            && link(&file, saved).is_err()
+        {
+            let (copy, pieces) = (Location::of(saved)?, contents(&file)?);
+            make(&copy, status.kind(), &pieces)?;
+            complete(&copy.pin()?, &status, &pieces)?;
+            if status.links > 1 {
+                self.linkable.insert(status.identity, file);
+            }
+        }
+
+        expect(&Status::of(location.pin()?)?, expected.unwrap_or(&status))?;
+        location.edit(|path| fs::unlink(path))?;
+        self.opposites.push(
+            Action::Create {
+                status,
+                pieces: Vec::new(),
+                original,
+                is_retained: true,
+            }
+            .at(path),
+        );
+        Ok(())
+    }
+
+    fn create(
+        &mut self,
+        path: &Path,
+        location: &Location<'_>,
+        status: &Status,
+        pieces: &[Piece],
+        retained: Option<OwnedFd>,
+    ) -> io::Result<()> {
+        let mut originals = retained.iter().chain(self.linkable.get(&status.identity));
+        let mut result = Ok(());
+        if !originals.any(|file| location.edit(|path| link(file, path)).is_ok()) {
+            let copied = retained.as_ref().map(contents).transpose()?;
+            let pieces = copied.as_deref().unwrap_or(pieces);
+            make(location, status.kind(), pieces)?;
+
+            let file = location.pin()?;
+            result = complete(&file, status, pieces);
+            if status.links > 1 && !status.kind().is_dir() || self.linkable.contains_key(&status.identity) {
+                self.linkable.insert(status.identity, file);
+            }
+        }
+
+        let opposite = match status.kind() {
+            FileType::Directory => Action::RemoveDirectory,
+            _ => Action::Remove(Some(Status::of(location.pin()?)?)),
+        };
+        self.opposites.push(opposite.at(path));
+        result
+    }
+}
+
+/// Renames a file without replacing another.
+fn rename(from: &Location<'_>, to: &Location<'_>) -> io::Result<()> {
+    let rename =
+        |target: &Path| match fs::renameat_with(CWD, from.path(), CWD, target, RenameFlags::NOREPLACE) {
+            // NFS lacks the flag, but the kernel has looked for the target before it says so.
+            Err(Errno::INVAL) => fs::rename(from.path(), target),
+            result => result,
+        };
+    with_access(&from.directory, || {
+        to.edit(rename)
+            .map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
+    })
+}
