@@ -13,11 +13,12 @@ fn with_python(source: &str, script: &str) -> Case {
 }
 
 cases! {
+    /// The namespace has its own agent, whose log the harness does not see.
     a_lost_write_is_no_success: with_python(
         include_str!("../programs/lost_writes.py"),
         r#"mkdir disk; cp -r $XDG_CONFIG_HOME own; XDG_CONFIG_HOME=$PWD/own unshare -Urm sh -c '
            ulimit -c 0; mount -t tmpfs none disk && python3 test.py && $BIN/afield agent stop --force > /dev/null 2>&1' && rm -r own"#,
-    );
+    ).no_guest();
     killed_from_home: Case::home("$BIN/killed $AF").with_program("killed");
     killed_by_a_guest: Case::program("killed");
     out_of_descriptors: with_python(
@@ -26,11 +27,13 @@ cases! {
     );
 }
 
-/// Where only ancestors may trace a process, the pid of a job on a distant node is that of its supervisor.
+/// Where only ancestors may trace a process, the pid of a job on a distant node is that of its supervisor. The same holds
+/// if it later starts at home.
 #[test]
 fn killed_through_its_supervisor() {
     let case = Case::home("AFIELD_PTRACE_SCOPE=1 $BIN/killed ${AF:+$BIN/afield run --on node}")
-        .with_program("killed");
+        .with_program("killed")
+        .comes_home();
     let delay = |arena: &mut Arena| arena.start_delay(Duration::from_millis(10));
     check_with("killed", &case, Mode::TCP, delay, |_| Vec::new());
 }

@@ -194,7 +194,7 @@ fn the_silence_of_the_only_node_goes_unnoticed() {
 #[test]
 fn an_abandoned_program_ends_when_its_node_is_back() {
     let mut arena = cluster(1);
-    install(&arena, "[ -e go ] || { echo $$ > paused; exec sleep 1000; }");
+    install(&arena, "[ -e go ] || { sleep 1000 & echo $$ > paused; wait; }");
     let job = arena.start(&script(
         &arena,
         "$A run --on node --retry 1 ./program && touch done",

@@ -160,7 +160,16 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     let tracer = agent.as_ref().ok().and_then(agent::Connection::agent);
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
+    // The user has not asked for a supervisor, and takes its pid for the program's.
+    let (is_hidden, pid) = (spread.home_start.is_some(), std::process::id());
     let first = || {
+        if is_hidden {
+            process::end_with_parent(libc::SIGKILL);
+            if std::os::unix::process::parent_id() != pid {
+                return process::EXIT_OWN_FAILURE;
+            }
+        }
+
         // Let the agent trace this process, so that it can migrate a long-running program.
         if let Some(tracer) = tracer {
             masks::allow_tracer(tracer);
@@ -189,6 +198,9 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         }
     };
     drop(ours);
+    if is_hidden {
+        outlive(&spread, child);
+    }
     serve(
         spread,
         (child, Supervised::Child(child, listener)),
@@ -227,15 +239,20 @@ pub fn supervise(spread: Spread, execute: impl FnOnce(Parent) -> u8) -> Result<I
         }
     };
     let (child, ours, _) = InheritedSignals::fork(ours, first)?;
-    if let Err(error) = agent::offer_exit_gate(&spread, child)
+    outlive(&spread, child);
+    let job = Supervised::Guest(child, ReturnChannel::new(ours.into()));
+    serve(spread, (child, job), pass, None)
+}
+
+/// Arranges that a `wait` for this process returns only after `child` has ended.
+fn outlive(spread: &Spread, child: u32) {
+    if let Err(error) = agent::offer_exit_gate(spread, child)
         && spread.verbose
     {
         afield_proto::print_notice(format!(
             "after SIGKILL, the job may briefly outlive its pid: {error}"
         ));
     }
-    let job = Supervised::Guest(child, ReturnChannel::new(ours.into()));
-    serve(spread, (child, job), pass, None)
 }
 
 /// Assigns a job's programs to machines until the job ends, then exits with the job's status.
