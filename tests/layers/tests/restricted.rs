@@ -247,7 +247,7 @@ fn a_job_with_periodic_checkpoints_never_reaches_a_restricted_node() {
         r#"
         reader afield run --on node2 --checkpoint-every 1h sh -c '"$@"; :' -; ask visible
         for pid in $job $(pgrep -P $job); do fails 'with --checkpoint-every' afield move $pid node; done
-        AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config afield node drain; ask visible
+        AFIELD_RUNTIME_DIR=../node2/run XDG_CONFIG_HOME=$PWD/../node2/config $AS_NODE afield node drain; ask visible
         fails 'with --checkpoint-every' afield move $job node; ask visible; finish
         : > other.toml
         fails 'with --checkpoint-every' afield --config other.toml run --on node --checkpoint-every 1h true"#,
