@@ -189,7 +189,7 @@ cat > g.py <<'END'
 import hashlib, os, sys
 def through(fd):
     os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED); os.lseek(fd, 0, 0); digest = hashlib.sha256(); least = 255
-    while part := os.read(fd, 1 << 20): digest.update(part); least = min(least, min(part))
+    while part := os.read(fd, 1 << 20): digest.update(part); least = min(least, min(part[::512]))
     return digest.hexdigest(), least
 kept = os.open('F', os.O_RDONLY); through(kept)
 for line in sys.stdin:

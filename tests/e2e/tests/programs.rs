@@ -6,7 +6,7 @@ use afield_e2e::{Case, cases, mask};
 cases! {
     files [everywhere]: Case::program("files");
     attributes [everywhere]: Case::program("attributes");
-    privileged [everywhere]: Case::program("privileged");
+    privileged [everywhere]: Case::program("privileged").stderr("of-nobody: Permission denied");
     queue_access [everywhere]: Case::program("queue_access");
     children [everywhere]: Case::program("children");
 }

@@ -15,7 +15,7 @@ cases! {
     /// Small buffered writes reach home even if the guest never makes another system call.
     small_pieces: Case::home_bash("$AF python3 -c 'import os\nfor flags in 0, os.O_APPEND:\n    fd = os.open(\"f\", os.O_WRONLY | os.O_CREAT | flags)\n    for i in range(1000): os.write(fd, b\"%05d\" % i)\nwhile True: pass' & until [ \"$(stat -c %s f 2> /dev/null)\" = 10000 ]; do sleep 0.01; done; kill $!; wait $!; echo $?; md5sum < f").tools(&["python3"]);
     /// A guest's `copy_file_range` behaves as it does natively on descriptors inherited from home.
-    copied_between_inherited: Case::home_bash("seq 3000 > f; $AF python3 -c 'import os, sys\nf, g = os.open(\"f\", os.O_RDWR), os.open(\"g\", os.O_RDWR | os.O_CREAT)\nfor one, other in (f, 1), (0, g), (0, 1), (f, g), (f, 3), (1, g), (f, 4):\n    try: print(os.copy_file_range(one, other, 5000), os.copy_file_range(one, other, 1 << 20), file=sys.stderr)\n    except OSError as error: print(error, file=sys.stderr)' < f > out 3>> added 4> >(cat > piped; : > ended); $AF cat f f > both; until [ -e ended ]; do sleep 0.01; done; rm ended; md5sum f g out added piped both").tools(&["python3"]);
+    copied_between_inherited: Case::home_bash("seq 3000 > f; $AF python3 -c 'import os, sys\nf, g = os.open(\"f\", os.O_RDWR), os.open(\"g\", os.O_RDWR | os.O_CREAT)\nfor one, other in (f, 1), (0, g), (0, 1), (f, g), (f, 3), (1, g), (f, 4):\n    try: print(os.copy_file_range(one, other, 5000), os.copy_file_range(one, other, 1 << 20), file=sys.stderr)\n    except OSError as error: print(error, file=sys.stderr)' < f > out 3>> added 4> >(cat > piped; : > ended); $AF cat f f > both; until [ -e ended ]; do sleep 0.01; done; rm ended; md5sum f g out added piped both").tools(&["python3"]).stderr("5000 8893");
     /// A process at home and a guest take turns appending to one file.
     appended_by_both: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>>f; while read n; do echo guest $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4 5 6 7 8 9; do echo $n >&4; read x <&5; echo home $n >> f; done; exec 4>&-; wait $!; cat f");
     truncated_by_home: Case::home_bash("mkfifo to from; $AF sh -c 'exec 3>f; while read n; do printf %05d $n >&3; echo done; done' < to > from & exec 4>to 5<from; for n in 1 2 3 4; do echo $n >&4; read x <&5; : > f; echo $n >&4; read x <&5; od -An -c f; done; rm f; echo 9 >&4; read x <&5; exec 4>&-; wait $!; ls");
@@ -27,7 +27,7 @@ cases! {
     /// Attributes that a guest sets on a file it is writing are visible to itself and at home.
     said_of_files: Case::home_bash(SET_ATTRIBUTES).tools(&["python3"]).seconds(60);
     /// A guest's writes are complete when its exit is observed, however it exits.
-    ended: Case::home("for end in 'exit 3' 'kill -9 $$' 'kill -TERM $$' 'exec true'; do $AF sh -c \"for i in 1 2 3 4 5 6 7 8; do head -c 300000 /dev/zero; done >> f; seq 1 2000 >> g; exec 3>>h; echo last >&3; $end\"; echo $?; stat -c %s f g h; done; md5sum f g h");
+    ended: Case::home("for end in 'exit 3' 'kill -9 $$' 'kill -TERM $$' 'exec true'; do $AF sh -c \"for i in 1 2 3 4 5 6 7 8; do head -c 300000 /dev/zero; done >> f; seq 1 2000 >> g; exec 3>>h; echo last >&3; $end\"; echo $?; stat -c %s f g h; done; md5sum f g h").stderr("Killed");
 }
 
 cases! {
@@ -35,7 +35,7 @@ cases! {
     /// the lack of space, and the file holds the data that fit.
     disk_fills_up: Case::home_bash("mkdir t; unshare -rm bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; $AF \"$BIN\"/outgrown big < ../to > ../from 2> ../behind & exec 4>../to 5<../from; read x <&5; echo $x; mount --options-mode ignore -o remount,size=1m .; echo go >&4; cat <&5; wait $!; echo $?; stat -c %s big'; rm to from behind").with_program("outgrown").tools(&["unshare"]);
     /// After a read-only remount, opening a file for writing fails until the file system is writable again.
-    read_only: Case::home_bash("mkdir t; unshare -rm bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
+    read_only: Case::home_bash("mkdir t; unshare -rm bash -c 'mount -t tmpfs -o size=3g none t || exit; cd t; mkfifo ../to ../from; echo x > f; $AF sh -c \"while read x; do echo y >> f; echo \\$? \\$(cat f); done 2>&1\" < ../to > ../from & exec 4>../to 5<../from; echo go >&4; read x <&5; echo $x; mount --options-mode ignore -o remount,ro .; echo go >&4; read x <&5; echo $x; read x <&5; echo $x; mount --options-mode ignore -o remount,rw .; echo go >&4; read x <&5; echo $x; exec 4>&-; wait $!'; rm to from").tools(&["unshare"]);
 }
 
 /// Script in which a guest sets modes, times and owners on files while writing them. Both the guest and home

@@ -26,10 +26,11 @@ modes! {
 const FILES: u64 = 2000;
 
 /// Creates the test tree. Its files are backdated, or `git` would reread them and rewrite its index
-/// unpredictably.
+/// unpredictably. The archive has no user names, because the tests' `/etc/passwd` is on a mount whose idle
+/// files a node does not keep.
 const TREE: &str = "mkfifo go; mkdir tree; cd tree; for i in $(seq 20); do mkdir d$i; for k in $(seq 100); do echo $i.$k > d$i/f$k; done; done; \
     find . -type f -exec touch -d '1 hour ago' {} +; git init -q; git add -A; git -c user.name=a -c user.email=a@b commit -qm x; git status > /dev/null; \
-    printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar d1; \
+    printf '#include <stdio.h>\\n#include <stdlib.h>\\nint main(void) { return puts(\"x\"); }\\n' > ../a.c; tar cf ../some.tar --numeric-owner d1; \
     printf 'a: b c\\n\\ttrue; true\\nb c:\\n\\ttrue; true\\n' > ../a.mk";
 
 /// Number of measured runs of each command. All must be within the limits.
