@@ -37,6 +37,16 @@ pub fn fork_as(pid: u32) -> io::Result<Forked> {
     }
 }
 
+/// Checks that [`fork_as`] is permitted. Capabilities count only in the owner of the pid namespace, and a
+/// container may filter the call.
+pub fn check_fork_as() -> io::Result<()> {
+    match fork_as(std::process::id()) {
+        Err(error) if error.raw_os_error() != Some(libc::EEXIST) => Err(error),
+        Ok(Forked::Child) => afield_home_sys::process::exit(0),
+        _ => Ok(()),
+    }
+}
+
 /// Creates the namespaces in `flags` (`CLONE_NEW*`).
 pub fn unshare(flags: i32) -> io::Result<()> {
     // SAFETY: without `CLONE_FILES`, every descriptor stays valid in every thread.

@@ -25,7 +25,7 @@ const TCP_BYTES_MAX: u64 = 256 << 10;
 /// Longer than the kernel delays a TCP acknowledgement.
 const ACKNOWLEDGEMENT_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// What the ends of one channel have in common.
+/// The identity that all ends of a channel share.
 #[derive(PartialEq, Eq, Hash)]
 enum Key {
     Fifo((u64, u64)),

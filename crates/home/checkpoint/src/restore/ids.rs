@@ -11,7 +11,7 @@ use afield_image::{Clocks, chunks};
 use rustix::thread::CapabilitySet;
 
 use super::{Options, namespaces};
-use crate::{Checkpoint, Error, Process, State, tree};
+use crate::{Checkpoint, Error, Process, State, sys, tree};
 
 /// The places in a checkpointed process's memory that store its thread ids. A restore must patch them if the
 /// threads get new ids.
@@ -93,7 +93,9 @@ impl Layout {
 
         let obstacle = if options.pids == Pids::New {
             "--new-pid was given".to_owned()
-        } else if !needs_clocks && (needed.is_empty() || is_privileged() && are_free(&needed)) {
+        } else if !needs_clocks
+            && (needed.is_empty() || is_privileged() && sys::check_fork_as().is_ok() && are_free(&needed))
+        {
             return Ok(if is_resumed { Self::InPlace } else { Self::Proxy });
         } else if let Err(error) = namespaces::probe(&needed) {
             match error.raw_os_error() {

@@ -18,6 +18,7 @@ use crate::{Error, State, sys};
 pub(super) fn probe(ids: &[u32]) -> io::Result<()> {
     let as_init = || {
         mount_proc()?;
+        sys::check_fork_as()?;
         if super::ids::are_in_range(ids) {
             Ok(())
         } else {

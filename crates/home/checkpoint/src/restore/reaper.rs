@@ -35,7 +35,7 @@ pub(super) struct Reaper {
     stat: File,
     /// A write to this pipe sends the proxy `SIGCONT`.
     waker: (PipeReader, PipeWriter),
-    /// Whether the proxy was told to stop, and has not continued since.
+    /// Whether the proxy was sent [`Report::Stopped`], and has not continued since.
     has_stopped_proxy: bool,
 }
 
