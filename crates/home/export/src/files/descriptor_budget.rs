@@ -15,6 +15,8 @@ use rustix::process::{Resource, getrlimit};
 /// enough for the directories of a typical path.
 const SHARE_MIN: usize = 16;
 
+/// Set when a high descriptor number is seen, and cleared when a count finds few in use.
+static WAS_HALF_FULL: AtomicBool = AtomicBool::new(false);
 static CACHES: AtomicUsize = AtomicUsize::new(0);
 static OPEN_IN_ALL_CACHES: AtomicUsize = AtomicUsize::new(0);
 
@@ -32,11 +34,22 @@ pub enum DescriptorUsage {
 }
 
 impl DescriptorUsage {
-    /// Finds the lowest free number by duplicating `any`, which must not be a file with record locks.
+    /// Duplicates `any`, which must not be a file with record locks.
     pub fn measure(any: impl AsFd) -> Self {
         let limit = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let used = rustix::io::fcntl_dupfd_cloexec(any, 0).map_or(limit, |copy| copy.as_raw_fd() as u64);
         let reserve = (limit / 16).min(256);
+        let lowest_free =
+            rustix::io::fcntl_dupfd_cloexec(any, 0).map_or(limit, |copy| copy.as_raw_fd() as u64);
+
+        // The lowest free number may be a hole in a full table, so count once the table has been half full.
+        let is_doubtful = lowest_free >= limit / 2 || WAS_HALF_FULL.load(Ordering::Relaxed);
+        let used = match is_doubtful {
+            true => count_open().unwrap_or(lowest_free),
+            false => lowest_free,
+        };
+        if is_doubtful {
+            WAS_HALF_FULL.store(used >= limit / 4, Ordering::Relaxed);
+        }
 
         match limit.saturating_sub(used) {
             free if free <= reserve / 2 => Self::NoProcesses,
@@ -44,6 +57,16 @@ impl DescriptorUsage {
             free if free <= limit / 4 => Self::High,
             _ => Self::Low,
         }
+    }
+}
+
+fn count_open() -> std::io::Result<u64> {
+    const TABLE: &str = "/proc/thread-self/fd";
+
+    // The size is the count since Linux 6.2.
+    match std::fs::metadata(TABLE)?.len() {
+        0 => Ok(std::fs::read_dir(TABLE)?.count().saturating_sub(1) as u64),
+        count => Ok(count),
     }
 }
 
@@ -78,6 +101,9 @@ impl DescriptorBudget {
     }
 
     pub fn record_open(&self, descriptor: BorrowedFd<'_>) {
+        if descriptor.as_raw_fd() as usize >= self.shared {
+            WAS_HALF_FULL.store(true, Ordering::Relaxed);
+        }
         self.was_near_limit
             .store(self.is_near_limit(descriptor), Ordering::Relaxed);
         self.open.fetch_add(1, Ordering::Relaxed);
