@@ -117,6 +117,7 @@ scenarios! {
     version_1_with_increments_is_restored: "sample version-1-node";
     a_temporary_name_is_not_saved: "temporary_name";
     databases_resume_from_an_early_checkpoint: "databases";
+    the_changes_of_common_tools_are_undone: "tools";
     a_second_writer_prevents_resuming: "second_writer";
     nothing_is_guessed_without_a_log: "no_log";
     a_killed_restore_changes_nothing: "killed_restore";

@@ -289,7 +289,11 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     let checkpoint = Checkpoint::open(&file).map_err(|error| failed(&error))?;
     options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
-    let nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
+    let mut nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
+    if nodes.is_empty() && restore::needs_node(&checkpoint) {
+        nodes.push((Place::Embedded, "embedded".to_owned()));
+    }
+
     let repeated = Duration::from_micros(requests::now_us().saturating_sub(checkpoint.state.taken_us));
     resumption.has_read_input = !is_input_unread;
     resumption.announcement = format!(

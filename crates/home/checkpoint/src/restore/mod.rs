@@ -235,6 +235,12 @@ pub fn dry_run(mut checkpoint: Checkpoint, options: &Options) -> Result<String, 
     })
 }
 
+/// Returns whether a process is in a directory walk that can continue only on a node.
+pub fn needs_node(checkpoint: &Checkpoint) -> bool {
+    let mut processes = checkpoint.state.processes.iter();
+    processes.any(|process| matches!(walks::refuse_walk(checkpoint, process), Err(Error::Refused(_))))
+}
+
 fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {
     for process in &checkpoint.state.processes {
         if process.user != 0 && rustix::process::geteuid().is_root() {

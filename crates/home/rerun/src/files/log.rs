@@ -79,13 +79,15 @@ pub(super) enum Record {
 }
 
 /// The state in which the job has left a file.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub(super) struct Latest {
     pub status: Status,
     /// When an unfinished change began, in seconds since the Unix epoch.
     pub changing_since: Option<i64>,
     /// Whether the job has changed contents or attributes, rather than only names.
     pub is_modified: bool,
+    /// Whether the job has changed the mode or owner. Otherwise the current ones stay.
+    pub has_new_rights: bool,
     /// Whether another process has changed the file between two of the job's changes.
     pub is_shared: bool,
 }

@@ -124,9 +124,10 @@ impl Status {
     }
 
     /// Returns whether nothing has changed between two states of a file. Only a regular file's size and
-    /// time count: those of a directory or FIFO change with any use.
+    /// time count: those of a directory or FIFO change with any use. The mode does not count, because
+    /// deputies set ACLs without the file service.
     fn is_same_version(&self, other: &Self) -> bool {
-        self.mode == other.mode
+        self.kind() == other.kind()
             && (!self.kind().is_file() || (self.size, self.modified) == (other.size, other.modified))
     }
 }

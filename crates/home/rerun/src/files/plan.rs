@@ -228,9 +228,7 @@ impl Plan {
         {
             let latest = Latest {
                 status,
-                changing_since: None,
-                is_modified: false,
-                is_shared: false,
+                ..Latest::default()
             };
             self.add_file(status, latest, !is_link);
             self.create(path, self.index(status.identity)?);
@@ -253,6 +251,7 @@ impl Plan {
             let inode = &mut self.inodes[index];
             latest.is_shared |= inode.latest.is_shared || !inode.is(&status);
             latest.is_modified |= inode.is_modified();
+            latest.has_new_rights |= inode.latest.has_new_rights;
             inode.latest = latest;
             return;
         }
@@ -450,9 +449,13 @@ impl Plan {
         for (path, link, found) in present {
             let inode = &self.inodes[link.inode];
             if originals.insert(link.inode, path.clone()).is_none() && !inode.is_new && inode.is_modified() {
+                let mut status = inode.former;
+                if !inode.latest.has_new_rights && inode.latest.changing_since.is_none() {
+                    (status.mode, status.owner) = (found.mode, found.owner);
+                }
                 let action = Action::Rewrite {
                     found,
-                    status: inode.former,
+                    status,
                     pieces: inode.contents(),
                 };
                 self.steps.push(action.at(&path));

@@ -147,9 +147,7 @@ impl Writer {
 
         let latest = Latest {
             status,
-            changing_since: None,
-            is_modified: false,
-            is_shared: false,
+            ..Latest::default()
         };
         let tracked = Tracked {
             latest,
@@ -282,6 +280,9 @@ impl Writer {
 
         self.update(&status, |tracked| {
             (tracked.pending, tracked.size_max) = ((count + 1, bytes.saturating_add(length)), size_max);
+            if count == 0 {
+                tracked.latest.status = status;
+            }
             tracked.latest.changing_since = Some(clock_gettime(ClockId::Realtime).tv_sec);
         })?;
         Ok(true)
@@ -291,10 +292,11 @@ impl Writer {
         let status = Status::of(file)?;
         self.update(&status, |tracked| {
             let latest = &mut tracked.latest;
+            latest.has_new_rights |= (latest.status.mode, latest.status.owner) != (status.mode, status.owner);
             // A change that was denied must not be undone, since that would be denied too.
             latest.is_modified |= !tracked.saved_blocks.is_empty()
                 || !latest.status.is_same_version(&status)
-                || latest.status.owner != status.owner;
+                || latest.has_new_rights;
             latest.is_shared |= status.kind().is_file() && status.size > tracked.size_max;
             latest.status = status;
 
