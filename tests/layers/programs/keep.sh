@@ -43,6 +43,21 @@ renames_are_kept_whole() {
     equal "$(changes)" "added   $PWD/later"
 }
 
+renames_are_followed_through_edits() {
+    mkdir tree; echo old | tee a b c d e > tree/file; before=$(files)
+    edit() {
+        job sh -ec 'mv b y; mv c C; sed -i s/old/new/ a y tree/file; sed -i.bak s/old/new/ C d e; rm d.bak'
+        job sh -ec 'mv y B; mv tree moved; mv a t; mv t A; mv d t; mv t D; mv e E; rm *.bak'
+    }
+
+    edit; changes --discard A B C D E moved
+    changes; changes --keep; equal "$(files)" "$before"
+
+    # A shared temporary name does not join two renames.
+    edit; changes --keep a b c e tree
+    equal "$(contents)" 'A:new B:new C:new E:new d:old moved/file:new'
+}
+
 open_files_are_conflicts() {
     echo old | tee written removed > read
     job sh -c 'echo new | tee written > read; rm removed'

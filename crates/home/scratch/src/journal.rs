@@ -4,7 +4,7 @@
 //! Each record is one line of JSON, and supersedes earlier records for the same path or copied file. Later
 //! releases must be able to read the log, so fields may only be added, and must have defaults.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 
@@ -148,9 +148,29 @@ pub struct Entry {
     /// The mode, owner and extended attributes with which this directory's copy-on-write copy was created.
     /// Set only if jobs see the entries of both the copy and home's original, as in overlayfs.
     pub initial: Option<Initial>,
-    /// The path to which jobs had renamed home's file when they removed or replaced it, as editors do.
+    /// The path to which jobs have renamed home's file, or the version that replaced it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) moved_to: Option<StoredPath>,
+    /// The name that the last such rename vacated, or the path to which a file of that name has been renamed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) successor: Option<StoredPath>,
+}
+
+impl Entry {
+    /// Returns the path at which jobs last had the file.
+    pub(crate) fn location(&self) -> &Path {
+        self.moved_to.as_ref().map_or(&self.path, |path| &path.0)
+    }
+
+    /// Returns the entry's keys in `Journal::followed`.
+    fn followed(&self) -> Vec<(PathBuf, PathBuf)> {
+        let successor = self.successor.iter().map(|path| path.0.as_path());
+        successor
+            .chain([self.location()])
+            .filter(|_| !self.original.is_directory())
+            .map(|name| (name.to_owned(), self.path.clone()))
+            .collect()
+    }
 }
 
 /// The record of a non-directory that was copied from home into the copy-on-write store. All hard links to
@@ -206,6 +226,8 @@ pub struct Journal {
     /// to disk, because moving the copy-on-write store may change inode numbers.
     pub(crate) inodes: HashMap<u64, u64>,
     hidden_links: HashMap<FileId, u32>,
+    /// The location and the successor of each non-directory, paired with the path of its entry.
+    followed: BTreeSet<(PathBuf, PathBuf)>,
     /// The files at home that `afield changes --keep` has begun to change. The value is true if the file is
     /// modified in place, and false if only its link count changes.
     pub(crate) touched: HashMap<FileId, bool>,
@@ -242,6 +264,12 @@ impl Journal {
                 if entry.hidden && !self.is_hidden(&entry.path) {
                     *self.hidden_links.entry(entry.original.id).or_default() += 1;
                 }
+
+                for key in self.entry(&entry.path).map(Entry::followed).unwrap_or_default() {
+                    self.followed.remove(&key);
+                }
+                self.followed.extend(entry.followed());
+
                 let (parent, name) = split(&entry.path);
                 let siblings = self.entries.entry(parent.to_owned()).or_default();
                 siblings.insert(name.to_owned(), entry);
@@ -263,6 +291,15 @@ impl Journal {
 
     pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.entries.values().flat_map(BTreeMap::values)
+    }
+
+    /// Returns the entries whose location or successor is at or below `top`.
+    pub(crate) fn followed_to(&self, top: &Path) -> Vec<Entry> {
+        self.followed
+            .range((top.to_owned(), PathBuf::new())..)
+            .take_while(|(name, _)| name.starts_with(top))
+            .filter_map(|(_, path)| self.entry(path).cloned())
+            .collect()
     }
 
     pub(crate) fn names_in(&self, directory: &Path) -> impl Iterator<Item = &OsString> {

@@ -25,6 +25,7 @@ pub mod files;
 pub mod journal;
 mod keep;
 mod prune;
+mod renames;
 mod selection;
 mod store;
 mod survey;

@@ -104,7 +104,9 @@ impl<'a> Selection<'a> {
             }
             if let Some(entry) = store.journal().entry(&change.path) {
                 originals.entry(entry.original.id).or_default().push(index);
-                let targets = entry.moved_to.as_ref().map_or(0..0, |path| this.at(&path.0));
+                let targets = this
+                    .at(entry.location())
+                    .filter(|_| entry.location() != change.path);
                 for target in targets.filter(|&target| changes[target].source.is_some()) {
                     this.tie(index, target);
                 }

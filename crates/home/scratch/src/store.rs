@@ -21,7 +21,7 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, Statx};
 use rustix::io::{self, Errno};
 
 use crate::files::{self, Item, errno};
-use crate::journal::{Entry, FileCopy, FileId, Initial, Journal, Record, Snapshot, StoredPath, split};
+use crate::journal::{Entry, FileCopy, Initial, Journal, Record, Snapshot, split};
 use crate::keep::plan::Phase;
 use crate::{At, Error};
 
@@ -294,19 +294,6 @@ impl Store {
         records.into_iter().try_for_each(|record| self.record(record))
     }
 
-    /// Records that jobs have removed or replaced the file `id` at `path`, in case it is a renamed file of home's.
-    pub fn note_removal(&self, id: &FileId, path: &Path) -> io::Result<()> {
-        let journal = self.journal();
-        let renamed = journal.copy_of(id).filter(|copy| copy.path != path);
-        let entry = renamed.and_then(|copy| journal.entry(&copy.path)).cloned();
-        drop(journal);
-
-        entry.map_or(Ok(()), |entry| {
-            let moved_to = Some(StoredPath(path.to_owned()));
-            self.record(Record::Entry(Entry { moved_to, ..entry }))
-        })
-    }
-
     /// Returns an `O_PATH` descriptor of the directory that stands for `/` in the copy-on-write store, or
     /// `None` if it has not been created yet.
     pub fn tree(&self) -> io::Result<Option<OwnedFd>> {
@@ -330,6 +317,7 @@ impl Store {
             hidden: true,
             initial: None,
             moved_to: None,
+            successor: None,
         }))
     }
 
@@ -398,6 +386,7 @@ impl Store {
             hidden: false,
             initial: Some(Initial::of(&copy.metadata())),
             moved_to: None,
+            successor: None,
         }))?;
         let (parent, name) = match parent {
             Some(parent) => (parent, split(path).1),

@@ -328,6 +328,7 @@ impl Surveyor<'_> {
             hidden: false,
             initial,
             moved_to: None,
+            successor: None,
         };
         if source.metadata == home.metadata() {
             self.survey

@@ -19,6 +19,7 @@ scenarios! {
     dry_run_changes_nothing: TCP;
     renames_are_discarded_whole: TCP;
     renames_are_kept_whole: TCP;
+    renames_are_followed_through_edits: TCP;
     open_files_are_conflicts: TCP;
     make_notices_edits: TCP, "make";
     two_layers_are_kept_at_once: TCP, "strace";

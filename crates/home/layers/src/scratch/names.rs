@@ -1,6 +1,7 @@
 //! Removes and renames directory entries in the copy-on-write layer.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, OsStr};
+use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -94,7 +95,14 @@ impl Scratch {
         if let Some(inode) = &moved_back {
             self.inodes.locate(inode, old_parent, old_name)?;
         }
-        target.map_or(Ok(()), |target| self.after_removal(next, &target))
+        target.map_or(Ok(()), |target| self.after_removal(next, &target))?;
+
+        let path = |parent: &Arc<Inode>, name: &CStr| parent.path().join(OsStr::from_bytes(name.to_bytes()));
+        self.store.note_rename(
+            &path(old_parent, old_name),
+            &path(new_parent, new_name),
+            moved_back.is_some(),
+        )
     }
 
     /// Prepares to remove or replace `victim` under copy-on-write. Checks for `EISDIR`, `ENOTDIR` and
