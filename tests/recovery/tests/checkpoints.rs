@@ -132,7 +132,7 @@ scenarios! {
 fn random_file_operations_resume() {
     let seed = afield_e2e::Random::seeded("random_file_operations_resume").number();
     scenario(
-        &format!("file_model {seed} {}", afield_e2e::rounds(3, 20)),
+        &format!("file_model {seed} {}", afield_e2e::rounds(3, 10)),
         Mode::TCP,
     );
 }

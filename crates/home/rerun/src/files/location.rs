@@ -66,6 +66,39 @@ pub(super) fn set_attributes(file: impl AsFd, status: &Status) -> io::Result<()>
     }
 }
 
+/// The names and values of extended attributes, which include ACLs.
+pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+
+pub(super) fn read_xattrs(file: impl AsFd) -> io::Result<Xattrs> {
+    let path = proc_path(&file);
+    let mut names = match fs::listxattr_query(&path) {
+        Ok(0) | Err(Errno::OPNOTSUPP) => return Ok(Vec::new()),
+        size => vec![0_u8; size?],
+    };
+    fs::listxattr(&path, &mut names[..])?;
+
+    let read = |name: &[u8]| -> rustix::io::Result<(Vec<u8>, Vec<u8>)> {
+        let mut value = vec![0_u8; fs::getxattr_query(&path, name)? + 1];
+        let size = fs::getxattr(&path, name, &mut value[..])?;
+        value.truncate(size);
+        Ok((name.to_vec(), value))
+    };
+    let names = names.split(|byte| *byte == 0).filter(|name| !name.is_empty());
+    names.map(|name| with_access(&file, || read(name))).collect()
+}
+
+pub(super) fn write_xattrs(file: impl AsFd, xattrs: &Xattrs) -> io::Result<()> {
+    for (name, value) in xattrs {
+        let set = || fs::setxattr(proc_path(&file), &name[..], value, fs::XattrFlags::empty());
+        match with_access(&file, set) {
+            // Labels and capabilities need privileges.
+            Err(_) if name.starts_with(b"security.") => {}
+            result => result?,
+        }
+    }
+    Ok(())
+}
+
 /// A directory and a name. The path is resolved without following symbolic links: logged paths contain none,
 /// and a node could plant one to redirect the rollback.
 pub(super) struct Location<'a> {

@@ -25,8 +25,8 @@ const SLOT_BYTES: usize = 128;
 
 const PREFIX_BYTES: u64 = 16;
 
-/// Enough for two paths.
-const RECORD_BYTES_MAX: u64 = 16 << 10;
+/// Enough for two paths, or an extended attribute.
+const RECORD_BYTES_MAX: u64 = 65 << 10;
 
 /// How much of a job's changes a log holds, from best to worst.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -76,6 +76,8 @@ pub(super) enum Record {
     },
     /// The preceding change has happened.
     Done,
+    /// The name and value of an extended attribute of a file that is being removed.
+    Xattr(Identity, Vec<u8>, Vec<u8>),
 }
 
 /// The state in which the job has left a file.

@@ -12,6 +12,7 @@ use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
+use super::location::Xattrs;
 use super::log::{Latest, Record, damaged};
 use super::{Action, Identity, Log, Piece, Status, Step, UndoError, is_used_early};
 
@@ -26,6 +27,7 @@ struct Inode {
     is_relinked: bool,
     /// Former contents, oldest first.
     pieces: Vec<Piece>,
+    xattrs: Xattrs,
     /// Its hard link in a log's directory.
     retained: Option<PathBuf>,
     /// One of its names, for messages.
@@ -194,6 +196,10 @@ impl Plan {
                     let (index, directory) = (self.index(file)?, log.directory.as_ref().ok_or_else(damaged)?);
                     self.inodes[index].retained = Some(directory.join(number.to_string()));
                 }
+                Record::Xattr(file, name, value) => {
+                    let index = self.index(file)?;
+                    self.inodes[index].xattrs.push((name, value));
+                }
                 Record::Done => {}
                 Record::Creating(path) => creating = Some(PathBuf::from(path)),
                 Record::Created(path, file) => {
@@ -263,6 +269,7 @@ impl Plan {
             is_new,
             is_relinked: false,
             pieces: Vec::new(),
+            xattrs: Vec::new(),
             retained: None,
             name: PathBuf::new(),
         });
@@ -478,6 +485,7 @@ impl Plan {
                         status: inode.former,
                         pieces: inode.contents(),
                         original,
+                        xattrs: inode.xattrs.clone(),
                         is_retained: inode.retained.is_some(),
                     }
                     .at(path)

@@ -13,7 +13,7 @@ use afield_home_sys::thread::lock;
 use rustix::fs::{FileType, OFlags};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::location::{link, proc_path, reopen};
+use super::location::{link, proc_path, read_xattrs, reopen};
 use super::log::{Latest, Record, slot};
 use super::{Coverage, Identity, Log, Status};
 use crate::{Journal, Severity};
@@ -208,16 +208,18 @@ impl Writer {
 
     /// Logs what it takes to bring back a file that is about to lose a name.
     pub fn preserve(&mut self, file: BorrowedFd<'_>, status: &Status) -> io::Result<()> {
-        if self.is_new(status) || self.tracked(status)?.is_retained || status.kind().is_dir() {
+        if self.is_new(status) || self.tracked(status)?.is_retained {
             return Ok(());
         }
 
-        let needs_inode = || {
-            let has_attributes = rustix::fs::listxattr_query(proc_path(file)).is_ok_and(|size| size > 0);
-            has_attributes || status.size > COPY_BYTES_MAX || status.links > 1 || !status.kind().is_file()
-        };
+        let xattrs = read_xattrs(file)?;
+        let needs_inode = !xattrs.is_empty()
+            || status.size > COPY_BYTES_MAX
+            || status.links > 1
+            || !status.kind().is_file();
         if let Some(directory) = &self.log.directory
-            && needs_inode()
+            && needs_inode
+            && !status.kind().is_dir()
             && link(file, &directory.join(self.entries.to_string())).is_ok()
         {
             self.tracked(status)?.is_retained = true;
@@ -227,7 +229,11 @@ impl Writer {
                 .map(drop);
         }
 
+        for (name, value) in xattrs {
+            self.append(&Record::Xattr(status.identity, name, value), &[])?;
+        }
         match status.kind() {
+            FileType::Directory => Ok(()),
             FileType::RegularFile => self.save(file, status, 0..u64::MAX),
             FileType::Symlink => {
                 let target = rustix::fs::readlinkat(file, c"", Vec::new())?;

@@ -205,6 +205,28 @@ fn a_restore_can_fail_at_any_step_and_be_repeated() {
 }
 
 #[test]
+fn removed_files_and_directories_get_their_extended_attributes_back() {
+    let program = Program::new("attributes");
+    for (kind, path) in [(2, "d/a"), (3, "d")] {
+        rustix::fs::setxattr(
+            program.root.join(path),
+            "user.a",
+            b"1",
+            rustix::fs::XattrFlags::empty(),
+        )
+        .unwrap();
+        program.change(kind, path, "").unwrap();
+    }
+    undo(program.journal()).unwrap();
+    for path in ["d/a", "d"] {
+        assert_eq!(
+            rustix::fs::getxattr_query(program.root.join(path), "user.a"),
+            Ok(1)
+        );
+    }
+}
+
+#[test]
 fn another_process_that_takes_a_name_is_a_conflict() {
     for (kind, path, taken) in [(2, "a", "a"), (7, "a", "a"), (7, "a", "c"), (4, "e", "e/a")] {
         let program = Program::checkpointed("taken");

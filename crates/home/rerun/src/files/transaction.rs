@@ -14,7 +14,9 @@ use std::{fmt, io};
 use rustix::fs::{self, CWD, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
-use super::location::{Location, link, reopen, set_attributes, with_access};
+use super::location::{
+    Location, Xattrs, link, read_xattrs, reopen, set_attributes, with_access, write_xattrs,
+};
 use super::{Identity, Piece, Status, Store, UndoError, shown};
 
 /// One change to the file system.
@@ -40,6 +42,7 @@ pub enum Action {
     Create {
         status: Status,
         pieces: Vec<Piece>,
+        xattrs: Xattrs,
         /// A name that the file has before the first step.
         original: Option<PathBuf>,
         /// Whether `original` stays in place, and has contents that `pieces` lack.
@@ -60,6 +63,7 @@ impl Action {
         Self::Create {
             status,
             pieces,
+            xattrs: Vec::new(),
             original: None,
             is_retained: false,
         }
@@ -217,9 +221,16 @@ impl Transaction {
             } => self.rewrite(path, &location.pin()?, (found, status), pieces)?,
             Action::Remove(expected) => self.remove(path, &location, expected.as_ref())?,
             Action::RemoveDirectory => {
-                let status = Status::of(location.pin()?)?;
+                let directory = location.pin()?;
+                let opposite = Action::Create {
+                    status: Status::of(&directory)?,
+                    pieces: Vec::new(),
+                    xattrs: read_xattrs(&directory)?,
+                    original: None,
+                    is_retained: false,
+                };
                 match location.edit(|path| fs::rmdir(path)) {
-                    Ok(()) => self.opposites.push(Action::create(status, Vec::new()).at(path)),
+                    Ok(()) => self.opposites.push(opposite.at(path)),
                     Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => {}
                     Err(error) => return Err(error),
                 }
@@ -228,11 +239,13 @@ impl Transaction {
                 status,
                 pieces,
                 original,
+                xattrs,
                 is_retained,
             } => {
                 let retained = original.as_ref().filter(|_| *is_retained);
                 let retained = retained.map(|path| Location::of(path)?.pin()).transpose()?;
                 self.create(path, &location, status, pieces, retained)?;
+                write_xattrs(location.pin()?, xattrs)?;
             }
             Action::Rename(to) => {
                 rename(&location, &Location::of(to)?)?;
@@ -286,10 +299,12 @@ impl Transaction {
             .as_mut()
             .map(|store| store.reserve(path, None))
             .transpose()?;
+        let mut xattrs = Vec::new();
         if let Some(saved) = &original
             && link(&file, saved).is_err()
         {
             let (copy, pieces) = (Location::of(saved)?, contents(&file)?);
+            xattrs = read_xattrs(&file)?;
             make(&copy, status.kind(), &pieces)?;
             complete(&copy.pin()?, &status, &pieces)?;
             if status.links > 1 {
@@ -304,6 +319,7 @@ impl Transaction {
                 status,
                 pieces: Vec::new(),
                 original,
+                xattrs,
                 is_retained: true,
             }
             .at(path),
