@@ -1,9 +1,10 @@
 //! Identifies a guest's file descriptors through `/proc/TID/fdinfo`.
 
-use std::fs;
 use std::mem::MaybeUninit;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
+use afield_linux::proc::{self, empty_if_gone};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -27,8 +28,13 @@ pub struct Descriptor {
 }
 
 /// Reads the `fdinfo` of a descriptor. Returns `None` if it is not open.
+pub fn try_look_up(tid: i32, number: u32) -> io::Result<Option<Descriptor>> {
+    empty_if_gone(proc::read(&format!("{tid}/fdinfo/{number}")).map(|text| parse(&text)))
+}
+
+/// Like [`try_look_up`], but treats an unreadable descriptor as closed.
 pub fn look_up(tid: i32, number: u32) -> Option<Descriptor> {
-    parse(&fs::read_to_string(format!("/proc/{tid}/fdinfo/{number}")).ok()?)
+    try_look_up(tid, number).ok()?
 }
 
 /// The kind of a descriptor, according to its link in `/proc/TID/fd`.
@@ -66,7 +72,7 @@ pub fn classify_link(name: &[u8]) -> DescriptorKind {
     handle.map_or(DescriptorKind::File, DescriptorKind::Handle)
 }
 
-/// Returns whether thread `tid` has a descriptor for the FUSE inode `node`.
+/// Returns whether thread `tid` has a descriptor for the FUSE inode `node`; true if that is unknown.
 ///
 /// Must not be called from a thread that serves FUSE requests. This reads `/proc/TID/fdinfo`, and the entry
 /// of an `epoll` instance blocks while the kernel polls the watched files through FUSE.
@@ -74,15 +80,16 @@ pub fn classify_link(name: &[u8]) -> DescriptorKind {
 /// `/proc/TID/fd` would not avoid that dependency. During `execve`, its links are unreadable until the
 /// process has closed its descriptors, which also needs the FUSE server.
 pub fn holds_inode(tid: i32, node: u64) -> bool {
-    let Ok(entries) = fs::read_dir(format!("/proc/{tid}/fdinfo")) else {
-        return false;
+    let search = || -> io::Result<bool> {
+        for entry in fs::read_dir(format!("/proc/{tid}/fdinfo"))? {
+            let text = empty_if_gone(fs::read(entry?.path()))?;
+            if parse(&String::from_utf8_lossy(&text)).is_some_and(|descriptor| descriptor.inode == node) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     };
-    entries.flatten().any(|entry| {
-        fs::read_to_string(entry.path())
-            .ok()
-            .and_then(|text| parse(&text))
-            .is_some_and(|descriptor| descriptor.inode == node)
-    })
+    empty_if_gone(search()).unwrap_or(true)
 }
 
 /// Returns whether descriptor `number` of guest thread `tid` refers to a directory. To avoid a FUSE request,
@@ -116,9 +123,11 @@ pub fn has_free_descriptor(tid: i32) -> bool {
     (below.count() as u64) < limit
 }
 
-/// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`).
+/// Returns whether a socket's receive queue holds descriptors (`SCM_RIGHTS`); true if that is unknown.
 pub fn has_queued_descriptors(tid: i32, socket: u32) -> bool {
-    let text = fs::read_to_string(format!("/proc/{tid}/fdinfo/{socket}")).unwrap_or_default();
+    let Ok(text) = empty_if_gone(proc::read(&format!("{tid}/fdinfo/{socket}"))) else {
+        return true;
+    };
     let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
     count.is_some_and(|count| count.trim() != "0")
 }
@@ -242,6 +251,38 @@ mod tests {
     use std::os::fd::{AsFd, AsRawFd};
 
     use super::*;
+
+    #[test]
+    fn an_unreadable_descriptor_does_not_count_as_closed() {
+        // The test executes itself, because the limit would affect other tests.
+        if std::env::var_os("WITHOUT_DESCRIPTORS").is_none() {
+            let output = std::process::Command::new("/proc/self/exe")
+                .arg("an_unreadable_descriptor")
+                .env("WITHOUT_DESCRIPTORS", "1")
+                .output()
+                .unwrap();
+            assert!(
+                String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"),
+                "{output:?}"
+            );
+            return;
+        }
+
+        let pid = std::process::id() as i32;
+        let inode = look_up(pid, 1).unwrap().inode;
+        assert_eq!(try_look_up(pid, 1 << 30).unwrap(), None);
+
+        let none = rustix::process::Rlimit {
+            current: Some(0),
+            maximum: Some(0),
+        };
+        rustix::process::setrlimit(rustix::process::Resource::Nofile, none).unwrap();
+        assert_eq!(
+            try_look_up(pid, 1).unwrap_err().raw_os_error(),
+            Some(libc::EMFILE)
+        );
+        assert!(holds_inode(pid, inode) && has_queued_descriptors(pid, 1));
+    }
 
     #[test]
     fn in_flight_descriptors_are_detected() {

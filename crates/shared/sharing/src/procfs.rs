@@ -4,12 +4,12 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::ops::Range;
-use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use afield_link::sharing::ObjectId;
-use afield_linux::proc::{Maps, MapsEntry, empty_if_gone};
+use afield_linux::proc::{self, Maps, MapsEntry, empty_if_gone};
 use rustix::fs::{AtFlags, CWD, SealFlags, StatxFlags};
 
 const DELETED: &[u8] = b" (deleted)";
@@ -126,8 +126,7 @@ impl OpenFile {
         format!("/proc/{}/fd/{}", self.tid, self.number)
     }
 
-    fn read(tid: i32, number: u32, candidates: &[&Object]) -> Option<Self> {
-        let info = fs::read_to_string(format!("/proc/{tid}/fdinfo/{number}")).ok()?;
+    fn parse(tid: i32, number: u32, info: &str, candidates: &[&Object]) -> Option<Self> {
         let field = |name| {
             info.lines()
                 .find_map(|line| line.strip_prefix(name))
@@ -162,32 +161,32 @@ impl OpenFile {
 
 /// Lists a process's descriptors in ascending order, with their link targets in `/proc`. Device and inode
 /// numbers are left zero.
-fn links(tid: i32) -> impl Iterator<Item = (u32, Object)> {
-    let entries = fs::read_dir(format!("/proc/{tid}/fd"));
-    entries.into_iter().flatten().flatten().filter_map(|entry| {
-        let number = entry.file_name().to_str()?.parse().ok()?;
-        let link = fs::read_link(entry.path()).ok()?.into_os_string().into_vec();
-        Some((number, Object::new(ObjectId::default(), &link)))
-    })
+fn links(tid: i32) -> std::io::Result<impl Iterator<Item = (u32, Object)>> {
+    let links = empty_if_gone(afield_link::open_files::links(tid))?.into_iter();
+    Ok(links.map(|(number, link)| (number, Object::new(ObjectId::default(), &link))))
 }
 
 /// Returns the descriptors of a process that refer to any of `objects`.
-pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> Vec<OpenFile> {
-    let read = |(number, shown): (u32, Object)| {
+pub(crate) fn open_files(tid: i32, objects: &[&Object]) -> std::io::Result<Vec<OpenFile>> {
+    let mut files = Vec::new();
+    for (number, shown) in links(tid)? {
         let fits =
             |object: &&Object| object.is_memory == shown.is_memory && object.directory() == shown.directory();
         let candidates: Vec<_> = objects.iter().copied().filter(fits).collect();
-        candidates.first()?;
-        OpenFile::read(tid, number, &candidates)
-    };
-    links(tid).filter_map(read).collect()
+
+        if !candidates.is_empty() {
+            let info = empty_if_gone(proc::read(&format!("{tid}/fdinfo/{number}")))?;
+            files.extend(OpenFile::parse(tid, number, &info, &candidates));
+        }
+    }
+    Ok(files)
 }
 
 /// Returns whether a process might share memory, without looking at any other process. True if it has a
 /// writable shared mapping, or uses a memfd, shared anonymous memory or a file in `/dev/shm`.
 pub fn may_share(tid: i32) -> bool {
     views(tid).map_or(true, |views| views.iter().any(View::binds))
-        || links(tid).any(|(_, object)| object.is_ipc())
+        || links(tid).map_or(true, |mut links| links.any(|(_, object)| object.is_ipc()))
 }
 
 #[cfg(test)]

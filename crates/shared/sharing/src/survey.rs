@@ -83,7 +83,7 @@ impl Survey {
         if may_share || maps_any(&users) {
             let objects: Vec<&Object> = objects.values().collect();
             for user in &mut users {
-                user.files = procfs::open_files(user.process.tid, &objects);
+                user.files = procfs::open_files(user.process.tid, &objects)?;
             }
         }
         let mut survey = Self { users };

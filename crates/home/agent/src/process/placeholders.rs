@@ -3,11 +3,13 @@
 //! Some descriptors exist only on the node. When a guest passes one through a socket at home, an empty memfd
 //! travels in its place. A receiver that had left the node would get only the memfd.
 
-use std::fs;
+use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use afield_home_sys::proc::empty_if_gone;
 use afield_link::message::{self, PassedDescriptor};
 use afield_link::migration::Refusal;
+use afield_link::open_files::{Info, numbers_in};
 use afield_link::wire::WireError;
 
 /// Tracks whether sockets at home may hold placeholder descriptors. Some descriptors exist only on the node.
@@ -40,7 +42,7 @@ impl Placeholders {
         if !self.were_sent.load(Ordering::Acquire) {
             return Ok(());
         }
-        match has_unreceived_descriptors(pid) {
+        match has_unreceived_descriptors(pid)? {
             true => Err(Refusal::temporary(
                 "descriptors that its node may hold are queued in one of its sockets; it can move when it has received them",
             )),
@@ -50,12 +52,12 @@ impl Placeholders {
 }
 
 /// Returns whether any socket of a process has `SCM_RIGHTS` descriptors queued.
-pub(crate) fn has_unreceived_descriptors(pid: u32) -> bool {
-    let files = fs::read_dir(format!("/proc/{pid}/fdinfo")).into_iter().flatten();
-    let has_descriptors = |text: String| {
-        let count = text.lines().find_map(|line| line.strip_prefix("scm_fds:"));
-        count.is_some_and(|count| count.trim() != "0")
-    };
-    let mut texts = files.filter_map(|file| fs::read_to_string(file.ok()?.path()).ok());
-    texts.any(has_descriptors)
+pub(crate) fn has_unreceived_descriptors(pid: u32) -> io::Result<bool> {
+    for number in empty_if_gone(numbers_in(&format!("/proc/{pid}/fdinfo")))? {
+        let info = empty_if_gone(Info::read(pid as i32, number))?;
+        if info.number("scm_fds", 10).is_some_and(|count| count > 0) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

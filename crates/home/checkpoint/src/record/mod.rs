@@ -66,7 +66,7 @@ impl Recorder {
         let pid = guest.spawn.pid;
         let resolve = |object: &Inherited| resolve(object).map_err(Error::Refused);
         let (mut descriptors, mut private) = (Vec::new(), HashMap::new());
-        let (mut unassigned, mut locks) = (record_locks(pid), Vec::new());
+        let (mut unassigned, mut locks) = (record_locks(pid).context("reading record locks")?, Vec::new());
         for Descriptor { number, object } in guest.spawn.descriptors {
             let target = match object {
                 Inherited::Handle { flags, offset, .. } | Inherited::File { flags, offset, .. } => {
@@ -225,10 +225,10 @@ impl Recorder {
 }
 
 /// Returns the POSIX locks of a process or deputy, each with its file's device and inode number.
-fn record_locks(pid: u32) -> Vec<((u64, u64), Lock)> {
+fn record_locks(pid: u32) -> std::io::Result<Vec<((u64, u64), Lock)>> {
     let mut locks = Vec::new();
-    for number in afield_link::open_files::numbers_in(&format!("/proc/{pid}/fd")).unwrap_or_default() {
-        let info = proc::read(&format!("{pid}/fdinfo/{number}")).unwrap_or_default();
+    for number in afield_link::open_files::numbers_in(&format!("/proc/{pid}/fd"))? {
+        let info = proc::empty_if_gone(proc::read(&format!("{pid}/fdinfo/{number}")))?;
         for lock in info
             .lines()
             .filter_map(Lock::parse)
@@ -239,5 +239,5 @@ fn record_locks(pid: u32) -> Vec<((u64, u64), Lock)> {
             }
         }
     }
-    locks
+    Ok(locks)
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use afield_abi::fuse::{SetAttributesRequest, set_flag};
 use afield_export::chain::Extent;
+use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
 use afield_link::wire::{HandleHeader, HandleOp};
 use rustix::fs::{self, FallocateFlags, Mode, OFlags};
@@ -121,7 +122,7 @@ fn writers(pid: u32, file: &OwnedFd) -> io::Result<Vec<(u64, u64)>> {
         // Other descriptors may be closed meanwhile.
         if let Ok(open) = fs::stat(format!("/proc/{pid}/fd/{number}"))
             && (open.st_dev, open.st_ino) == (wanted.st_dev, wanted.st_ino)
-            && let Ok(info) = std::fs::read_to_string(format!("/proc/{pid}/fdinfo/{number}"))
+            && let Some(info) = proc::empty_if_gone(proc::read(&format!("{pid}/fdinfo/{number}")).map(Some))?
         {
             let field = |name, radix| {
                 let text = info.lines().find_map(|line| line.strip_prefix(name));

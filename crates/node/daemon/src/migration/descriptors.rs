@@ -10,7 +10,7 @@ use std::os::fd::AsFd;
 
 use afield_abi::state::descriptors as rows;
 use afield_guests::Guests;
-use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up};
+use afield_guests::descriptors::{self, HIDDEN_DIRECTORY, look_up, try_look_up};
 use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::descriptor_of;
 use afield_image::{Binding, Image};
@@ -21,6 +21,7 @@ use afield_link::open_files::{self, refuse};
 use afield_link::sys::compare::same_open_file;
 use afield_link::sys::owner::{self, Owner};
 use afield_link::wire::{Descriptor, Inherited};
+use afield_linux::proc::empty_if_gone;
 use afield_mount::fs::{HANDLE, PROC, SPECIAL};
 use rustix::fs::FileType;
 
@@ -76,7 +77,7 @@ pub fn describe_table(
     let mut positioned: HashMap<u64, Vec<u32>> = HashMap::new();
     let mut kernel_files: Vec<Descriptor> = Vec::new();
     for number in numbers {
-        let Some(file) = look_up(leader, number) else {
+        let Some(file) = try_look_up(leader, number)? else {
             continue;
         };
         let same = |other: u32| same_open_file((leader, other), (leader, number));
@@ -208,23 +209,28 @@ impl Table {
             things.extend(links.iter().map(|link| (socket.number, link.clone())));
             pairs.insert(socket.number, (ends, links));
         }
-        if let Some((number, other)) = guest.other_holder(pid, &things) {
+        if let Some((number, other)) = guest.other_holder(pid, &things)? {
             // Usually the other process was just forked and will close the descriptor on `execve`.
             return Err(Refusal::temporary(format!(
                 "its descriptor {number} refers to a node-local object shared with process {other}"
             )));
         }
-        let signalfds: Vec<u32> = descriptors_of(guest.leader)
+        let signalfds: Vec<u32> = open_files::links(guest.leader)?
+            .into_iter()
             .filter(|(_, link)| Kind::of(link) == Some(Kind::Signals))
             .map(|(number, _)| number)
             .collect();
         for own in all {
-            let Some(file) = look_up(guest.leader, own.number) else {
+            let Some(file) = try_look_up(guest.leader, own.number)? else {
                 continue;
             };
             let why = |why: String| Refusal::new(format!("its descriptor {}: {why}", own.number));
+            let holder = match own.kind {
+                Kind::Timer | Kind::Epoll => guest.other_holder(pid, &[(own.number, own.link.clone())])?,
+                _ => None,
+            };
             let sharer = || {
-                let (_, other) = guest.other_holder(pid, &[(own.number, own.link.clone())])?;
+                let (_, other) = holder?;
                 Some((other, guest.supervisor.mount.guests.leader_of(other)?))
             };
             if own.kind == Kind::Timer
@@ -385,15 +391,7 @@ fn check_unshared(
         if other == pid || files.is_empty() {
             continue;
         }
-        let entries = std::fs::read_dir(format!("/proc/{thread}/fd"))
-            .into_iter()
-            .flatten();
-        for entry in entries.flatten() {
-            let number = entry
-                .file_name()
-                .to_str()
-                .and_then(|name| name.parse::<u32>().ok());
-            let Some(number) = number else { continue };
+        for number in empty_if_gone(open_files::numbers_in(&format!("/proc/{thread}/fd")))? {
             let path = CString::new(format!("/proc/{thread}/fd/{number}")).unwrap_or_default();
             let node = fuse_inode(&path).map_or(0, |(_, node)| node);
             let same = |own: &&u32| same_open_file((leader, **own), (thread, number));

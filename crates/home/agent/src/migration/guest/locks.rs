@@ -26,7 +26,7 @@ impl Migration<'_> {
         {
             return Ok(());
         }
-        let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+        let locks = std::fs::read_to_string("/proc/locks")?;
         let is_file_services = |lock: &Lock<'_>| {
             lock.kind == "OFDLCK" || lock.kind == "FLOCK" && lock.pid == i64::from(std::process::id())
         };
@@ -77,8 +77,8 @@ impl Migration<'_> {
 }
 
 /// Returns the inodes on which a process holds record locks.
-pub(crate) fn record_locks(pid: u32) -> Vec<u64> {
-    let locks = std::fs::read_to_string("/proc/locks").unwrap_or_default();
+pub(crate) fn record_locks(pid: u32) -> std::io::Result<Vec<u64>> {
+    let locks = std::fs::read_to_string("/proc/locks")?;
     let is_its = |lock: &Lock<'_>| lock.kind == "POSIX" && lock.pid == i64::from(pid);
     let mut inodes: Vec<u64> = locks
         .lines()
@@ -87,7 +87,7 @@ pub(crate) fn record_locks(pid: u32) -> Vec<u64> {
         .map(|lock| lock.inode)
         .collect();
     inodes.dedup();
-    inodes
+    Ok(inodes)
 }
 
 /// A line of `/proc/locks`.

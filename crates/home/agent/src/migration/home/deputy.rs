@@ -88,7 +88,7 @@ impl InboundMigration<'_> {
             umask: guest.spawn.umask,
             limits: guest.spawn.limits,
             agent: std::process::id(),
-            locked: record_locks(self.deputy.pid),
+            locked: record_locks(self.deputy.pid).map_err(|error| format!("reading its locks: {error}"))?,
         };
         if image.files.iter().filter(|file| !file.memory).count() != restore_spec.mapped.len() {
             return Err("its image does not fit".to_owned());

@@ -110,7 +110,7 @@ impl SharedObjects {
             object.path.starts_with(b"/memfd:") || self.paths.get(&object.id) == Some(&None)
         };
         // A descriptor in flight would still refer to the original.
-        if self.survey.objects().iter().any(is_copied) && has_unreceived_descriptors(pid) {
+        if self.survey.objects().iter().any(is_copied) && has_unreceived_descriptors(pid)? {
             return Err(Refusal::temporary(
                 "descriptors that may refer to its shared memory are queued in one of its sockets",
             ));

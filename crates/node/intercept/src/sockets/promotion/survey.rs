@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use afield_abi::syscalls::nr;
-use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit};
+use afield_guests::descriptors::{Descriptor, has_queued_descriptors, look_up, open_file_limit, try_look_up};
 use afield_link::open_files::{Info, links};
 use afield_link::sys::compare::{self, other_open_file, same_open_file};
 use afield_linux::proc::{Maps, MapsEntry, empty_if_gone};
@@ -278,7 +278,7 @@ fn scan_table(
         let thing = things
             .iter()
             .position(|thing| refers_to(*thing, sender, (leader, number), &link));
-        let Some((thing, descriptor)) = thing.zip(look_up(leader, number)) else {
+        let Some((thing, descriptor)) = thing.zip(listed(try_look_up(leader, number))?) else {
             continue;
         };
         let flags = descriptor.flags as u32;
@@ -436,7 +436,7 @@ fn watches(
 }
 
 /// Refuses the replacement if a list from `/proc` could not be read, since it may contain a reference.
-fn listed<T: Default>(list: std::io::Result<T>) -> Result<T, Refusal> {
+pub(super) fn listed<T: Default>(list: std::io::Result<T>) -> Result<T, Refusal> {
     empty_if_gone(list).map_err(|error| Refusal::Failed(error.raw_os_error().unwrap_or(libc::EIO)))
 }
 

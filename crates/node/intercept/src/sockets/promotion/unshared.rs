@@ -3,11 +3,13 @@
 
 use std::os::fd::{AsFd, OwnedFd};
 
-use afield_guests::descriptors::{has_queued_descriptors, look_up};
+use afield_guests::descriptors::{has_queued_descriptors, try_look_up};
 use afield_guests::sys::seccomp::descriptor_of;
+use afield_link::open_files::links;
 use afield_link::promotion::{self, Kind as Made, ObjectSpec};
 use afield_link::sys::compare::same_open_file;
 use afield_link::wire;
+use afield_linux::proc::empty_if_gone;
 use zerocopy::IntoBytes;
 
 use super::peers::SockDiag;
@@ -84,10 +86,11 @@ impl UnsharedObjects<'_> {
                 .transpose()
                 .map_err(|error| Refusal::Failed(afield_guests::sys::errno(&error)))
         };
-        let flags = ends.map(|end| {
-            let file = end.and_then(|number| look_up(self.leader, number));
-            file.map_or(0, |file| file.flags as u32)
-        });
+        let flags_of = |end: Option<u32>| {
+            let file = end.map_or(Ok(None), |number| try_look_up(self.leader, number));
+            super::survey::listed(file).map(|file| file.map_or(0, |file| file.flags as u32))
+        };
+        let flags = [flags_of(ends[0])?, flags_of(ends[1])?];
         let files = [copy(ends[0])?, copy(ends[1])?];
         let mut making = ObjectSpec {
             kind: 0.into(),
@@ -151,21 +154,12 @@ impl UnsharedObjects<'_> {
     /// Finds another guest that shares a pipe, socket or similar object with guest `pid`. `things` lists the
     /// descriptors of `pid` to check, each with its `/proc/PID/fd` link target. Returns the shared
     /// descriptor's number and the other guest's pid.
-    pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> Option<(u32, u32)> {
+    pub fn other_holder(&self, pid: u32, things: &[(u32, Vec<u8>)]) -> std::io::Result<Option<(u32, u32)>> {
         for (other, thread) in self.supervisor.mount.guests.leaders() {
             if other == pid || things.is_empty() {
                 continue;
             }
-            let entries = std::fs::read_dir(format!("/proc/{thread}/fd"))
-                .into_iter()
-                .flatten();
-            for entry in entries.flatten() {
-                let name = entry.file_name();
-                let Some(number) = name.to_str().and_then(|name| name.parse::<u32>().ok()) else {
-                    continue;
-                };
-                let link = std::fs::read_link(entry.path()).unwrap_or_default();
-                let link = link.into_os_string().into_encoded_bytes();
+            for (number, link) in empty_if_gone(links(thread))? {
                 let is_same = |(own, same): &&(u32, Vec<u8>)| {
                     // Anonymous inodes of one type all have the same name.
                     *same == link
@@ -173,10 +167,10 @@ impl UnsharedObjects<'_> {
                             || same_open_file((self.leader, *own), (thread, number)))
                 };
                 if let Some((own, _)) = things.iter().find(is_same) {
-                    return Some((*own, other));
+                    return Ok(Some((*own, other)));
                 }
             }
         }
-        None
+        Ok(None)
     }
 }
