@@ -14,6 +14,7 @@ use super::calls;
 use super::notify::{SyscallSupervisor, Verdict, later};
 use crate::SupervisorState;
 use crate::forwarded::{Call, Reply, ReplyAction};
+use crate::sockets::promotion::own_handle;
 
 /// The `ioctl` that lists network interfaces.
 pub(super) const SIOCGIFCONF: u32 = 0x8912;
@@ -213,6 +214,11 @@ impl SyscallSupervisor {
         let arguments = notification.arguments;
         match self.home_object(tid, arguments[0] as u32) {
             Some((handle, descriptor)) if self.supervisor.mount.files.handles.is_seekable(handle) => {
+                // The node's kernel keeps the offset of a reopened file, whatever its descriptor number.
+                if own_handle(&self.supervisor, (pid, arguments[0] as u32), handle, &descriptor)? != handle {
+                    return Ok(Verdict::Answer(Answer::Continue));
+                }
+
                 // The node's file offset does not change. Record it so that the next read is not mistaken for
                 // a seek.
                 self.supervisor

@@ -15,7 +15,7 @@ use afield_guests::sys::inodes::fuse_inode;
 use afield_guests::sys::seccomp::descriptor_of;
 use afield_image::{Binding, Image};
 use afield_intercept::SupervisorState;
-use afield_intercept::sockets::promotion::{ApartKind as Kind, UnsharedObjects};
+use afield_intercept::sockets::promotion::{ApartKind as Kind, UnsharedObjects, outgoing_handle};
 use afield_link::migration::Refusal;
 use afield_link::open_files::{self, refuse};
 use afield_link::sys::compare::same_open_file;
@@ -92,7 +92,12 @@ pub fn describe_table(
         let object = match node {
             Some((mount, node)) if supervisor.mount.files.mount_points.is_mount(mount) => match node {
                 _ if node & (HANDLE | SPECIAL) != 0 => {
-                    let handle = supervisor.mount.files.object_of(node);
+                    let handle = supervisor
+                        .mount
+                        .files
+                        .object_of(node)
+                        .map(|handle| outgoing_handle(supervisor, (pid, number), handle, &file));
+                    let handle = handle.transpose().map_err(std::io::Error::from_raw_os_error)?;
                     let given =
                         handle.and_then(|handle| supervisor.mount.files.handles.export(handle, &file));
                     given.ok_or_else(|| Refusal::new(format!("home does not know its {}", name())))?

@@ -265,7 +265,8 @@ impl SyscallSupervisor {
         letter: &mut OutgoingMessages,
     ) -> Result<PassedDescriptor, i32> {
         let descriptor = look_up(tid, number).ok_or(libc::EBADF)?;
-        if let Some(handle) = self.home_handle(tid, number) {
+        if let Some(named) = self.home_handle(tid, number) {
+            let handle = promotion::outgoing_handle(&self.supervisor, (pid, number), named, &descriptor)?;
             let streams = &self.supervisor.mount.files.handles.streams;
             streams.untrack(&self.supervisor.mount, handle);
             return Ok(PassedDescriptor::Handle(handle));

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use afield_guests::descriptors::look_up;
+use afield_guests::descriptors::{Descriptor, look_up};
 use afield_link::wire::HandleOp;
 use afield_trace::{Order, Task, Watch};
 
@@ -37,11 +37,50 @@ pub fn locked_file(supervisor: &SupervisorState, pid: u32, number: u32) -> Optio
     }
     let question = files.new_probe();
     supervisor.installer.identify_file(pid, number, question).ok()?;
-    supervisor
-        .mount
-        .files
-        .coherent
-        .home_of_locked(files.take_probed(question)?)
+    supervisor.mount.files.coherent.home_of_locked(
+        files
+            .take_probed(question)
+            .filter(|&handle| files.contains(handle))?,
+    )
+}
+
+/// Returns the handle of the open file behind a guest's descriptor, given the `handle` that its inode names.
+///
+/// They differ if the file was reopened, as through `/dev/stdin`. In that case this blocks while the sandbox's
+/// init probes the descriptor.
+pub fn own_handle(
+    supervisor: &SupervisorState,
+    (pid, number): (u32, u32),
+    handle: u64,
+    file: &Descriptor,
+) -> Result<u64, i32> {
+    let mount = &supervisor.mount;
+    if !mount.files.handles.is_reopened(handle) || file.flags & libc::O_PATH as u64 != 0 {
+        return Ok(handle);
+    }
+
+    let probes = &mount.files.home.locked_files;
+    let question = probes.new_probe();
+    let probed = supervisor.installer.identify_file(pid, number, question);
+    probed.map_err(|error| afield_guests::sys::errno(&error))?;
+    probes.take_probed(question).ok_or(libc::EBADF)
+}
+
+/// Like [`own_handle`], for a descriptor that leaves the node. Sends home the offset of a reopened file.
+pub fn outgoing_handle(
+    supervisor: &SupervisorState,
+    (pid, number): (u32, u32),
+    handle: u64,
+    file: &Descriptor,
+) -> Result<u64, i32> {
+    let (own, mount) = (
+        own_handle(supervisor, (pid, number), handle, file)?,
+        &supervisor.mount,
+    );
+    if own != handle {
+        mount.files.handles.send_offset(mount, pid, own, file.offset)?;
+    }
+    Ok(own)
 }
 
 /// Starts moving the open file descriptions of `files` to home. A guest is passing these files to a process

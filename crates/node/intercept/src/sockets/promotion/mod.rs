@@ -59,8 +59,8 @@ use afield_mount::fs::handles;
 use tracing::debug;
 use zerocopy::IntoBytes;
 
-pub use self::files::locked_file;
 pub(super) use self::files::{SharedFile, begin_files};
+pub use self::files::{locked_file, outgoing_handle, own_handle};
 use self::memory::Copied;
 use self::peers::SockDiag;
 pub(super) use self::refusal::Refusal;

@@ -185,6 +185,8 @@ impl Driver for Handles {
     fn request(&self, shared: &Arc<Shared>, request: Request<'_>) -> Result<Outcome, i32> {
         if request.header.node & HIDDEN != 0 {
             hidden(shared, &request)
+        } else if let Some(reply) = shared.files.home.locked_files.answer(&request) {
+            Ok(Outcome::Reply(reply))
         } else {
             object(shared, request.opcode, &request.header, request.body())
         }
@@ -436,10 +438,16 @@ fn object(shared: &Arc<Shared>, opcode: Opcode, header: &RequestHeader, body: &[
             ask(request.handle, OperationKind::Plain, operation)
         }
         Opcode::SetAttributes => {
-            let handle = by_node()?;
+            let mut handle = by_node()?;
             let change: SetAttributesRequest = read(body)?;
             if change.valid & set_flag::SIZE != 0 {
                 files.handles.set_size(handle, change.size);
+
+                // A reopened file may be writable although the original is not.
+                if change.valid & set_flag::HANDLE != 0 {
+                    handle = change.handle;
+                    files.handles.set_size(handle, change.size);
+                }
             }
             let operation = Operation {
                 data: body,

@@ -70,31 +70,52 @@ pub(super) fn release(shared: &Shared, header: &RequestHeader, body: &[u8]) {
         }
         return handles.forget(release.handle);
     }
-    let last = handles.change(release.handle, |known| {
+
+    release_handle(shared, release.handle);
+    let original = header.node & !HANDLE;
+    if original != release.handle {
+        handles.change(original, |known| known.reopens = known.reopens.saturating_sub(1));
+        release_handle(shared, original);
+    }
+}
+
+fn release_handle(shared: &Shared, handle: u64) {
+    let handles = &shared.files.handles;
+    let last = handles.change(handle, |known| {
         known.opens = known.opens.saturating_sub(1);
         (known.opens == 0).then_some((known.shared, known.opener))
     });
     let Some(Some((kept, opener))) = last else {
         return;
     };
+
+    // The deputy must keep the descriptors of a guest that has moved away.
+    let is_here = |pid| {
+        shared
+            .guests
+            .lock()
+            .process(pid)
+            .is_some_and(|process| !process.has_left)
+    };
     if opener != 0
-        && let Err(errno) = Operation::new(HandleOp::Close, release.handle).send(shared, opener, 0)
+        && is_here(opener)
+        && let Err(errno) = Operation::new(HandleOp::Close, handle).send(shared, opener, 0)
     {
-        debug!("closing object {}: errno {errno}", release.handle);
+        debug!("closing object {handle}: errno {errno}");
     }
-    shared.files.unmapped(header.node);
-    for pid in handles.mapped.keepers(release.handle) {
-        if let Err(errno) = Operation::new(HandleOp::Close, release.handle).send(shared, pid, 0) {
-            debug!("closing object {}: errno {errno}", release.handle);
+    shared.files.unmapped(HANDLE | handle);
+    for pid in handles.mapped.keepers(handle) {
+        if let Err(errno) = Operation::new(HandleOp::Close, handle).send(shared, pid, 0) {
+            debug!("closing object {handle}: errno {errno}");
         }
     }
     if kept {
-        handles.change(release.handle, |known| known.shared = false);
-        if let Err(error) = shared.home.released(release.handle) {
+        handles.change(handle, |known| known.shared = false);
+        if let Err(error) = shared.home.released(handle) {
             debug!("notifying home: {error}");
         }
     }
-    handles.forget_if_unused(release.handle);
+    handles.forget_if_unused(handle);
 }
 
 pub(super) fn open_reply(unique: u64, handle: u64, stream: bool) -> Vec<u8> {

@@ -120,6 +120,10 @@ pub fn replied(
                 known.opens = 1;
                 known.opener = request.pid;
             });
+            files.handles.change(request.handle, |known| {
+                known.opens += 1;
+                known.reopens += 1;
+            });
             if let Some(process) = shared.guests.lock().process_mut(request.pid) {
                 // Both handles share the inode by which `close` searches for remaining descriptors.
                 process.duplicates.add(new);

@@ -11,9 +11,11 @@ use afield_link::wire::{HandleReply, Inherited, NODE_HANDLE, reply_flags, tty_si
 
 use super::closing::DescriptorScanner;
 use super::mapped::MappedObjects;
+use super::operations::follow_seek;
 use super::streams::Streams;
 use crate::fs::owners::Owner;
 use crate::fs::{HANDLE, lock};
+use crate::session::Shared;
 
 /// Maximum number of polling processes woken when a file or socket at home becomes ready.
 pub(super) const POLLERS_MAX: usize = 64;
@@ -69,6 +71,8 @@ pub(super) struct ObjectState {
     /// The pid of the guest that reopened this file to get a separate file offset. Zero if the file was not
     /// reopened.
     pub(super) opener: u32,
+    /// How many of `opens` are reopened files, which have their own handles but use this object's inode.
+    pub(super) reopens: u32,
     /// The object is a netlink socket.
     pub(super) netlink: bool,
     /// True if this socket is one end of a guest's socket pair. The pair moved to home when the guest passed
@@ -208,6 +212,16 @@ impl Handles {
         if stream || handle & NODE_HANDLE == 0 {
             self.streams.opened(handle);
         }
+    }
+
+    /// Returns whether open files with other handles use the inode of `handle`.
+    pub fn is_reopened(&self, handle: u64) -> bool {
+        self.get(handle).is_some_and(|known| known.reopens > 0)
+    }
+
+    /// Makes the deputy of `pid` seek `handle` to `offset`, if a guest has done so only in the node's kernel.
+    pub fn send_offset(&self, shared: &Shared, pid: u32, handle: u64, offset: i64) -> Result<(), i32> {
+        follow_seek(shared, pid, handle, self.get(handle).ok_or(libc::EBADF)?, offset)
     }
 
     /// Describes a migrating guest's descriptor for a file or socket at home. The destination node recreates

@@ -65,7 +65,7 @@ impl LockedFiles {
 
     /// Answers a dummy FUSE `GETLK` request and saves its file handle. The sandbox's init process makes such
     /// a request to reveal which handle belongs to a descriptor. Returns `None` for other requests.
-    pub(super) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
+    pub(in crate::fs) fn answer(&self, request: &Request<'_>) -> Option<Vec<u8>> {
         if request.opcode != Opcode::GetLock || request.header.pid != INIT {
             return None;
         }
@@ -82,10 +82,13 @@ impl LockedFiles {
     }
 
     /// Removes and returns the FUSE file handle found by the probe with ID `question`. A probe is a dummy
-    /// lock test that shows the FUSE server a descriptor's file handle. Returns `None` unless the probed file
-    /// holds a lock.
+    /// lock test that shows the FUSE server a descriptor's file handle.
     pub fn take_probed(&self, question: u32) -> Option<u64> {
-        let handle = lock(&self.probed).remove(&question)?;
-        lock(&self.files).contains(&handle).then_some(handle)
+        lock(&self.probed).remove(&question)
+    }
+
+    /// Returns whether the open file `handle` may hold a lock.
+    pub fn contains(&self, handle: u64) -> bool {
+        lock(&self.files).contains(&handle)
     }
 }
