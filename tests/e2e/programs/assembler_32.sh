@@ -16,7 +16,9 @@ $AF sh -c 'exec ./script'
 # With a pipe from its vfork parent, the assembler's process cannot move, so the compilation starts again at home.
 if [ "$AF" ]; then
     export afield=${AF%% *} AFIELD_GO=gcc AFIELD_STAY=grep,afield
-    $afield run --spread sh -ec 'until gcc -Btools/ -pipe -c a.c -o piped.o || exit; $afield log | grep "starts again" > /dev/null; do :; done'
+    $afield run --spread sh -ec 'until gcc -Btools/ -pipe -c a.c -o piped.o || exit; $afield log | grep "starts again" > /dev/null; do :; done
+        gcc -Btools/ -pipe -c a.c -o piped.o'
+    if $afield log | grep -e 'shares memory' -e 'node was lost'; then exit 1; fi
 else
     gcc -Btools/ -pipe -c a.c -o piped.o
 fi

@@ -280,6 +280,8 @@ pub enum ToSupervisor {
     /// The program with this pid, or a descendant, shares memory or IPC objects. Such a program must run at
     /// home, so afield will start it there next time.
     Shares(u32),
+    /// The program with this pid, or a descendant, executes a program that can run only at home.
+    ExecutesAtHome(u32),
     /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see
     /// usage on a node, so afield must add it to the `RUSAGE_CHILDREN` totals of the guest's ancestors.
     Charge {

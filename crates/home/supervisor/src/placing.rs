@@ -143,6 +143,7 @@ impl Placer {
             PlacementReason::Pinned if node.is_some() => Reason::PinnedNode,
             PlacementReason::Pinned => Reason::PinnedHome,
             PlacementReason::Shares => Reason::SharesMemory,
+            PlacementReason::ExecutesAtHome => Reason::ExecutesAtHome,
             PlacementReason::Memory => Reason::Memory,
             PlacementReason::Executes => Reason::Launcher,
             PlacementReason::NoCapacity if self.nodes.is_empty() => Reason::NoNodes,
@@ -222,6 +223,11 @@ impl Placer {
     /// home.
     pub fn shares(&mut self, ticket: Ticket) {
         self.planner.shares(ticket);
+    }
+
+    /// Records that a program executes one that can run only at home, so that its later runs start there.
+    pub fn executes_at_home(&mut self, ticket: Ticket) {
+        self.planner.executes_at_home(ticket);
     }
 
     /// Records that node `index` has rejected a program. The scheduler avoids that node for

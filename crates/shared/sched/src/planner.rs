@@ -79,6 +79,8 @@ pub enum PlacementReason {
     Pinned,
     /// The program stays at home because an earlier run shared memory or IPC objects with other processes.
     Shares,
+    /// The program stays at home because an earlier run executed a program that can run only there.
+    ExecutesAtHome,
     /// The program stays at home because no suitable node has free capacity, or there are no nodes.
     NoCapacity,
     /// The program goes to a node because home has less free memory than the program needed in earlier runs.
@@ -100,6 +102,7 @@ impl fmt::Display for PlacementReason {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Pinned => formatter.write_str("set by the configuration"),
+            Self::ExecutesAtHome => formatter.write_str("it executes a program that can run only at home"),
             Self::Shares => formatter.write_str("it shares memory with other programs"),
             Self::NoCapacity => formatter.write_str("no node has free capacity"),
             Self::Memory => formatter.write_str("home has too little free memory"),
@@ -330,6 +333,13 @@ impl Planner {
     pub fn shares(&mut self, ticket: Ticket) {
         if let Some(followed) = self.tickets.get(&ticket.0) {
             self.profiles.learn_shares(&followed.program);
+        }
+    }
+
+    /// Records that a program executes one that can run only at home, so that its later runs start there.
+    pub fn executes_at_home(&mut self, ticket: Ticket) {
+        if let Some(followed) = self.tickets.get(&ticket.0) {
+            self.profiles.learn_executes_at_home(&followed.program);
         }
     }
 
@@ -564,6 +574,9 @@ impl Planner {
         }
         if self.profiles.shares(program) {
             return (Site::Home, PlacementReason::Shares);
+        }
+        if self.profiles.executes_at_home(program) {
+            return (Site::Home, PlacementReason::ExecutesAtHome);
         }
         let is_sent = is_pinned(&self.pins.go);
         let is_launcher = trees::is_known_launcher(program.name())

@@ -16,6 +16,9 @@ const MISSED_INSTRUCTION: &str = "missed instruction";
 /// keyed by program name, options and first operand, so marking one Python script does not mark all others.
 const SHARES: &str = "shares";
 
+/// Name of the flag that marks a program as executing one that can run only at home. Keyed like [`SHARES`].
+const EXECUTES_AT_HOME: &str = "executes at home";
+
 /// Name of the counter that records how often a program has finished at home. The scheduler keeps one such
 /// counter per program name.
 const HOME_RUNS: &str = "home runs";
@@ -281,6 +284,15 @@ impl Profiles {
 
     pub(crate) fn learn_shares(&mut self, program: &Program) {
         self.learn_fact(program.subject_fact_key(SHARES));
+    }
+
+    pub(crate) fn executes_at_home(&self, program: &Program) -> bool {
+        self.by_key
+            .contains_key(&program.subject_fact_key(EXECUTES_AT_HOME))
+    }
+
+    pub(crate) fn learn_executes_at_home(&mut self, program: &Program) {
+        self.learn_fact(program.subject_fact_key(EXECUTES_AT_HOME));
     }
 
     fn learn_fact(&mut self, key: u64) {

@@ -252,7 +252,7 @@ fn refuse(session: &Session, pid: u32, id: u64, (number, errno): (u32, i32)) -> 
             && session.confinement.view().is_plain()
             && recovery::is_recoverable(session, &deputy.job_record)
         {
-            supervisor.tell_shares(deputy.job);
+            supervisor.tell_executes_at_home(deputy.job);
             recovery::evict_everywhere(session, &deputy.job_record, NEEDS_HOME);
             return Ok(());
         }

@@ -142,6 +142,12 @@ impl Supervisor {
         let _ = self.send(&ToSupervisor::Shares(pid));
     }
 
+    /// Reports that program `pid` executes a program that can run only at home.
+    pub fn tell_executes_at_home(&self, pid: u32) {
+        // A supervisor that has ended places nothing more.
+        let _ = self.send(&ToSupervisor::ExecutesAtHome(pid));
+    }
+
     /// Returns the job's guests on one node.
     pub(super) fn guests_on(&self, session: &Session) -> Vec<Arc<DeputyEntry>> {
         let is_own = |deputy: &Arc<DeputyEntry>| {

@@ -11,6 +11,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use super::Supervisor;
 use crate::agent::Connection;
 use crate::caller;
+use crate::report::Reason;
 use crate::rerun::{ANSWER_BYTES, Question};
 use crate::sys::{self, Notification};
 
@@ -77,7 +78,11 @@ impl Supervisor {
         if question == Question::AnyNode && node.is_none() {
             node = self.placing.send_anywhere(ticket);
         }
-        self.report.runs_again(call.thread, node);
+        let reason = match why.starts_with(NEEDS_HOME.as_bytes()) {
+            true => Reason::ExecutesAtHome,
+            false => Reason::Rerun,
+        };
+        self.report.runs_again(call.thread, node, reason);
         if let Some(node) = node.and_then(|node| self.nodes.get(node))
             && node.order.count_bytes() < ANSWER_BYTES
         {

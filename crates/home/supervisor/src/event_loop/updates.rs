@@ -116,6 +116,11 @@ impl Supervisor {
                         self.placing.shares(running.ticket);
                     }
                 }
+                Ok(Some(ToSupervisor::ExecutesAtHome(process))) => {
+                    if let Some(running) = self.running.get(process) {
+                        self.placing.executes_at_home(running.ticket);
+                    }
+                }
                 Ok(Some(ToSupervisor::Used(used))) => {
                     if self.used.len() < USED_MAX {
                         self.used.insert(used.pid, used);

@@ -160,10 +160,10 @@ impl Reporter {
         }
     }
 
-    /// Records that a program whose node was lost starts again on another node, or at home if `node` is `None`.
-    pub fn runs_again(&mut self, pid: u32, node: Option<usize>) {
+    /// Records that a program starts again on another node, or at home if `node` is `None`.
+    pub fn runs_again(&mut self, pid: u32, node: Option<usize>, reason: Reason) {
         if let Some(command) = self.ledger.lost(pid) {
-            self.placed(pid, command, node, Reason::Rerun);
+            self.placed(pid, command, node, reason);
         }
     }
 

@@ -13,6 +13,7 @@ pub enum Reason {
     PinnedHome,
     PinnedNode,
     SharesMemory,
+    ExecutesAtHome,
     NoNodes,
     Unreachable,
     NoCapacity,
@@ -42,6 +43,7 @@ impl fmt::Display for Reason {
             Self::PinnedHome => "listed in `stay`",
             Self::PinnedNode => "listed in `go`",
             Self::SharesMemory => "shares memory with other programs",
+            Self::ExecutesAtHome => "executes a program that can run only at home",
             Self::NoNodes => "no node is configured",
             Self::Unreachable => "no node is connected",
             Self::NoCapacity => "no suitable node is free",
@@ -76,6 +78,7 @@ impl Reason {
             }
             Self::PinnedHome | Self::PinnedNode => "the `stay` setting keeps the busiest programs at home",
             Self::SharesMemory => "the programs share memory, so they must run on one machine",
+            Self::ExecutesAtHome => "the programs execute others that can run only at home",
             Self::NoNodes => "no node is configured; `afield node add` adds one",
             Self::Unreachable => "no node was connected in time (see `afield nodes`)",
             Self::Memory | Self::NoCapacity => {

@@ -103,8 +103,12 @@ impl Planner {
         {
             child.family.parent = Some(parent);
             let family = &mut followed.family;
-            family.is_divided |=
-                is_special || family.running_children > 0 || placement.why == PlacementReason::Shares;
+            family.is_divided |= is_special
+                || family.running_children > 0
+                || matches!(
+                    placement.why,
+                    PlacementReason::Shares | PlacementReason::ExecutesAtHome
+                );
             family.children = family.children.saturating_add(1);
             family.descendants = family.descendants.saturating_add(1);
             family.running_children += 1;
