@@ -85,7 +85,7 @@ const TOOLS: [(&str, &str, i32, &str, &str); 8] = [
     ),
     (
         "fio",
-        "fio --name=a --ioengine=io_uring --size=64k --rw=write --filename=f",
+        "fio --name=a --ioengine=io_uring --size=64k --rw=write --filename=f --disk_util=0",
         1,
         "kernel doesn't support io_uring",
         "io_uring_setup",

@@ -50,7 +50,7 @@ $AF nginx -p $PWD -c nginx.conf & until_served; curl -s $URL/small; [ $(cat ngin
 curl -s -o /dev/null -w '%{{http_code}} %{{size_download}}\\n' $URL/zeros $URL/nosuch $URL/teapot; curl -s -r 5-20 $URL/large | md5sum; curl -s --unix-socket socket http://x/small; curl -s $URL/proxy/large | cmp - www/large && echo same by proxy
 curl -s -T www/large $URL/put; echo; curl -sZ $URL/large -o 1.out $URL/large -o 2.out $URL/large -o 3.out $URL/large -o 4.out 2> /dev/null; cmp 1.out www/large && cmp 2.out 1.out && cmp 3.out 1.out && cmp 4.out 1.out && echo four
 ab -q -n $((50 * SCALE)) -c 10 $URL/small | grep -E '^(Complete|Failed|Non-2xx|Document Length)'; ab -q -k -n $((200 * SCALE)) -c 20 $URL/zeros | grep -E '^(Complete|Failed|Non-2xx|Keep-Alive|HTML)'
-kill -HUP $!; for i in $(seq $((5 * SCALE))); do curl -s $URL/small; done | sort | uniq -c; kill -QUIT $!; wait $!; echo $?; ls nginx.pid; grep -c GET logs/access.log; grep -v notice logs/error.log | sed 's/.*: .[0-9]* //; s/,.*//; s:/.*/www:www:'"));
+kill -HUP $!; for i in $(seq $((5 * SCALE))); do curl -s $URL/small; done | sort | uniq -c; kill -QUIT $!; wait $!; echo $?; ls nginx.pid; grep -c GET logs/access.log; grep -v notice logs/error.log | sed 's/.*: .[0-9]* //; s/,.*//; s:/.*/www:www:'")).stderr("nginx.pid");
 }
 
 cases! {
@@ -98,7 +98,7 @@ fn ssh(server: &str, client: &str) -> Case {
 S 127.0.0.1 'echo out; echo err >&2; exit 3'; echo $?; echo input | S 127.0.0.1 'tr a-z A-Z; echo $0'; WORD=sent S -o SendEnv=WORD 127.0.0.1 'echo $WORD; cd /; pwd'; S 127.0.0.1 cat $PWD/large | cmp - large && echo same; S 127.0.0.1 \"cat > $PWD/copy\" < large; cmp copy large && echo same
 S -tt 127.0.0.1 'tty | cut -c 1-9; stty size; exit 4' < /dev/null; echo $?; {client} scp -q -F config large 127.0.0.1:$PWD/copy; cmp copy large && echo copied; printf 'ls large\\nget large copy\\n' | {client} sftp -q -F config -b - 127.0.0.1; cmp copy large && echo got; S 127.0.0.1 'kill -TERM $$'; echo $?; S 127.0.0.1 sleep 0.1; echo $?
 kill $!; wait $!; echo $?{SSH_CLEAN}"))
-    .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120)
+    .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").needs("/usr/lib/x86_64-linux-gnu/libnss_wrapper.so").seconds(120).stderr("err")
 }
 
 cases! {
@@ -106,7 +106,7 @@ cases! {
     /// child serves unauthenticated clients. The test overrides `HOME` to skip root's login scripts.
     ssh_server_of_root [root]: at_home(&format!("mkdir -p -m 755 /run/sshd; {SSH}sed -i 's/^User .*/User root/' config; echo PermitRootLogin yes >> sshd_config; echo SetEnv HOME=$PWD >> sshd_config; $AF /usr/sbin/sshd -D -e -f sshd_config 2> log & until_served; S() {{ ssh -F config \"$@\"; }}
 S 127.0.0.1 'echo out; echo err >&2; exit 3'; echo $?; echo input | S 127.0.0.1 'tr a-z A-Z; id -u'; S 127.0.0.1 cat $PWD/large | cmp - large && echo same; S -tt 127.0.0.1 'tty | cut -c 1-9; exit 4' < /dev/null; echo $?; S -i nosuch -o IdentitiesOnly=yes -o IdentityFile=nosuch -o BatchMode=yes 127.0.0.1 true 2> /dev/null; echo $?; scp -q -F config large 127.0.0.1:$PWD/copy; cmp copy large && echo copied; kill $!; wait $!; echo $?; grep -c '^Accepted publickey for root' log{SSH_CLEAN}"))
-        .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").seconds(120);
+        .tools(&["ssh", "ssh-keygen"]).needs("/usr/sbin/sshd").seconds(120).stderr("err");
 }
 
 cases! {
