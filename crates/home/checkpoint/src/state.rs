@@ -25,6 +25,9 @@ use crate::sockets::Socket;
 pub struct State {
     /// The time at which the processes were stopped for the checkpoint, in microseconds since the Unix epoch.
     pub taken_us: u64,
+    /// Whether an undo log began with this checkpoint.
+    #[serde(default)]
+    pub(crate) has_log: bool,
     /// The pid of the process that the user asked to checkpoint. If ancestors of that process were saved too,
     /// this is the topmost ancestor's pid instead. `afield restore` exits with this process's status.
     pub root: u32,

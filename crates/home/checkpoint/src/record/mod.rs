@@ -164,8 +164,9 @@ impl Recorder {
         Ok(())
     }
 
-    /// Returns the time that identifies the checkpoint.
-    pub fn taken_us(&self) -> u64 {
+    /// Notes that the checkpoint gets an undo log, and returns the time that identifies both.
+    pub fn attach_log(&mut self) -> u64 {
+        self.state.has_log = true;
         self.state.taken_us
     }
 

@@ -3,7 +3,8 @@
 //! An undo log, if there is one, gives the steps back to the checkpoint. The open and mapped files are then
 //! compared, as those steps would leave them, with their saved state.
 
-use std::fs::File;
+use std::collections::HashSet;
+use std::fs::{self, File};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -122,6 +123,7 @@ impl Changes {
             found.ok_or(rustix::io::Errno::NOENT).context(what)?;
         }
         survey.check_users();
+        survey.check_writers();
 
         let Survey {
             mut changes,
@@ -209,6 +211,12 @@ impl Survey<'_> {
             ));
             Default::default()
         });
+        if self.changes.logs.is_empty() && state.has_log && !self.options.keep_files {
+            self.changes.notices.push(format!(
+                "its undo log {} is missing or used up, so its changes to files may happen twice",
+                directory.path().display()
+            ));
+        }
         if self.changes.logs.is_empty() || self.options.keep_files {
             return Ok(());
         }
@@ -456,6 +464,41 @@ impl Survey<'_> {
         }
         self.changes.steps.extend(steps.into_iter().rev());
         Ok(())
+    }
+
+    /// Objects to removing a file that another process has open for writing, whose output would be lost.
+    fn check_writers(&mut self) {
+        let removals = self
+            .changes
+            .steps
+            .iter()
+            .filter(|step| matches!(step.action, Action::Remove(Some(_))));
+        let mut removed: HashSet<_> = removals.map(|step| &step.path).collect();
+        // The agent and the deputies may not have closed the job's files yet.
+        let own = fs::read_link("/proc/self/exe").unwrap_or_default();
+        let is_other =
+            |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program != own);
+
+        for pid in tree::all_pids() {
+            if removed.is_empty() || !is_other(pid) {
+                continue;
+            }
+            // Processes and descriptors come and go.
+            for entry in fs::read_dir(format!("/proc/{pid}/fd"))
+                .into_iter()
+                .flatten()
+                .flatten()
+            {
+                if entry.metadata().is_ok_and(|link| !link.permissions().readonly())
+                    && let Ok(path) = fs::read_link(entry.path())
+                    && removed.remove(&path)
+                {
+                    let name = shown(path.as_os_str().as_encoded_bytes());
+                    self.objections
+                        .push(format!("process {pid} has {name} open for writing"));
+                }
+            }
+        }
     }
 
     /// Objects to changing files under a running process.

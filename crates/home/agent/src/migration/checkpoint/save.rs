@@ -262,7 +262,7 @@ impl<'a> Series<'a> {
         }
         recorder.capture(&mut output.writer, self.client, |pid| members.is_spare(pid))?;
         if let Some(scheduled) = self.scheduled {
-            scheduled.begin_log(recorder.taken_us(), &handles, group.is_some())?;
+            scheduled.begin_log(recorder.attach_log(), &handles, group.is_some())?;
         }
         Ok(recorder)
     }
