@@ -8,7 +8,7 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::FileTypeExt;
 
 use afield_link::recreate::set_flags;
-use rustix::fs::{CWD, Mode, OFlags};
+use rustix::fs::{Mode, OFlags};
 use rustix::pty::{self, OpenptFlags};
 use rustix::termios::{self, Winsize};
 use serde::{Deserialize, Serialize};
@@ -93,9 +93,6 @@ impl Fifo {
     fn create(&self, is_resumed: bool) -> io::Result<Vec<OwnedFd>> {
         let inode = match self.path.as_deref().map(as_path) {
             Some(path) => {
-                if !path.exists() {
-                    rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
-                }
                 if !fs::metadata(path)?.file_type().is_fifo() {
                     return Err(io::Error::other("it is no longer a FIFO; move it away"));
                 }

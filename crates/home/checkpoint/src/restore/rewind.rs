@@ -8,18 +8,21 @@ use std::io::{self, Read, Write};
 use std::net::Shutdown;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
+use std::path::Path;
 
 use afield_home_sys::{process, signals};
 use afield_link::wire;
 use afield_proto::channel::{self, Incoming};
 use afield_rerun::files::{LogDirectory, Status, Store, Transaction};
-use rustix::fs::SeekFrom;
+use rustix::fs::{CWD, Mode, SeekFrom};
 use serde::{Deserialize, Serialize};
 
 use super::changes::Changes;
 use super::{Options, fork_orphan, notify};
 use crate::State;
+use crate::channels::Channel;
 use crate::error::{Context, Error};
+use crate::state::as_path;
 
 /// The number of steps that a restore names. `--dry-run` names all.
 const SHOWN_STEPS_MAX: usize = 3;
@@ -62,7 +65,7 @@ impl Rewind {
                 rewind.outputs.push((file.try_clone().context("dup")?, offset));
             }
         }
-        if changes.steps.is_empty() && changes.logs.is_empty() {
+        if changes.steps.is_empty() && changes.logs.is_empty() && missing_fifos(state).is_empty() {
             return Ok(rewind);
         }
 
@@ -70,7 +73,7 @@ impl Rewind {
         if fork_orphan()? {
             // The job's former descriptors hold its locks and addresses.
             drop((own, options.resumption.take()));
-            if let Err(error) = guard(changes, options, &other) {
+            if let Err(error) = guard(changes, state, options, &other) {
                 notify(&error.to_string());
             }
             process::exit(0);
@@ -141,7 +144,16 @@ fn summary(changes: &Changes, store: Option<String>) -> Option<String> {
     })
 }
 
-fn guard(changes: &Changes, options: &Options, mut socket: &UnixStream) -> Result<(), Error> {
+/// Returns the paths of the job's FIFOs that have been removed since the checkpoint.
+fn missing_fifos(state: &State) -> Vec<&Path> {
+    let paths = state.channels.iter().filter_map(|channel| match channel {
+        Channel::Fifo(fifo) => fifo.path.as_deref().map(as_path),
+        _ => None,
+    });
+    paths.filter(|path| !path.exists()).collect()
+}
+
+fn guard(changes: &Changes, state: &State, options: &Options, mut socket: &UnixStream) -> Result<(), Error> {
     // A signal to the restore's process group must not end the guard.
     signals::set_blocked(signals::ALL);
     rustix::process::setsid().context("setsid")?;
@@ -150,7 +162,18 @@ fn guard(changes: &Changes, options: &Options, mut socket: &UnixStream) -> Resul
         .identity;
 
     let mut transaction = Transaction::new(Some(Store::new(options.store.clone())));
-    let applied = transaction.apply(&changes.steps);
+    let mut fifos = Vec::new();
+    let applied = transaction
+        .apply(&changes.steps)
+        .map_err(|error| Error::Refused(error.to_string()))
+        .and_then(|()| {
+            for path in missing_fifos(state) {
+                rustix::fs::mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR).context(path.display())?;
+                fifos.push(path);
+            }
+            Ok(())
+        });
+
     let saved = transaction
         .store
         .as_ref()
@@ -173,6 +196,11 @@ fn guard(changes: &Changes, options: &Options, mut socket: &UnixStream) -> Resul
             .context(options.store.display());
     }
 
+    for path in fifos {
+        if let Err(error) = std::fs::remove_file(path) {
+            notify(&format!("cannot remove {}: {error}", path.display()));
+        }
+    }
     let errors = transaction.revert(Some(messages));
     if errors.is_empty() && !changes.steps.is_empty() {
         notify("the restore did not succeed, so its changes to files have been reverted");
