@@ -20,6 +20,7 @@ cases! {
            ulimit -c 0; mount -t tmpfs none disk && python3 test.py && $BIN/afield agent stop --force > /dev/null 2>&1' && rm -r own"#,
     ).no_guest();
     killed_from_home: Case::home("$BIN/killed $AF").with_program("killed");
+    killed_while_spread: Case::home("$BIN/killed ${AF:+$BIN/afield run --spread}").with_program("killed").no_guest();
     killed_by_a_guest: Case::program("killed");
     out_of_descriptors: with_python(
         include_str!("../programs/descriptor_limit.py"),

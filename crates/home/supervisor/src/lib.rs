@@ -160,14 +160,12 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
     let tracer = agent.as_ref().ok().and_then(agent::Connection::agent);
     let pass = random()?;
     let (ours, theirs) = UnixStream::pair().map_err(failed("sockets"))?;
-    // The user has not asked for a supervisor, and takes its pid for the program's.
-    let (is_hidden, pid) = (spread.home_start.is_some(), std::process::id());
+    // The user knows the job by the supervisor's pid, so `SIGKILL` must reach the program.
+    let pid = std::process::id();
     let first = || {
-        if is_hidden {
-            process::end_with_parent(libc::SIGKILL);
-            if std::os::unix::process::parent_id() != pid {
-                return process::EXIT_OWN_FAILURE;
-            }
+        process::end_with_parent(libc::SIGKILL);
+        if std::os::unix::process::parent_id() != pid {
+            return process::EXIT_OWN_FAILURE;
         }
 
         // Let the agent trace this process, so that it can migrate a long-running program.
@@ -198,9 +196,7 @@ pub fn run(spread: Spread, execute: impl FnOnce() -> u8) -> Result<Infallible, S
         }
     };
     drop(ours);
-    if is_hidden {
-        outlive(&spread, child);
-    }
+    outlive(&spread, child);
     serve(
         spread,
         (child, Supervised::Child(child, listener)),
