@@ -93,7 +93,8 @@ fetches_little '/usr/bin/python3 -S link.py'
 }
 
 /// The node sends a linker's mapped output file to home in whole pages. Sending only the changed bytes would
-/// take many small writes, because the zeros in object code look unchanged in a new file.
+/// take many small writes, because the zeros in object code look unchanged in a new file. The output
+/// resembles a symbol table; sparser stores are sent exactly, because another process may own the gaps.
 #[test]
 fn a_linkers_mapped_output_is_written_in_whole_pages() {
     check(
@@ -106,7 +107,7 @@ int main(int count, char **names) {
     int file = open(names[1], O_RDWR | O_CREAT, 0644), size = 1 << 20;
     if (ftruncate(file, size)) return 1;
     char *out = mmap(0, size, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
-    for (int at = 0; at < size; at += 128) out[at] = at % 251 + 1;
+    for (int at = 0; at < size; at += 24) out[at] = at % 251 + 1;
 }
 END
 cc -o ld.test out.c
@@ -139,10 +140,10 @@ kill $!; wait $! || true
     );
 }
 
-/// A compiler reads a cached header file with only two FUSE requests, `OPEN` and `RELEASE`. The node's FUSE
+/// A compiler reads a cached header file with only `OPEN`, `FLUSH` and `RELEASE`. The node's FUSE
 /// server makes one write system call per reply, so the test counts those writes.
 #[test]
-fn a_cached_header_takes_two_requests() {
+fn a_cached_header_takes_three_requests() {
     check(
         r#"
 for i in {1..300}; do echo "int v$i;" >$i.h; printf '#include "%s.h"\n' $i; done >many.c; : >none.c
@@ -150,13 +151,12 @@ server=$(dirname $(grep -lx files /proc/$(session)/task/*/comm))
 replies() { $AS_NODE awk '/syscw/ { print $2 }' $server/io; }
 cost() { there gcc -S $1; there gcc -S $1; local before=$(replies); there gcc -S $1; echo $(($(replies) - before)); }
 extra=$(($(cost many.c) - $(cost none.c)))
-((450 < extra && extra < 750))
+((750 < extra && extra < 1050))
 "#,
     );
 }
 
-/// A compiler's record locks are released when it closes the file. Compilers are a special case, because
-/// afield lets them close files without the FUSE `FLUSH` request that normally releases locks.
+/// A compiler's record locks are released when it closes the file.
 #[test]
 fn a_compiler_releases_record_locks_on_close() {
     check(

@@ -3,7 +3,6 @@
 mod hostile;
 
 use std::collections::VecDeque;
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
@@ -13,7 +12,6 @@ use afield_link::control::{
 };
 use afield_link::frame::{FILE_ID, Frame, Kind};
 use afield_link::migration::{MovedGuest, Refusal};
-use afield_link::secure::Fingerprint;
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::stream::{Reader, Writer, split};
 use afield_link::wire::{
