@@ -225,7 +225,7 @@ impl SyscallSupervisor {
                     .mount
                     .files
                     .handles
-                    .set_offset(handle, descriptor.offset);
+                    .supersede_offset(handle, descriptor.offset);
                 let target = (arguments[1] as i64, arguments[2], 0);
                 self.operate(
                     notification,

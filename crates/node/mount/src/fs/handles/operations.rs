@@ -175,6 +175,10 @@ pub(super) fn follow_seek(
         return Ok(());
     }
     shared.files.handles.set_offset(handle, offset);
+    if known.superseded == Some(offset) {
+        return Ok(());
+    }
+
     Operation {
         offset,
         argument: libc::SEEK_SET as u64,

@@ -35,6 +35,9 @@ pub(super) struct ObjectState {
     /// The file position in the node's kernel after the last operation that moved it. A read or write that
     /// starts elsewhere needs a seek at home first.
     pub(super) offset: i64,
+    /// The position in the node's kernel when home executed an `lseek`, until the next read or write. One that
+    /// starts there needs no seek. It cannot replace `offset`: it is stale if another thread was writing.
+    pub(super) superseded: Option<i64>,
     /// True if several FUSE files on the node represent this one open file at home. This happens when guests
     /// that share the file arrive on the node. Each FUSE file has its own offset, which may differ from
     /// home's.
@@ -374,12 +377,20 @@ impl Handles {
     }
 
     /// Records the file position that the node's kernel now has for `handle`, a file that is open at home.
-    pub fn set_offset(&self, handle: u64, offset: i64) {
-        self.change(handle, |known| known.offset = offset);
+    pub(super) fn set_offset(&self, handle: u64, offset: i64) {
+        self.change(handle, |known| (known.offset, known.superseded) = (offset, None));
+    }
+
+    /// Records that home executes an `lseek` on `handle`, while the position in the node's kernel stays `offset`.
+    pub fn supersede_offset(&self, handle: u64, offset: i64) {
+        self.change(handle, |known| known.superseded = Some(offset));
     }
 
     pub(super) fn advance(&self, handle: u64, count: i64) {
-        self.change(handle, |known| known.offset += count);
+        self.change(handle, |known| {
+            known.offset += count;
+            known.superseded = None;
+        });
     }
 
     /// Updates the cached poll events of a file or socket from a deputy's reply. A `sample` of `None`
