@@ -18,6 +18,7 @@ cases! {
     descriptor_paths [everywhere]: Case::home_bash("mkfifo inherited-fifo; $AF $BIN/descriptor_paths <> inherited 3<> inherited-fifo").with_program("descriptor_paths");
     reopened_file_moves_home [everywhere]: Case::home("cat > source; TARGETS=home python3 source $AF").stdin(REOPENED).tools(&["python3"]).comes_home();
     reopened_file_moves_on: Case::home("cat > source; TARGETS='embedded node home' python3 source $AF").stdin(REOPENED).tools(&["python3"]).comes_home();
+    shared_offset [everywhere]: Case::home_bash(include_str!("../programs/shared_offset.sh")).tools(&["perl"]).comes_home();
     pipe_of_a_process_at_home: Case::home_bash(r#"{ pipe=/proc/$BASHPID/fd/1; $AF sh -c "echo text > $pipe" > /dev/null; echo $?; } | cat"#);
     acls_in_an_archive: Case::guest("mkdir -p from/in to; touch from/in/file; setfacl -m u:1234:r from/in/file; tar --acls -c from | tar --acls -xC to; getfacl -n to/from/in/file | grep 1234").tools(&["tar", "setfacl"]);
 }

@@ -8,6 +8,7 @@ use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_guests::sys::{errno, memory};
 use afield_link::wire::HandleOp;
 use afield_mount::fs::{HANDLE, SPECIAL, handles};
+use afield_trace::Watch;
 use tracing::debug;
 
 use super::calls;
@@ -87,13 +88,22 @@ impl SyscallSupervisor {
         }
     }
 
-    /// Records that guest `pid` is about to duplicate descriptor `number`. This matters only for files open
-    /// at home: a later `close` must check for duplicates before the deputy closes the file.
-    pub(super) fn note_duplicate(&self, tid: i32, pid: u32, number: u32) {
-        if let Some(handle) = self.home_handle(tid, number)
-            && let Some(process) = self.supervisor.mount.guests.lock().process_mut(pid)
-        {
+    /// Handles `dup` and its variants. They matter only for files open at home: a later `close` must check for
+    /// duplicates before the deputy closes the file, and `lseek` on the duplicate must reach home.
+    pub(super) fn duplicate(&self, notification: &Notification, tid: i32, pid: u32) -> Verdict {
+        let (number, mount) = (notification.arguments[0] as u32, &self.supervisor.mount);
+        let Some(handle) = self.home_handle(tid, number) else {
+            return Verdict::Answer(Answer::Continue);
+        };
+        if let Some(process) = mount.guests.lock().process_mut(pid) {
             process.duplicates.add(handle);
+        }
+
+        // Shells duplicate their output for every redirection, and the watch would slow all their descendants.
+        let is_readable = |file: Descriptor| file.flags as i32 & libc::O_ACCMODE != libc::O_WRONLY;
+        match mount.files.handles.is_seekable(handle) && look_up(tid, number).is_some_and(is_readable) {
+            true => self.continue_with_watch(notification, tid, Watch::Seeks),
+            false => Verdict::Answer(Answer::Continue),
         }
     }
 

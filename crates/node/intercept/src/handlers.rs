@@ -202,10 +202,7 @@ impl SyscallSupervisor {
             // The deputy opens the slave side of a pseudo-terminal.
             Handler::Ioctl if class == Class::Home => return Ok(None),
             Handler::Ioctl => self.control_device(call)?,
-            Handler::Duplicate => {
-                self.note_duplicate(tid, pid, arguments[0] as u32);
-                EXECUTE
-            }
+            Handler::Duplicate => self.duplicate(notification, tid, pid),
             Handler::FileControl => self.control_file(call)?,
             Handler::LockedMemory => self.lock_memory(call)?,
             Handler::Mapping => self.map(call)?,

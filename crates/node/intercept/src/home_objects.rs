@@ -204,8 +204,7 @@ impl SyscallSupervisor {
     pub(crate) fn control_file(&mut self, call: &InterceptedCall) -> Result<Verdict, i32> {
         let [number, command, flags, ..] = call.arguments;
         if matches!(command as i32, libc::F_DUPFD | libc::F_DUPFD_CLOEXEC) {
-            self.note_duplicate(call.tid, call.pid, number as u32);
-            return Ok(EXECUTE);
+            return Ok(self.duplicate(call.notification, call.tid, call.pid));
         }
         match self.home_handle(call.tid, number as u32) {
             Some(handle) if command as i32 == libc::F_GETFL => {

@@ -109,6 +109,11 @@ impl SyscallSupervisor {
         if !link.is_ok_and(|directory| directory.starts_with(hidden)) {
             return Verdict::Answer(Answer::Continue);
         }
+        self.continue_with_watch(notification, tid, Watch::Links)
+    }
+
+    /// Lets the node's kernel execute a call, and intercepts the calls of `watch` from its return on.
+    pub(super) fn continue_with_watch(&self, notification: &Notification, tid: i32, watch: Watch) -> Verdict {
         let (listener, id) = (Arc::clone(&self.listener), notification.id);
         let go_on = move || {
             if let Err(error) = listener.answer(id, Answer::Continue) {
@@ -117,7 +122,7 @@ impl SyscallSupervisor {
         };
         self.supervisor.tracer.send(Order::Watch {
             tid,
-            watch: Watch::Links,
+            watch,
             then: Task(Box::new(go_on)),
         });
         Verdict::Later

@@ -4,7 +4,8 @@
 //! The node's kernel cannot answer these calls for a file that is open at home. A guest therefore gets an
 //! additional seccomp filter in two cases:
 //!
-//! * For `lseek`, when the guest receives a regular file over a socket. Home keeps that file's offset.
+//! * For `lseek`, when the guest receives a regular file over a socket, or duplicates a readable one that is
+//!   open at home. Home keeps that file's offset.
 //! * For `readlink`, when the guest's working directory is `/proc/PID/fd`.
 //!
 //! A `readlink` of the full path `/proc/self/fd/N` needs no filter, because afield's FUSE server sees the
@@ -24,7 +25,7 @@ use super::{Resume, Tracer};
 /// on a file that is open at home.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Watch {
-    /// Intercept `lseek`, because the process has received a seekable file with `SCM_RIGHTS`. Home keeps that
+    /// Intercept `lseek`, because the process has received or duplicated a seekable file. Home keeps that
     /// file's offset, but the default seccomp filter intercepts `lseek` only on the job's inherited
     /// descriptors.
     Seeks,

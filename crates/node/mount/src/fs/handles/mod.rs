@@ -4,7 +4,7 @@
 //! calling guest's deputy executes the requests on that inode.
 //!
 //! An inherited regular file shares its offset with home, so the node intercepts `lseek` on inherited
-//! descriptors. A seek on a duplicate descriptor is detected only at the next operation on the file. If a
+//! descriptors. A seek on a write-only duplicate is detected only at the next operation on the file. If a
 //! guest maps the file, the guest's deputy writes the dirty pages back.
 //!
 //! **Large transfers.** If the node runs on home's own machine, reads and writes of 8 KiB or more pass
