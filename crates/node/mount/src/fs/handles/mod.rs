@@ -81,6 +81,7 @@ impl PendingOperation {
     pub fn waiting(&self, unique: u64) -> Option<u64> {
         match self.kind {
             OperationKind::Store { waited, .. } => waited.map(|(unique, _)| unique),
+            OperationKind::FollowSeek => None,
             _ => Some(unique),
         }
     }
@@ -104,6 +105,8 @@ impl PendingOperation {
 /// handle the deputy's reply.
 #[derive(Debug)]
 enum OperationKind {
+    /// Repeats at home a seek that the node's kernel has executed. No FUSE request waits for it.
+    FollowSeek,
     Attributes {
         node: u64,
         correct: bool,

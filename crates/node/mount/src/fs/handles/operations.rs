@@ -2,12 +2,14 @@
 //! both FUSE requests and intercepted system calls.
 
 use afield_guests::descriptors::current_call;
-use afield_link::frame::Kind;
+use afield_link::frame::{FILE_ID, Kind};
 use afield_link::wire::{HandleHeader, HandleOp};
 use tracing::debug;
 use zerocopy::IntoBytes;
 
 use super::table::ObjectState;
+use super::{OperationKind, PendingOperation};
+use crate::fs::Pending;
 use crate::leases::SharedBuffer;
 use crate::session::Shared;
 
@@ -179,10 +181,24 @@ pub(super) fn follow_seek(
         return Ok(());
     }
 
+    // Home answers, so concurrent seeks need distinct IDs.
+    let unique = shared.files.coherent.new_request_id();
+    let pending = PendingOperation {
+        pid,
+        interrupted: false,
+        tid: 0,
+        handle,
+        kind: OperationKind::FollowSeek,
+    };
+    shared.files.expect(unique, Pending::Handle(pending));
+
     Operation {
         offset,
         argument: libc::SEEK_SET as u64,
         ..Operation::new(HandleOp::Seek, handle)
     }
-    .send(shared, pid, 0)
+    .send(shared, pid, unique | FILE_ID)
+    .inspect_err(|_| {
+        shared.files.take(unique);
+    })
 }

@@ -38,6 +38,9 @@ pub fn replied(
         mapped::writeback_completed(shared, (request.pid, request.handle), (length, waited), result);
         return Ok(());
     }
+    if let OperationKind::FollowSeek = request.kind {
+        return Ok(());
+    }
     if result == -i64::from(RESTART) {
         shared.session.order(TracerCommand::ReplyInterrupted {
             tid: request.tid,
@@ -208,7 +211,7 @@ pub fn replied(
             data_reply(unique, &[found])
         }
         OperationKind::Lock { test: false } | OperationKind::Plain => error_reply(unique, 0),
-        OperationKind::Store { .. } => return Ok(()),
+        OperationKind::Store { .. } | OperationKind::FollowSeek => return Ok(()),
         OperationKind::Ioctl {
             command,
             encoded,
