@@ -15,7 +15,7 @@ def update():
     for db in databases:
         db.commit()
         db.execute("update t set n = n + 1")
-        db.executemany("insert into t values(randomblob(100), 0)", [()] * 200)
+        db.executemany("insert into t values(randomblob(100), 0)", [()] * 40)
 
 
 databases = [sqlite3.connect(mode + ".db") for mode in ["delete", "wal"]]
