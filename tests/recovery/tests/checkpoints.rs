@@ -106,6 +106,8 @@ scenarios! {
     a_batch_job_keeps_its_programs: "batch home";
     #[ignore = "long run"]
     a_guest_keeps_its_programs: "batch node";
+    a_file_is_reopened_by_its_remaining_link: "relinked home";
+    a_guests_file_is_reopened_by_its_remaining_link: "relinked node";
     a_background_step_outlives_its_script: "background";
     time_in_the_file_does_not_count: "paused_clock home";
     #[ignore = "long run"]

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 
 use crate::error::{Context, Error};
-use crate::state::{SavedFile, shown, writes};
+use crate::state::{SavedFile, as_path, shown, writes};
 use crate::{Writer, copies, tree};
 
 /// Maximum size of a file that is copied into a checkpoint because a process has it mapped for writing. Such
@@ -44,11 +44,20 @@ pub(crate) fn proc_path(file: &OwnedFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
 }
 
+/// Looks for a hard link to `file` in the directory of its removed name `path`.
+fn link_beside(path: &Path, file: &fs::Metadata) -> Option<PathBuf> {
+    let is_same = |found: fs::Metadata| (found.dev(), found.ino()) == (file.dev(), file.ino());
+    let mut entries = path.parent()?.read_dir().ok()?.flatten();
+    Some(entries.find(|entry| entry.metadata().is_ok_and(is_same))?.path())
+}
+
 #[derive(Default)]
 pub(super) struct Files {
     /// The checkpoint's record of each open or mapped file, paired with an `O_PATH` descriptor of that file.
     entries: Vec<(SavedFile, OwnedFd)>,
     by_inode: HashMap<(u64, u64), usize>,
+    /// The former paths of the files that are open for writing, and whose remaining names are unknown.
+    pub detached: Vec<Vec<u8>>,
 }
 
 impl Files {
@@ -83,6 +92,20 @@ impl Files {
     pub fn add_open(&mut self, file: &OwnedFd, flags: u32, offset: i64) -> Result<usize, Error> {
         let index = self.add(file).context("an open file")?;
         let (saved, _) = &mut self.entries[index];
+
+        // A file that was published with `link` outlives the name by which it was opened.
+        let path = as_path(&saved.path);
+        if saved.is_unlinked && writes(flags) && !crate::container::has_temporary_name(path) {
+            let status = fs::metadata(proc_path(file)).context(path.display())?;
+            if status.is_file() && status.nlink() > 0 {
+                match link_beside(path, &status) {
+                    Some(link) => (saved.path, saved.is_unlinked) = (link.into_os_string().into_vec(), false),
+                    None if self.detached.contains(&saved.path) => {}
+                    None => self.detached.push(saved.path.clone()),
+                }
+            }
+        }
+
         saved.is_written |= writes(flags);
         saved.is_appended |=
             writes(flags) && (flags & libc::O_APPEND as u32 != 0 || offset as u64 >= saved.size);

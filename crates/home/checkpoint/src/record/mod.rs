@@ -214,6 +214,10 @@ impl Recorder {
         }
         self.describe_open_files(is_whole_tree)?;
         self.files.find_sharers(self.state.root);
+        for path in std::mem::take(&mut self.files.detached) {
+            let loss = "will be restored as a copy, so further writes will not reach its other hard links";
+            self.lose(self.state.root, &format!("{} {loss}", crate::state::shown(&path)));
+        }
         self.files.copy_volatile(writer)
     }
 
