@@ -9,6 +9,7 @@ use serde_json::Value;
 
 /// Runs `afield bench files` with `options` and checks that it also measures native and sshfs access.
 fn compares(name: &str, options: &[&str]) {
+    // The benchmark mounts sshfs and switches users, which needs root.
     let mode = Mode::EMBEDDED_ROOT;
     let tools = [
         "git",

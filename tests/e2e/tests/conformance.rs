@@ -9,13 +9,11 @@ fn folder() -> String {
     std::env::var("AFIELD_E2E_CONFORMANCE").unwrap_or_else(|_| "/var/cache/afield-e2e/conformance".to_owned())
 }
 
-/// These tests use a node over TCP.
-
 #[test]
 #[ignore = "long run"]
 fn files_changed_at_random() {
     for seed in [1, 3] {
-        check("fsx", &fsx(seed), Mode::TCP_ROOT);
+        check("fsx", &fsx(seed), Mode::TCP);
     }
 }
 
@@ -46,7 +44,7 @@ fn files_changed_at_random_with_layers() {
     check(
         "fsx",
         &Case::home_bash(&script).needs(&program).seconds(240),
-        Mode::TCP_ROOT,
+        Mode::TCP,
     );
 }
 

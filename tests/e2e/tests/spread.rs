@@ -17,26 +17,34 @@ fn spread(script: &str) -> Case {
     Case::home(&format!("{BEGIN}{script}"))
 }
 
+/// Like [`spread`], but `$S` starts its command only once the node takes programs.
+fn when_connected(script: &str) -> Case {
+    const WAIT: &str = r#"until $BIN/afield log | grep "start .*awk BEGIN{$$}" > /dev/null; do awk BEGIN{$$}; done < /dev/null; exec "$@""#;
+    spread(&format!(
+        "echo '{WAIT}' > $BIN/wait; S=${{S:+$S sh $BIN/wait}}; {script}"
+    ))
+}
+
 cases! {
     /// The second program's limit leaves no room for a deputy.
-    little_memory: spread(r#"$S bash -c 'awk "BEGIN { print 1 }"; ulimit -d 1000; awk "BEGIN { print 2 }"; exit $?'"#);
-    programs: spread("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
-    make: spread("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
+    little_memory: when_connected(r#"$S bash -c 'awk "BEGIN { print 1 }"; ulimit -d 1000; awk "BEGIN { print 2 }"; exit $?'"#);
+    programs: when_connected("$S sh -c './burn 1; for i in 2 3 4 5 6 7; do ./burn $i > f$i & done; wait; cat f*; ls -l /proc/self/fd | wc -l; exit 7'; echo $?").tools(&["awk"]);
+    make: when_connected("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. afield intercepts `execve` in
     /// such a job, so the call must keep working after the intercepting process exits or is killed.
     left_behind: spread("mkfifo a b c d; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c '(echo $PPID > ppid; read x < c; /bin/echo alive; ./burn 4; echo > d) & wait' & until [ -s ppid ]; do sleep 0.01; done; [ -z \"$AF\" ] || { kill -9 $!; wait $! 2>/dev/null; }; echo > c; read x < d; rm a b c d ppid").tools(&["awk"]);
 }
 
 cases! {
-    ends: spread("$S sh -c 'kill -TERM $$'; echo $?; $S sh -c 'kill -9 $$'; echo $?; $S nosuchprogram 2>/dev/null; echo $?; $S /etc/passwd 2>/dev/null; echo $?; $S sh -c 'nosuch 2>/dev/null; echo $?; /etc/passwd 2>/dev/null; echo $?'");
+    ends: spread("$S sh -c 'kill -TERM $$'; echo $?; $S sh -c 'kill -9 $$'; echo $?; $S nosuchprogram 2>/dev/null; echo $?; $S /etc/passwd 2>/dev/null; echo $?; $S sh -c 'nosuch 2>/dev/null; echo $?; /etc/passwd 2>/dev/null; echo $?'").stderr("Killed").no_guest();
     /// `afield run --spread` can be nested in another afield job. The test invokes it from another `--spread`
     /// job and from a guest on a node.
     in_another_job: spread("$S sh -c \"$S /bin/echo spread twice\"; $AF sh -c \"$S /bin/echo on a node\"; $S sh -c \"$AF /bin/echo to a node\"");
-    signals: spread("mkfifo p; $S sh -c 'trap \"echo got it; exit 3\" TERM; echo > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?");
+    signals: spread("mkfifo p; $S sh -c 'trap \"echo got it; exit 3\" TERM; echo > p; while :; do sleep 0.05; done' & read x < p; kill $!; wait $!; echo $?").no_guest();
     /// Under `--spread`, programs start correctly with a custom `argv[0]`, as a script, in another working
     /// directory, through `execveat`, and from a secondary thread.
-    ways_to_execute: spread("cat > t.py <<'END'\nimport os, subprocess, threading\nburn = ['other name', 'BEGIN { for (i = 0; i < 500000; i++) x += i; getline name < \"/proc/self/comm\"; print x, ARGV[0], name, ENVIRON[\"A\"] }']\nfor i in range(2):\n  subprocess.run(burn, executable='/usr/bin/awk', env={'A': str(i)})\n  subprocess.run(['./burn', '5'])\n  subprocess.run(['../burn', '5'], cwd='d', preexec_fn=lambda: os.umask(7))\n  if os.fork() == 0:\n    os.execve(os.open('/usr/bin/awk', os.O_RDONLY), burn, {'A': 'descriptor'})\n  os.wait()\n  if os.fork() == 0:\n    threading.Thread(target=lambda: os.execv('./burn', ['burn', '7'])).start()\n    threading.Event().wait()\n  os.wait()\nEND\nmkdir d; $S python3 t.py").tools(&["awk", "python3"]).seconds(60);
-    input: spread("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
+    ways_to_execute: when_connected("cat > t.py <<'END'\nimport os, subprocess, threading\nburn = ['other name', 'BEGIN { for (i = 0; i < 500000; i++) x += i; getline name < \"/proc/self/comm\"; print x, ARGV[0], name, ENVIRON[\"A\"] }']\nfor i in range(2):\n  subprocess.run(burn, executable='/usr/bin/awk', env={'A': str(i)})\n  subprocess.run(['./burn', '5'])\n  subprocess.run(['../burn', '5'], cwd='d', preexec_fn=lambda: os.umask(7))\n  if os.fork() == 0:\n    os.execve(os.open('/usr/bin/awk', os.O_RDONLY), burn, {'A': 'descriptor'})\n  os.wait()\n  if os.fork() == 0:\n    threading.Thread(target=lambda: os.execv('./burn', ['burn', '7'])).start()\n    threading.Event().wait()\n  os.wait()\nEND\nmkdir d; $S python3 t.py").tools(&["awk", "python3"]).seconds(60);
+    input: when_connected("$S sh -c './burn 1; read a; echo $a; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\"; awk \"BEGIN { for (i = 0; i < 500000; i++) x += i } { print }\" f'").stdin("one\ntwo\nthree\n").setup("seq 5 > f").tools(&["awk"]);
 }
 
 modes! {
