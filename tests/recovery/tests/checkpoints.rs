@@ -120,6 +120,7 @@ scenarios! {
     a_temporary_name_is_not_saved: "temporary_name";
     databases_resume_from_an_early_checkpoint: "databases";
     the_changes_of_common_tools_are_undone: "tools";
+    changes_through_hard_links_are_undone: "hard_links";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
     a_second_writer_prevents_resuming: "second_writer";
     nothing_is_guessed_without_a_log: "no_log";

@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
+use afield_rerun::files::Status;
 use rustix::fs::{Mode, OFlags};
 
 use crate::error::{Context, Error};
@@ -42,13 +43,6 @@ pub(crate) fn tail_digest(path: &Path, end: u64) -> Option<String> {
 
 pub(crate) fn proc_path(file: &OwnedFd) -> PathBuf {
     format!("/proc/thread-self/fd/{}", file.as_raw_fd()).into()
-}
-
-/// Looks for a hard link to `file` in the directory of its removed name `path`.
-fn link_beside(path: &Path, file: &fs::Metadata) -> Option<PathBuf> {
-    let is_same = |found: fs::Metadata| (found.dev(), found.ino()) == (file.dev(), file.ino());
-    let mut entries = path.parent()?.read_dir().ok()?.flatten();
-    Some(entries.find(|entry| entry.metadata().is_ok_and(is_same))?.path())
 }
 
 #[derive(Default)]
@@ -96,9 +90,9 @@ impl Files {
         // A file that was published with `link` outlives the name by which it was opened.
         let path = as_path(&saved.path);
         if saved.is_unlinked && writes(flags) && !crate::container::has_temporary_name(path) {
-            let status = fs::metadata(proc_path(file)).context(path.display())?;
-            if status.is_file() && status.nlink() > 0 {
-                match link_beside(path, &status) {
+            let status = Status::of(file).context(path.display())?;
+            if status.kind().is_file() && status.links > 0 {
+                match status.link_beside(path) {
                     Some(link) => (saved.path, saved.is_unlinked) = (link.into_os_string().into_vec(), false),
                     None if self.detached.contains(&saved.path) => {}
                     None => self.detached.push(saved.path.clone()),

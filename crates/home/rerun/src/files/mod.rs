@@ -110,6 +110,15 @@ impl Status {
         Self::read(file, c"")
     }
 
+    /// Looks for a hard link to this regular file in the directory of its removed name `path`.
+    pub fn link_beside(&self, path: &Path) -> Option<PathBuf> {
+        let directory = path
+            .parent()
+            .filter(|_| self.kind().is_file() && self.links > 0)?;
+        let mut paths = directory.read_dir().ok()?.flatten().map(|entry| entry.path());
+        paths.find(|path| matches!(Self::at(path), Ok(Some(found)) if found.identity == self.identity))
+    }
+
     /// Like `lstat`, but returns `None` if there is no such file.
     pub fn at(path: &Path) -> io::Result<Option<Self>> {
         use io::ErrorKind::{NotADirectory, NotFound};

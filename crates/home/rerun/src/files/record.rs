@@ -167,15 +167,21 @@ impl Writer {
         Ok(())
     }
 
-    /// Logs the name by which `file` was opened, if it still has it.
+    /// Logs the name by which `file` was opened, or else the link by which a checkpoint would reopen it.
     pub fn name(&mut self, file: BorrowedFd<'_>, status: &Status) -> io::Result<()> {
         let path = std::fs::read_link(proc_path(file))?;
         // A restore gives unlinked files such names for a moment.
         let is_temporary = path
             .file_name()
             .is_some_and(|name| name.as_encoded_bytes().starts_with(b".afield-"));
-        if !is_temporary && Status::at(&path)?.is_some_and(|found| found.identity == status.identity) {
-            self.append(&Record::Named(path.into(), status.identity), &[])?;
+        let name = match Status::at(&path)? {
+            _ if is_temporary => None,
+            Some(found) if found.identity == status.identity => Some(path),
+            _ => status.link_beside(&path),
+        };
+
+        if let Some(name) = name {
+            self.append(&Record::Named(name.into(), status.identity), &[])?;
         }
         Ok(())
     }

@@ -119,11 +119,22 @@ impl Store {
             .map_or(Ok(()), fs::remove_dir_all)
     }
 
-    /// Removes the oldest directories of other restores that exceed the limits.
+    /// Removes links to files that still have another name, and the oldest directories of other restores that
+    /// exceed the limits.
     pub fn trim(self) -> io::Result<()> {
         let Some(own) = self.directory() else {
             return Ok(());
         };
+
+        // Such a link saves nothing, and tools such as gzip refuse a file that has one.
+        for entry in fs::read_dir(own)? {
+            let entry = entry?;
+            let status = entry.metadata()?;
+            if status.is_file() && status.nlink() > 1 {
+                fs::remove_file(entry.path())?;
+            }
+        }
+
         let mut others = Vec::new();
         for entry in fs::read_dir(self.root.canonicalize()?)? {
             let entry = entry?;
