@@ -274,8 +274,7 @@ fn address_in_use() {
 #[test]
 fn no_fuse_device() {
     let mut arena = Arena::new(Mode::EMBEDDED);
-    let script =
-        format!("exec unshare -rm sh -c 'mount --bind /dev/null /dev/fuse && exec \"$0\" run true' \"$0\"");
+    let script = "exec unshare -rm sh -c 'mount --bind /dev/null /dev/fuse && exec \"$0\" run true' \"$0\"";
     let mut job = arena.afield(&[]);
     let binary = job.arguments.remove(0);
     job.arguments = vec!["sh".into(), "-c".into(), script.into(), binary];

@@ -1,7 +1,6 @@
 //! Fuzzes the RPC calls between home and node.
 
 use std::cell::RefCell;
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use afield_fuzz::{Random, run};
@@ -12,7 +11,6 @@ use afield_link::control::{
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
 use afield_link::migration::{self, MovedGuest};
-use afield_link::secure::Fingerprint;
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
 use afield_link::wire::{self, Descriptor, Inherited, MountPoint, Spawn, SpawnError, Usage};
 use afield_rpc::client::Client;

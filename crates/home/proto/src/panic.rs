@@ -18,7 +18,7 @@ use crate::runtime::RuntimeDir;
 /// afield's exit status for its own failures.
 const EXIT_STATUS: i32 = 125;
 
-/// How long a report waits for room in a pipe or terminal.
+/// How long a report waits for free space in a pipe or terminal.
 const WRITE_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,

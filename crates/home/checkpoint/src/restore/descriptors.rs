@@ -202,7 +202,7 @@ impl Opener<'_> {
                         survivor
                     }
                     Some(survivor) => survivor,
-                    None if !self.state.is_callers_stream(index) && !(is_stream && saved.is_regular()) => {
+                    None if !(self.state.is_callers_stream(index) || is_stream && saved.is_regular()) => {
                         self.files.open(file, flags, offset)?
                     }
                     None if stream.is_some() && is_stream => return Ok(None),
