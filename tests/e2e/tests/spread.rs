@@ -32,7 +32,7 @@ cases! {
     make: when_connected("$S make -C p -j6 -s; p/program; md5sum p/program p/lib.a; make -C p clean; $S make -C p -j2 -k CFLAGS=-nosuchoption program 2>&1 | grep -c nosuch").setup(PROJECT).tools(&["make", "cc"]).seconds(120);
     /// A process that outlives its `--spread` job can still execute programs. afield intercepts `execve` in
     /// such a job, so the call must keep working after the intercepting process exits or is killed.
-    left_behind: spread("mkfifo a b c d; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c '(echo $PPID > ppid; read x < c; /bin/echo alive; ./burn 4; echo > d) & wait' & until [ -s ppid ]; do sleep 0.01; done; [ -z \"$AF\" ] || { kill -9 $!; wait $! 2>/dev/null; }; echo > c; read x < d; rm a b c d ppid").tools(&["awk"]);
+    left_behind: spread("mkfifo a b c d; $S sh -c '(setsid sh -c \"read x < a; /bin/echo later; ./burn 3; /bin/echo > b\") & exit 3'; echo $?; echo > a; read x < b; $S sh -c '(echo $PPID > ppid; read x < c; /bin/echo alive; ./burn 4; echo > d) & wait' & until [ -s ppid ]; do sleep 0.01; done; [ -z \"$AF\" ] || { kill -9 $!; wait $! 2>/dev/null; }; echo > c; read x < d; rm a b c d ppid").tools(&["awk"]).no_guest();
 }
 
 cases! {

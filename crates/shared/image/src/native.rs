@@ -37,7 +37,8 @@ const LANDLOCK_LAYERS_MAX: usize = 16;
 pub fn check_confinement(tid: i32, filters: u32) -> Result<(), Error> {
     let status = procfs::status(tid)?;
     let differs = |name: &str| {
-        fs::read_link(format!("/proc/{tid}/{name}")).ok() != fs::read_link(format!("/proc/self/{name}")).ok()
+        fs::read_link(format!("/proc/{tid}/{name}")).ok()
+            != fs::read_link(format!("/proc/thread-self/{name}")).ok()
     };
     if let Some(name) = NAMESPACES.iter().find(|name| differs(&format!("ns/{name}"))) {
         return Err(Refusal::state(rows::NAMESPACE, name));
