@@ -122,7 +122,7 @@ impl Arena {
         for folder in ["", "bin", "run", "config", "home", "tmp", "work"] {
             arena.make_folder(&arena.base.join(folder));
         }
-        for folder in ["node-run", "node-config", "node-cache"] {
+        for folder in ["node-run", "node-config", "node-cache", "node-tmp"] {
             make_folder(&arena.base.join(folder), accounts.node);
         }
         let panics = fs::File::create(arena.panic_log()).expect("the directory is ours");
@@ -422,7 +422,10 @@ impl Arena {
             .env("AS_NODE", self.accounts.as_node());
         command
             .env("TZ", "UTC")
-            .env("TMPDIR", self.base.join("tmp"))
+            .env(
+                "TMPDIR",
+                self.base.join(if job.as_node { "node-tmp" } else { "tmp" }),
+            )
             .env("USER", self.user_of(job).map_or("afield", |user| user.name));
         command
             .env("XDG_CONFIG_HOME", self.config())
@@ -755,7 +758,7 @@ impl Arena {
                 .filter(|line| line.contains(base))
                 .map(|line| format!("mount left: {line}")),
         );
-        for folder in ["run", "node-run", "tmp"] {
+        for folder in ["run", "node-run", "tmp", "node-tmp"] {
             for entry in fs::read_dir(self.base.join(folder))
                 .expect("made by this")
                 .flatten()
@@ -767,7 +770,8 @@ impl Arena {
                 if is_journal {
                     continue;
                 }
-                if kind.is_socket() || kind.is_fifo() || kind.is_dir() || (folder == "tmp" && !is_log) {
+                if kind.is_socket() || kind.is_fifo() || kind.is_dir() || (folder.ends_with("tmp") && !is_log)
+                {
                     report.push(format!("left in {folder}: {:?}", entry.file_name()));
                 }
             }

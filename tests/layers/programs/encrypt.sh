@@ -14,7 +14,7 @@ start_shell() {
 }
 ask() { echo "$1; echo \$?" >&3; read -r answer <&4; echo "$answer"; }
 end_shell() { exec 3>&-; wait $shell; }
-list_plaintext() { grep -rlsD skip 'confidential-[c]onfidential' ../.. "$NODE_CACHE" || true; }
+list_plaintext() { for as in "" "$AS_NODE"; do $as grep -rlsD skip 'confidential-[c]onfidential' ../.. "$NODE_CACHE" || true; done | sort -u; }
 
 # Runs a scenario where it can mount file systems, with an agent of its own.
 with_mounts() {

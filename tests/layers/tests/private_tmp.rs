@@ -82,8 +82,9 @@ fn the_node_frees_deleted_files() {
     let script = r#"
         mkfifo ready go
         run --private-tmp sh -c 'seq 99999 > /tmp/f; : > ready; : < go; rm /tmp/f; : < ready' &
-        : < ready; kept=$(find /proc/[0-9]*/fd -lname "$TMPDIR/#*" 2> /dev/null || :); tail -1 ${kept:?}; : > go
-        while [[ $(readlink $kept) = $TMPDIR/* ]]; do sleep 0.05; done
+        : < ready; tmp=$AFIELD_E2E/node-tmp
+        kept=$($AS_NODE find /proc/[0-9]*/fd -lname "$tmp/#*" 2> /dev/null || :); $AS_NODE tail -1 ${kept:?}; : > go
+        while [[ $($AS_NODE readlink $kept) = $tmp/* ]]; do sleep 0.05; done
         : > ready; wait $!"#;
     check("private_tmp", Place::Tcp, script, "99999\n");
 }
