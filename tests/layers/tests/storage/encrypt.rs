@@ -1,6 +1,6 @@
 //! Tests of `--encrypt`.
 
-use super::{EMBEDDED_USER, TCP_ROOT, transcript};
+use super::{EMBEDDED_USER, TCP_USER, transcript};
 
 #[test]
 fn gocryptfs_and_afield_read_each_other() {
@@ -26,7 +26,7 @@ fn gocryptfs_and_afield_read_each_other() {
         afield: created ./vault/gocryptfs.conf; the files cannot be decrypted without it and the password
         gocryptfs.conf
         gocryptfs.diriv";
-    transcript(TCP_ROOT, &["gocryptfs", "setfattr"], script, expected);
+    transcript(TCP_USER, &["gocryptfs", "setfattr"], script, expected);
 }
 
 #[test]

@@ -63,4 +63,4 @@ fn transcript(mode: Mode, tools: &[&str], script: &str, expected: &str) {
 }
 
 const EMBEDDED_USER: Mode = Mode::EMBEDDED;
-const TCP_ROOT: Mode = Mode::TCP_ROOT;
+const TCP_USER: Mode = Mode::TCP;

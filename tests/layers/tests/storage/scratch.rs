@@ -1,6 +1,6 @@
 //! Tests of `--scratch` and `afield changes`.
 
-use super::{EMBEDDED_USER, TCP_ROOT, differential, transcript};
+use super::{EMBEDDED_USER, TCP_USER, differential, transcript};
 
 #[test]
 fn changes_are_listed_and_selected() {
@@ -149,7 +149,7 @@ fn keep_is_repeatable_after_a_crash() {
             done
             ((n > 1))
         done"#;
-    transcript(TCP_ROOT, &["strace"], script, "");
+    transcript(TCP_USER, &["strace"], script, "");
 }
 
 afield_e2e::cases! {
