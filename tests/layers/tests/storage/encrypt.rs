@@ -20,7 +20,9 @@ fn gocryptfs_and_afield_read_each_other() {
         (($(du -sk vault | cut -f 1) < 2000))
         job test ! -e ~/password; $afield agent stop > /dev/null 2>&1; rm -r sample
         # The node may still be renaming new files in its cache.
-        grep -rlsD skip confidential .. || $AS_NODE grep -rlsD skip confidential "$NODE_CACHE" || find .. -ignore_readdir_race -name '*confidential*' -o -lname '*confidential*'
+        for as in "" "$AS_NODE"; do
+            $as grep -rlsD skip confidential .. || $as find .. -ignore_readdir_race -type d ! -readable -prune -o \( -name '*confidential*' -o -lname '*confidential*' \) -print
+        done
         job rm -r vault/{sample,theirs}; ls vault"#;
     let expected = "
         afield: created ./vault/gocryptfs.conf; the files cannot be decrypted without it and the password
