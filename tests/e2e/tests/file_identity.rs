@@ -9,7 +9,7 @@ const REOPENED: &str = include_str!("../programs/reopened.py");
 /// btrfs subvolume.
 const ON_OVERLAY: &str = "set -e; mkdir lower top merged; mount -t tmpfs none top; mkdir top/upper top/work
 mount -t overlay -o lowerdir=lower,upperdir=top/upper,workdir=top/work,xino=off none merged
-cd merged; bash ../same_file";
+cd merged; bash ../same_file; eval $STOP_AGENT";
 
 cases! {
     same_file [everywhere]: Case::home_bash(SAME_FILE);
