@@ -1,7 +1,7 @@
 //! Restarts jobs elsewhere when their node becomes unreachable.
 //!
 //! After a few seconds without contact, home abandons the guests of restartable jobs, and their deputies
-//! start the jobs again. Other jobs wait for the node. If the node reconnects, a [fence](afield_rerun::fence)
+//! start the jobs again. Other jobs wait for the node. If the node reconnects, a [fence]
 //! rejects late requests from the abandoned guests.
 
 use std::collections::{HashMap, HashSet};

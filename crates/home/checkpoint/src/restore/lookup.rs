@@ -1,6 +1,6 @@
 //! Lets afield's commands find a restored process by the pid of `afield restore`.
 //!
-//! The [proxy](super::proxy) and the reaper each have the command name `afield:PID`, which names their child.
+//! The [proxy] and the reaper each have the command name `afield:PID`, which names their child.
 
 use std::io;
 use std::time::{Duration, Instant};
