@@ -43,7 +43,7 @@ pub struct StorageOptions {
 #[derive(Debug, Args)]
 #[command(
     after_help = "The changes of all `afield run --scratch` jobs accumulate until they are kept or discarded.\n\
-                  Exit status: 1 if --keep applied nothing because of conflicts or permissions, 125 for other failures.",
+                  Exit status: 1 if --keep applied nothing because of conflicts or permissions, 125 for other errors.",
     group(clap::ArgGroup::new("modification").args(["keep", "discard"]))
 )]
 pub struct Changes {
