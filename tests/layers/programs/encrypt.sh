@@ -16,9 +16,9 @@ ask() { echo "$1; echo \$?" >&3; read -r answer <&4; echo "$answer"; }
 end_shell() { exec 3>&-; wait $shell; }
 list_plaintext() { for as in "" "$AS_NODE"; do $as grep -rlsD skip 'confidential-[c]onfidential' ../.. "$NODE_CACHE" || true; done | sort -u; }
 
-# Runs a scenario where it can mount file systems, with an agent of its own.
+# Runs a scenario where it can mount file systems, with an agent of its own. Its embedded node has the same user.
 with_mounts() {
-    unshare -rm bash -euc "$(declare -f; declare -p afield); trap '$afield agent stop > /dev/null' EXIT; $1"
+    AS_NODE=env unshare -rm bash -euc "$(declare -f; declare -p afield); trap '$afield agent stop > /dev/null' EXIT; $1"
 }
 
 renames_and_links() {
