@@ -19,7 +19,7 @@ fn spread(script: &str) -> Case {
 
 /// Like [`spread`], but `$S` starts its command only once the node takes programs.
 fn when_connected(script: &str) -> Case {
-    const WAIT: &str = r#"until $BIN/afield log | grep "start .*awk BEGIN{$$}" > /dev/null; do awk BEGIN{$$}; done < /dev/null; exec "$@""#;
+    const WAIT: &str = r#"until $BIN/afield log | grep "[s]tart .*awk BEGIN{$$}" > /dev/null; do awk BEGIN{$$}; done < /dev/null; exec "$@""#;
     spread(&format!(
         "echo '{WAIT}' > $BIN/wait; S=${{S:+$S sh $BIN/wait}}; {script}"
     ))
