@@ -3,8 +3,15 @@
 // The test steps the program through two pipes of the node's kernel, which work while home is stopped. It opens
 // them as descriptors 10 and 11 in /proc.
 #include "check.h"
+#include <sys/sem.h>
+
+#define KEY 0x61666c64
 
 static bool is_rerun;
+
+static int is_d(const struct dirent *entry) {
+    return strcmp(entry->d_name, "d") == 0;
+}
 
 static void step(void) {
     char byte = 0;
@@ -42,17 +49,29 @@ int main(void) {
     step();
 
     // The directory outlasts the first run, because it holds the test's file.
-    if (access("d", F_OK) == 0) return 3;
+    if (access("d", F_OK) == 0 || scandir(".", &(struct dirent **){0}, is_d, NULL) != 0) return 3;
+    if (is_rerun && semget(KEY, 0, 0) != -1) return 4;
     MUST(mkdir("d", 0755));
-    unpack(1, 16);
+    MUST(mkdir("d/removed", 0755));
+    unpack(1, 15);
+
+    // The test's signal is fatal before this point.
+    sigset_t signals;
+    sigemptyset(&signals);
+    sigaddset(&signals, SIGUSR1);
+    MUST(sigprocmask(SIG_BLOCK, &signals, NULL));
+    unpack(16, 16);
     // Only home knows the inode number, so this waits until it has created all the files.
     MUST(stat("d/16", &(struct stat){0}));
     step();
 
+    siginfo_t info;
+    if (is_rerun && (sigwaitinfo(&signals, &info) != SIGUSR1 || info.si_pid == getpid())) return 5;
     int file = create("d/taken");
     MUST(write(11, "", 1));
     MUST(write(file, "theirs", 6));
     unpack(17, 20);
     create("after");
+    MUST(semget(KEY, 1, IPC_CREAT | 0600));
     puts("done");
 }

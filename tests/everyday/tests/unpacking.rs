@@ -85,7 +85,7 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
 
 fn arena() -> Option<Arena> {
     let mode = Mode::TCP;
-    let has_tools = ["flock", "git", "perl", "python3", "unzip"]
+    let has_tools = ["flock", "git", "ipcmk", "perl", "python3", "unzip"]
         .iter()
         .all(|tool| need("unpacking", tool));
     (mode.is_wanted("unpacking") && has_tools).then(|| {
@@ -201,6 +201,7 @@ fn changes_wait_only_once_the_job_cannot_run_again() {
         "echo line >> src/c/f1",
         "exec 2>&-",
         "flock src/c/f1 true",
+        ": > a; : > b; ipcrm -s $(ipcmk -S 1 | tr -dc 0-9) || exit",
     ] {
         let awaited = changes(&format!("{effect}; python3 -S temporary.py"));
         assert!(awaited >= 7 * 20, "{effect}: {awaited}");
@@ -241,7 +242,8 @@ fn a_lost_race_gives_the_real_error_under_a_layer() {
 }
 
 /// Creates a file at home just before a guest does. The agent is stopped meanwhile, so the node reports success
-/// before it learns of the conflict. The job must end as if it had waited for home.
+/// before it learns of the conflict. The job must end as if it had waited for home, although it has also
+/// lost a directory, received a signal and gone on to create a semaphore.
 fn lose_race(options: &str) {
     let Some(mut arena) = arena() else { return };
     arena.install_program("lost_race");
@@ -265,6 +267,7 @@ fn lose_race(options: &str) {
     agent.stop();
     fs::write(arena.work().join("d/taken"), "mine").unwrap();
     fs::write(arena.work().join("raced"), "").unwrap();
+    arena.prepare(&format!("rmdir d/removed; kill -USR1 {}", running.pid()));
     to_guest.write_all(b".").unwrap();
     from_guest
         .read_exact(&mut [0])

@@ -140,16 +140,19 @@ impl MainLoop {
             PollFd::from_borrowed_fd(deputy.signals.as_fd(), PollFlags::IN),
             PollFd::from_borrowed_fd(watched, PollFlags::IN),
         ];
-        let time = deputy
-            .stderr_linger_remaining()
-            .and_then(|time| Timespec::try_from(time).ok());
+        let linger = deputy.stderr_linger_remaining();
+        let check = deputy
+            .signal_log
+            .is_withholding()
+            .then_some(rerun::signals::CHECK_PERIOD);
+        let time = check.or(linger).and_then(|time| Timespec::try_from(time).ok());
         match poll(&mut polls, time.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
 
         let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
-        if signal || ready {
+        if signal || ready || check.is_some() {
             let _sending = lock(&deputy.send_lock);
             deputy.forward_events()?;
         }

@@ -51,16 +51,16 @@ impl Journal {
         }
     }
 
-    /// Records a signal to the program's first process as a reason against restarting it. A restarted program
-    /// would not receive the signal again. Job-control signals, `SIGCHLD`, `SIGWINCH` and `SIGURG` are
-    /// ignored.
-    pub fn record_signal(&self, signal: i32) {
+    /// Records a signal to the program's first process as a reason against restarting it after a loss. Returns
+    /// false for the signals that do not count: those of job control, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
+    pub fn record_signal(&self, signal: i32) -> bool {
         let severity = match signal {
-            libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return,
-            libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return,
+            libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return false,
+            libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return false,
             libc::SIGINT | libc::SIGQUIT | libc::SIGTERM | libc::SIGHUP => Severity::Final,
             _ => Severity::Noticeable,
         };
-        self.rule_out(severity, &format!("it has received signal {signal}"));
+        self.add_reason(severity, &format!("it has received signal {signal}"));
+        true
     }
 }

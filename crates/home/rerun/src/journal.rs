@@ -29,6 +29,9 @@ const AUTOMATIC_MAX: u64 = 8;
 /// Maximum length of the text that explains why a program cannot run again.
 const REASON_BYTES: usize = 1024;
 
+/// The bit of [`Word::ReasonsClaimed`] that is set by every reason except a received signal.
+const HAS_EFFECT: u64 = 1 << 2;
+
 /// Offset of the paths of the [leftover directories](Journal::leftovers), each of which ends with a NUL.
 const LEFTOVERS_START: usize = 4096;
 
@@ -98,6 +101,9 @@ pub(crate) enum Word {
     /// Nonzero if the program's first run has ended with a wrong prediction.
     Mispredicted,
     LeftoversLength,
+    /// Number of names that the current run and the previous one have created, removed or renamed.
+    Changes,
+    FormerChanges,
     /// The index of the first counter that tracks I/O on the program's inherited files. Each file's input and
     /// output have separate groups of counters.
     Streams,
@@ -159,11 +165,14 @@ impl Journal {
 
     /// Returns whether the program is in its first run, and a second would go unnoticed. After output other than
     /// messages, that would depend on the program's being deterministic.
+    pub fn can_hide_misprediction(&self) -> bool {
+        self.get(Word::Attached) != 0 && self.reruns() == 0 && self.is_undoable() && !self.has_written_data()
+    }
+
+    /// Returns whether the program's node may make further predictions. A signal ends them, so that few signals
+    /// have to be repeated.
     pub fn may_speculate(&self) -> bool {
-        self.get(Word::Attached) != 0
-            && self.reruns() == 0
-            && self.is_reversible()
-            && !self.has_written_data()
+        self.can_hide_misprediction() && self.is_reversible()
     }
 
     /// Records that the program's node has predicted wrongly, which allows one more automatic restart.
@@ -175,6 +184,19 @@ impl Journal {
     /// Returns whether the program's latest restart is due to a wrong prediction.
     pub fn was_mispredicted(&self) -> bool {
         self.get(Word::Mispredicted) != 0 && self.reruns() == 1
+    }
+
+    /// Counts a change to a name.
+    pub(crate) fn note_change(&self) {
+        self.word(Word::Changes).fetch_add(1, SeqCst);
+    }
+
+    /// Returns whether other processes have seen a mispredicted run get further than the current one.
+    pub fn is_catching_up(&self) -> bool {
+        self.was_mispredicted()
+            && self.get(Word::Changes) < self.get(Word::FormerChanges)
+            && self.is_undoable()
+            && !self.has_written_data()
     }
 
     /// Returns the directories that a mispredicted run has made, and that were not removed because they hold other
@@ -239,6 +261,12 @@ impl Journal {
     /// Records a reason not to restart the program if its node is lost. `reason` is a phrase such as "it
     /// appends to /x". Only the first reason of each severity is stored.
     pub fn rule_out(&self, severity: Severity, reason: &str) {
+        self.word(Word::ReasonsClaimed).fetch_or(HAS_EFFECT, SeqCst);
+        self.add_reason(severity, reason);
+    }
+
+    /// Like [`Self::rule_out`], but the program stays [undoable](Self::is_undoable).
+    pub(crate) fn add_reason(&self, severity: Severity, reason: &str) {
         let bit = 1 << severity as u64;
         if self.word(Word::ReasonsClaimed).fetch_or(bit, SeqCst) & bit == 0 {
             let (length, offset) = Self::reason_slot(severity);
@@ -262,6 +290,19 @@ impl Journal {
     /// processes would not notice a restart.
     pub fn is_reversible(&self) -> bool {
         self.get(Word::ReasonsClaimed) == 0
+    }
+
+    /// Like [`Self::is_reversible`], but disregards the signals that the program has received.
+    pub fn is_undoable(&self) -> bool {
+        self.get(Word::ReasonsClaimed) & HAS_EFFECT == 0
+    }
+
+    /// Withdraws the reasons against a restart if all are signals. The caller must repeat those for the next run.
+    pub fn forget_signals(&self) -> bool {
+        let forget = |claimed| (claimed & HAS_EFFECT == 0).then_some(0);
+        self.word(Word::ReasonsClaimed)
+            .fetch_update(SeqCst, SeqCst, forget)
+            .is_ok()
     }
 
     /// Returns why the program could not be restarted if its node were lost now, or `None` if it could.
@@ -295,7 +336,8 @@ impl Journal {
         };
         self.set(budget, self.get(budget).saturating_sub(1));
         self.word(Word::Attempt).fetch_add(1, SeqCst);
-        for word in [Word::ReasonsClaimed, Word::Closed] {
+        self.set(Word::FormerChanges, self.get(Word::Changes));
+        for word in [Word::ReasonsClaimed, Word::Closed, Word::Changes] {
             self.set(word, 0);
         }
         self.streams().for_each(|stream| stream.rewind());

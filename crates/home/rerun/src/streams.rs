@@ -190,7 +190,7 @@ impl<'a> Stream<'a> {
     pub fn record(self, data: &[u8]) {
         let position = self.field(Field::Position).fetch_add(data.len() as u64, SeqCst);
         let (offset, length) = self.stored(position, data.len());
-        if self.journal.is_reversible() || self.journal.get(Word::RetriesLeft) > 0 {
+        if self.journal.is_undoable() || self.journal.get(Word::RetriesLeft) > 0 {
             self.journal.memory.put(offset, &data[..length]);
         }
         if length < data.len() {

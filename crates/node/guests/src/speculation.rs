@@ -23,6 +23,8 @@ pub struct History {
     pub changes: u32,
     /// Whether the job has removed or renamed anything, or opened a file for writing that might have existed.
     pub has_replaced: bool,
+    /// Whether one of the job's predictions may yet turn out wrong.
+    pub is_unconfirmed: bool,
 }
 
 /// One job's permission to predict, shared by its guests.
@@ -141,6 +143,14 @@ impl Guests {
     pub fn speculation_of(&self, pid: Pid) -> Option<Arc<Speculation>> {
         let job = self.lock().process(pid)?.speculation.clone();
         job.filter(|job| !job.is_over())
+    }
+
+    /// Call before guest `pid` has an effect on the node that a rerun would not undo. Returns its job's speculation
+    /// if the effect must wait for a reply from home.
+    pub fn end_speculation(&self, pid: Pid) -> Option<Arc<Speculation>> {
+        let job = self.lock().process(pid)?.speculation.clone()?;
+        job.end_in_order();
+        Some(job).filter(|job| job.history().is_unconfirmed)
     }
 
     /// Call before forwarding system call `number` of guest `pid` as request `id`.

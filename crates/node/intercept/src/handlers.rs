@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
+use afield_guests::speculation::Speculation;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_linux::{Errno, Pid};
 use afield_trace::Order;
@@ -46,7 +47,11 @@ pub(super) const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
 impl SyscallSupervisor {
     /// Dispatches an intercepted call, which is answered either immediately or later.
     pub(super) fn handle(&mut self, call: &mut InterceptedCall) -> Result<Verdict, Errno> {
-        if self.is_spread && afield_abi::filter::IPC_CALLS.contains(&call.number) {
+        let is_ipc = afield_abi::filter::IPC_CALLS.contains(&call.number);
+        if is_ipc && let Some(job) = self.supervisor.mount.guests.end_speculation(call.pid) {
+            return self.await_predictions(call, job);
+        }
+        if is_ipc && self.is_spread {
             return self.migrate_home_for(
                 call.notification,
                 call.caller(),
@@ -82,6 +87,17 @@ impl SyscallSupervisor {
             Class::Both => self.forward_on(call, ReplyAction::Execute),
             _ => Ok(EXECUTE),
         }
+    }
+
+    /// Handles `call` again once home has confirmed the predictions of `job`. If one is wrong, the guest is killed
+    /// before the reply.
+    fn await_predictions(&mut self, call: &InterceptedCall, job: Arc<Speculation>) -> Result<Verdict, Errno> {
+        let again = self.postpone(call.notification);
+        let then = ReplyAction::Continue(Box::new(move |_, _, _| {
+            job.history().is_unconfirmed = false;
+            again();
+        }));
+        self.forward(call.notification, call.tid, call.pid, nr::GETPPID, [0; 6], then)
     }
 
     /// Forwards a call to home with its current arguments.
@@ -223,6 +239,11 @@ impl SyscallSupervisor {
             Handler::Pipe => self.use_pipe_buffers(call)?,
             Handler::Program => self.execute_descriptor(call)?,
             Handler::Readiness => self.watch_readiness(call)?,
+            Handler::Segment
+                if arguments[0] as i32 != libc::IPC_PRIVATE && arguments[2] as i32 & libc::IPC_CREAT == 0 =>
+            {
+                EXECUTE
+            }
             Handler::Segment => {
                 let go_on = || self.answer(notification.id, Answer::Continue);
                 self.supervisor.segments.number(go_on);

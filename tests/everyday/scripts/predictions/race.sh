@@ -7,7 +7,7 @@ home=$!
 afield run --stay --on node2 $worker second > $round.won.second &
 second=$!
 until [ -e $round.home -a -e $round.second ]; do sleep 0.01; done
-afield run --stay "$@" $worker maker > $round.won.maker
+(echo $BASHPID > $round.maker; exec afield run --stay "$@" $worker maker) > $round.won.maker
 wait $home
 wait $second
 

@@ -91,7 +91,11 @@ pub(super) fn check(session: &Arc<Session>, request: &[u8], reply: &[u8]) {
 
     let job = &deputy.job_record;
     let why = format!("{why}, after its node had reported success");
-    match job.recovery.journal().filter(|journal| journal.may_speculate()) {
+    match job
+        .recovery
+        .journal()
+        .filter(|journal| journal.can_hide_misprediction())
+    {
         Some(journal) if session.deputy(job.pid).is_some() => {
             journal.note_misprediction();
             fencing::evict_everywhere(session, job, &LossCause::Misprediction.with(why));

@@ -81,8 +81,8 @@ impl RetainedFiles {
 }
 
 impl InitialState {
-    /// Resets the deputy's descriptors, working directory, resource limits and signal settings to those that
-    /// the program started with, so that the program can be restarted.
+    /// Resets the deputy's descriptors, working directory, resource limits and signal dispositions to those
+    /// that the program started with, so that the program can be restarted.
     pub(super) fn restore(&self, deputy: Arc<Deputy>) -> io::Result<()> {
         let descriptors = self.restore_descriptors(&deputy);
         // Its descriptors are closed already, and their numbers are in use again.
@@ -109,7 +109,6 @@ impl InitialState {
             };
             signals::set_disposition(signal, disposition, 0)?;
         }
-        signals::set_blocked(spawn.blocked);
         Ok(())
     }
 

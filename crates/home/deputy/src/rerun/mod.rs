@@ -8,12 +8,14 @@
 mod agent_starter;
 pub(crate) mod effects;
 pub(crate) mod initial;
+pub(crate) mod signals;
 
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use afield_home_sys::signals::set_blocked;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::Pid;
 use afield_proto::messages::{LossCause, Lost};
@@ -129,7 +131,8 @@ impl Loss {
     /// Prepares to restart a program after its node or the agent has failed. Undoes the program's file
     /// changes and resets the deputy to `initial`.
     ///
-    /// Returns the reason for the restart. The deputy exits instead if the program may not be restarted.
+    /// Returns the reason for the restart. The deputy exits instead if the program may not be restarted. After a
+    /// wrong prediction, the signals for the second run stay blocked.
     pub(crate) fn rewind(mut self, initial: &InitialState) -> Lost {
         let is_mispredicted = self.lost.cause == LossCause::Misprediction;
         let Some(journal) = journal().filter(|journal| is_mispredicted || journal.is_restartable()) else {
@@ -146,6 +149,10 @@ impl Loss {
             .unwrap_or_default();
 
         deputy.end_spares();
+        let deferred = signals::deferrable(!deputy.children.pids().is_empty());
+        if is_mispredicted {
+            deputy.signal_log.repeat(journal);
+        }
         journal.check_transfers();
         if journal.obstacle().is_none() {
             for child in deputy.children.pids() {
@@ -172,6 +179,7 @@ impl Loss {
         if let Some(server) = JOB_SERVER.get() {
             server.return_tokens(journal);
         }
+        set_blocked(initial.spawn.blocked | if is_mispredicted { deferred } else { 0 });
         if let Some(reason) = journal.obstacle() {
             give_up(&lost.why, &name, &reason);
         }

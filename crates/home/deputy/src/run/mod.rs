@@ -215,20 +215,25 @@ pub fn attempt(job: &Job) -> Stopped {
 /// Starts the job and becomes its deputy. Returns only on error. After a wrong prediction, starts the job again on
 /// the same node without a word.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
-    match start_run(job) {
+    let blocked = signals::blocked();
+    let result = match start_run(job, blocked) {
         Err(RunError::Instead(AlternativeStart::Again(lost))) if lost.cause == LossCause::Misprediction => {
-            start_run(&Job {
+            let again = Job {
                 may_start_at_home: false,
                 may_have_parent: false,
                 ..job.clone()
-            })
+            };
+            start_run(&again, blocked)
         }
         result => result,
-    }
+    };
+    signals::set_blocked(blocked);
+    result
 }
 
-fn start_run(job: &Job) -> Result<std::convert::Infallible, RunError> {
-    let mut snapshot = Snapshot::take()?;
+/// Starts one run of the job, with the signal mask `blocked`.
+fn start_run(job: &Job, blocked: signals::Set) -> Result<std::convert::Infallible, RunError> {
+    let mut snapshot = Snapshot::take(blocked)?;
     if let Some(policy) = job.rerun {
         rerun::prepare(policy, snapshot.inventory.descriptors());
     }
@@ -298,7 +303,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    fn take() -> Result<Self, RunError> {
+    fn take(blocked: signals::Set) -> Result<Self, RunError> {
         let inventory = Inventory::take().map_err(RunError::Descriptors)?;
         let (directory, way) = working_directory().map_err(|errno| RunError::Directory(errno.into()))?;
         Ok(Self {
@@ -307,7 +312,7 @@ impl Snapshot {
             umask: process::umask(),
             limits: (0..LIMITS).map(process::limit).collect(),
             ignored: signals::ignored(),
-            blocked: signals::blocked(),
+            blocked,
             ids: process::ids(),
             childless: process::is_childless(),
             environment: process::environment(),
@@ -504,10 +509,12 @@ impl Attempt<'_> {
         };
 
         // After the exec, signals belong to the guest. Until then they act as they would before any `execve`.
-        let mask = signals::set_blocked(signals::ALL);
+        let mut mask = signals::set_blocked(signals::ALL);
         let outcome = loop {
             break match next_unless_killed(&channel, &mut incoming, mask) {
                 Ok(ToDeputy::Notice(text) | ToDeputy::Outage(text)) => {
+                    // The wait may be long, so a second run's signals are deferred no longer.
+                    mask = snapshot.blocked;
                     afield_proto::print_notice(text);
                     continue;
                 }

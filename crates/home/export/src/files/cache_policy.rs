@@ -451,10 +451,16 @@ impl CachePolicy {
         let (Some(session), Some(mark)) = (&self.session, self.watched(directory, Some(file.as_fd()))) else {
             return false;
         };
+        directory.is_directory()
+            && !self.differs_by_guest(directory)
+            && session.is_searchable_by_all(&mark, file.as_fd())
+    }
+
+    /// Returns whether [`Self::stop_caching_entries`] applies to `directory`.
+    pub(super) fn differs_by_guest(&self, directory: &Inode) -> bool {
         let is_it =
             |other: &Weak<Identity>| other.upgrade().is_some_and(|other| *other == directory.identity);
-        let is_uncached = lock(&self.uncached).iter().any(is_it);
-        directory.is_directory() && !is_uncached && session.is_searchable_by_all(&mark, file.as_fd())
+        lock(&self.uncached).iter().any(is_it)
     }
 
     /// Drops a directory's entries from the node's cache, and keeps them out while `directory` lives.

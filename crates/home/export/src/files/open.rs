@@ -723,7 +723,8 @@ impl OpenFiles {
         let cached = self
             .cache
             .cacheability(&inode, Some(reached.as_fd()))
-            .is_cacheable();
+            .is_cacheable()
+            && !self.cache.differs_by_guest(&inode);
         let directory = OpenDirectory::new(descriptor, pin, cached);
         reply.record(&OpenReply {
             handle: self.handles.insert(Open::Directory(Arc::new(directory))),

@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use afield_export::chain::{Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result};
+use afield_export::chain::{
+    Attribute, Entry, Extent, File, Handle, Intent, Layer, Listed, NewFile, Next, Result,
+};
 use afield_home_sys::thread::lock;
 use afield_linux::Pid;
 use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
@@ -76,7 +78,13 @@ impl Recorder {
             (Err(_), Some(length)) => writer.log.set_length(length),
             _ => writer.append(&Record::Done, &[]).map(drop),
         });
-        result
+        result.inspect(|_| self.note_change())
+    }
+
+    fn note_change(&self) {
+        if let Some(journal) = self.journal() {
+            journal.note_change();
+        }
     }
 
     /// Runs `create`, which adds `entry` for a new file or for the existing file `linked`.
@@ -200,6 +208,21 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
         }
     }
 
+    fn list(&self, next: Next<'_>, directory: &File) -> Result<Option<Vec<Listed>>> {
+        let leftovers = self.0(next.pid()).map(|recorder| lock(&recorder.leftovers).clone());
+        let mut hidden = leftovers.unwrap_or_default();
+        hidden.retain(|path| next.path(directory).is_ok_and(|own| path.parent() == Some(&own)));
+        if hidden.is_empty() {
+            return next.list(directory);
+        }
+
+        let mut entries = next.entries(directory)?;
+        for name in hidden.iter().filter_map(|path| path.file_name()) {
+            entries.retain(|entry| entry.name.to_bytes() != name.as_bytes());
+        }
+        Ok(Some(entries))
+    }
+
     fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
         let recorder = (Intent::of_open(flags) == Intent::Change).then(|| self.recorder(next));
         let Some(recorder) = recorder.flatten() else {
@@ -251,6 +274,7 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
     fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
         let was_hidden = self.is_leftover(next, entry, true);
         if was_hidden && matches!(new, NewFile::Directory(_)) && next.stat_entry(entry).is_ok() {
+            self.recorder(next).inspect(|recorder| recorder.note_change());
             return Ok(());
         }
 

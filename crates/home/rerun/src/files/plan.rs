@@ -400,6 +400,9 @@ impl Plan {
                         && !name.is_needed
                         && found.identity != inode.former.identity => {}
 
+                // Another process has done what the rollback would do.
+                (Some((_, inode)), None) if self.is_rerun && inode.is_new && !name.is_needed => {}
+
                 (
                     None
                     | Some((

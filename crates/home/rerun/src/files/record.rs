@@ -397,7 +397,7 @@ impl Recorder {
     pub(super) fn is_obsolete(&self) -> bool {
         self.rerun
             .as_ref()
-            .is_some_and(|(journal, attempt)| !journal.is_reversible() || journal.reruns() != *attempt)
+            .is_some_and(|(journal, attempt)| !journal.is_undoable() || journal.reruns() != *attempt)
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {

@@ -223,6 +223,10 @@ impl Transaction {
     }
 
     fn execute(&mut self, Step { path, action }: &Step) -> io::Result<()> {
+        if matches!(action, Action::RemoveDirectory) && Status::at(path)?.is_none() {
+            return Ok(());
+        }
+
         let location = Location::of(path)?;
         match action {
             Action::Rewrite {

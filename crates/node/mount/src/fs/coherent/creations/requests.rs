@@ -453,6 +453,7 @@ impl Coherence {
             _ => None,
         };
         history.changes = history.changes.saturating_add(1);
+        history.is_unconfirmed |= body.is_some();
 
         let Deferral {
             resources, handles, ..
