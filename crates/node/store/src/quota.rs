@@ -6,11 +6,12 @@
 //! before every eviction.
 
 use std::fs::{self, File, OpenOptions};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use afield_linux::lock;
 use rustix::fs::{FlockOperation, flock};
@@ -22,6 +23,10 @@ pub const UNFINISHED: &str = ".unfinished-";
 /// Each eviction from the disk cache frees at least `1 / EVICTION_DIVISOR` of the cache's maximum size, so
 /// that evictions are infrequent.
 const EVICTION_DIVISOR: u64 = 10;
+
+/// The chunks used within this time are evicted last, in random order. Jobs read their files in the same order each
+/// time, so if those do not quite fit, evicting the oldest would leave no hits.
+const RECENT_TIME: Duration = Duration::from_secs(3600);
 
 /// The disk cache's size limit and usage counter.
 #[derive(Debug)]
@@ -110,7 +115,8 @@ impl QuotaGuard<'_> {
         let mut all = self.all()?;
         self.bytes = all.iter().map(|piece| piece.bytes).sum();
         let target = most.saturating_sub(bytes.max(most / EVICTION_DIVISOR));
-        all.sort_by_key(|piece| piece.used);
+        let (recently, random) = (SystemTime::now() - RECENT_TIME, RandomState::new());
+        all.sort_by_cached_key(|piece| (piece.used.min(recently), random.hash_one(&piece.path)));
         let mut oldest = all.into_iter();
         while self.bytes > target
             && let Some(piece) = oldest.next()

@@ -137,6 +137,20 @@ fn eviction_drops_unused_chunks_first() {
 }
 
 #[test]
+fn a_scan_that_does_not_quite_fit_mostly_hits() {
+    let place = StoreDirectory::new();
+    let store = place.store("a", 400_000);
+    let scan = || {
+        let misses = (0..440)
+            .map(piece)
+            .filter(|piece| store.read(&hash(piece)).is_none());
+        misses.map(|piece| keep(&store, &piece)).count()
+    };
+    assert_eq!(scan(), 440);
+    assert!((0..3).all(|_| scan() < 300));
+}
+
+#[test]
 fn the_bound_holds_after_a_session_has_ended_while_it_wrote() {
     let place = StoreDirectory::new();
     let store = place.store("a", 10_000);
