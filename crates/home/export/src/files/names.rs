@@ -228,8 +228,8 @@ impl Names {
         reply.record(&self.cache.entry(inode.id, &stat, cacheability, named));
         if request.header.pid == Pid::NONE {
             // Not a guest: sandbox setup looks up every file system, and must not keep them busy.
-            self.tree.inodes.release_descriptor(&inode);
-            self.tree.inodes.release_descriptor(&parent);
+            inode.close();
+            parent.close();
         }
         Ok(())
     }

@@ -1,0 +1,241 @@
+//! The cache of the inodes' `O_PATH` descriptors.
+//!
+//! The number of descriptors is bounded. The least recently used ones are closed and later reopened by parent
+//! directory and name. If the identity no longer matches, the result is `ESTALE`, which makes the kernel
+//! repeat the path lookup. An inode keeps its descriptor while it is open, or if the node itself removed its
+//! last name.
+//!
+//! NFS renames a removed file to `.nfsXXXX` while any descriptor refers to it, so that its directory cannot be
+//! removed. Files there have a descriptor only while they are open.
+
+use std::ffi::CStr;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, PoisonError};
+
+use afield_linux::{Pid, lock};
+use rustix::fs::{Mode, OFlags, Statx};
+use rustix::io::Errno;
+
+use super::{Identity, Inode, InodeTable, PathDescriptor, Result, device_of, stat_cached};
+use crate::chain::{File, Next};
+use crate::coherence::FileSystem;
+use crate::files::credentials::Credentials;
+
+/// Maximum number of path components that home walks to reopen an inode whose descriptor it has closed.
+pub const DEPTH_MAX: usize = 4096;
+
+impl InodeTable {
+    /// Returns the inode's `O_PATH` descriptor, reopening it if necessary.
+    pub fn descriptor(&self, inode: &Arc<Inode>, credentials: &Credentials) -> Result<Arc<PathDescriptor>> {
+        inode
+            .touched
+            .store(self.clock.load(Ordering::Relaxed), Ordering::Relaxed);
+        match inode.resident() {
+            Some(descriptor) => Ok(descriptor),
+            None => credentials.as_service(|| self.reopen(self.chain.enter(Pid::NONE, credentials), inode)),
+        }
+    }
+
+    /// Returns an inode's attributes. Uses its cached `O_PATH` descriptor, or else its last known name in its
+    /// parent directory.
+    pub fn stat(&self, inode: &Arc<Inode>, credentials: &Credentials) -> Result<Statx> {
+        let layers = self.chain.enter(Pid::NONE, credentials);
+        if let Some(descriptor) = inode.resident() {
+            return layers.stat(&descriptor.file);
+        }
+
+        let found = match &*lock(&inode.location) {
+            Some(place) => (place.parent, place.name.clone()),
+            None => return Err(Errno::STALE),
+        };
+        let (parent, name) = found;
+        let parent = self.get(parent)?;
+        let directory = self.descriptor(&parent, credentials)?;
+        let stat =
+            credentials.as_service(|| layers.stat_entry(&directory.entry(&name)).map_err(gone_is_stale))?;
+        if inode.identity.matches(&stat) {
+            return Ok(stat);
+        }
+
+        // Another thread may have opened the inode just before its name was replaced.
+        match inode.resident() {
+            Some(descriptor) => layers.stat(&descriptor.file),
+            None => Err(Errno::STALE),
+        }
+    }
+
+    /// Classifies the file system of `file`, which backs `inode`.
+    pub fn classify(&self, inode: &Inode, file: BorrowedFd<'_>) -> Result<FileSystem> {
+        let device = match self.chain.redirects() {
+            // The file may be stored on another device than the one that guests see.
+            true => device_of(&stat_cached(file)?),
+            false => inode.identity.device,
+        };
+        let on = self.devices.file_system(device, file)?;
+        inode.is_on_nfs.store(on.is_nfs(), Ordering::Relaxed);
+        Ok(on)
+    }
+
+    /// Caches `file` as the inode's descriptor unless one is cached already. Returns the cached descriptor.
+    pub fn cache_descriptor(&self, inode: &Inode, file: File) -> Arc<PathDescriptor> {
+        self.budget.record_open(file.as_fd());
+        let fresh = Arc::new(PathDescriptor {
+            file,
+            budget: Arc::clone(&self.budget),
+        });
+        if !inode.is_directory()
+            && self.classify(inode, fresh.as_fd()).is_ok_and(FileSystem::is_nfs)
+            && !inode.is_open()
+        {
+            return fresh;
+        }
+
+        let clock = self.clock.fetch_add(1, Ordering::Relaxed);
+        inode.touched.store(clock, Ordering::Relaxed);
+        let mut slot = lock(&inode.descriptor);
+        let kept = Arc::clone(slot.get_or_insert_with(|| Arc::clone(&fresh)));
+        drop(slot);
+        drop(fresh);
+        if self.open_count() > self.budget.limit() {
+            self.evict(inode);
+        }
+        kept
+    }
+
+    /// Puts an inode's `O_PATH` descriptor back in the cache if it is missing. Call after pinning the inode,
+    /// since another thread may have evicted the descriptor just before.
+    pub fn restore(&self, inode: &Inode, descriptor: &Arc<PathDescriptor>) {
+        lock(&inode.descriptor).get_or_insert_with(|| Arc::clone(descriptor));
+    }
+
+    /// Keeps an inode's `O_PATH` descriptor open, since the inode may be impossible to reopen after an
+    /// unlink. Call before removing one of its names. Does nothing if the inode is not in this table.
+    pub fn survive_unlink(&self, identity: &Identity, credentials: &Credentials) -> Option<Arc<Inode>> {
+        let inode = self.find(identity)?;
+        self.descriptor(&inode, credentials).ok()?;
+        inode.nameless.store(true, Ordering::Relaxed);
+        Some(inode)
+    }
+
+    /// Keeps an unlinked inode's descriptor open, since the inode may have no name left by which to reopen
+    /// it.
+    ///
+    /// Call after the unlink. Until then, a concurrent lookup can make the descriptor evictable again.
+    pub fn unlinked(&self, inode: &Inode) {
+        inode.nameless.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes the cached `O_PATH` descriptors that have not been used recently. A descriptor is closed after
+    /// it has been idle for two full intervals between calls. Call every few seconds, so that an idle node
+    /// does not keep home's mounts busy or deleted files open.
+    pub fn trim(&self) {
+        let mut trimmed = lock(&self.trimmed);
+        let limit = trimmed[0];
+        *trimmed = [trimmed[1], self.clock.fetch_add(1, Ordering::Relaxed)];
+        drop(trimmed);
+        for (_, inode) in self.candidates(limit) {
+            inode.close();
+        }
+    }
+
+    /// Closes every cached `O_PATH` descriptor that can be reopened by name.
+    pub fn evict_all(&self) {
+        self.candidates(u64::MAX)
+            .iter()
+            .for_each(|(_, inode)| inode.close());
+    }
+
+    /// Returns true if the cache of `O_PATH` descriptors is less than half full, and so has room for more
+    /// long-lived descriptors.
+    pub fn has_capacity(&self) -> bool {
+        self.open_count() < self.budget.limit() / 2
+    }
+
+    pub fn open_count(&self) -> usize {
+        self.budget.open_count()
+    }
+
+    /// Returns the cached descriptors of all inodes of type `kind` (`S_IFMT` bits).
+    pub fn residents(&self, kind: u32) -> Vec<Arc<PathDescriptor>> {
+        let mut all = Vec::new();
+        for shard in &self.by_id {
+            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            let inodes = shard.values().filter(|inode| inode.identity.kind == kind);
+            all.extend(inodes.filter_map(|inode| inode.resident()));
+        }
+        all
+    }
+
+    /// Returns the inodes whose cached `O_PATH` descriptors may be closed and were last used before the
+    /// logical time `limit`. Each inode is paired with the time of its last use.
+    fn candidates(&self, limit: u64) -> Vec<(u64, Arc<Inode>)> {
+        let mut all = Vec::new();
+        for shard in &self.by_id {
+            let shard = shard.read().unwrap_or_else(PoisonError::into_inner);
+            all.extend(shard.values().filter_map(|inode| {
+                let touched = inode.touched.load(Ordering::Relaxed);
+                let open = touched < limit && inode.is_evictable() && lock(&inode.descriptor).is_some();
+                open.then(|| (touched, Arc::clone(inode)))
+            }));
+        }
+        all
+    }
+
+    /// Closes the least recently used quarter of the cached `O_PATH` descriptors, but never the descriptor of
+    /// the inode `spared`.
+    fn evict(&self, spared: &Inode) {
+        let mut candidates = self.candidates(u64::MAX);
+        candidates.retain(|(_, inode)| inode.id != spared.id);
+        let count = (self.open_count() / 4).max(1).min(candidates.len());
+        if count == 0 {
+            return;
+        }
+        candidates.select_nth_unstable_by_key(count - 1, |(touched, _)| *touched);
+        for (_, inode) in &candidates[..count] {
+            inode.close();
+        }
+    }
+
+    fn reopen(&self, layers: Next<'_>, inode: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {
+        let mut chain = Vec::new();
+        let mut current = Arc::clone(inode);
+        let mut descriptor = loop {
+            if let Some(descriptor) = current.resident() {
+                break descriptor;
+            }
+            let (parent, name) = match &*lock(&current.location) {
+                Some(place) => (place.parent, place.name.clone()),
+                None => return Err(Errno::STALE),
+            };
+            chain.push((current, name));
+            if chain.len() > DEPTH_MAX {
+                return Err(Errno::STALE);
+            }
+            current = self.get(parent)?;
+        };
+
+        while let Some((next, name)) = chain.pop() {
+            let opened = layers.lookup(&descriptor.entry(&name)).map_err(gone_is_stale)?;
+            if !next.identity.matches(&layers.stat(&opened)?) {
+                return Err(Errno::STALE);
+            }
+            descriptor = self.cache_descriptor(&next, opened);
+        }
+        Ok(descriptor)
+    }
+}
+
+/// Opens `name` with `O_PATH`, without following a symbolic link.
+pub fn open_path(directory: impl AsFd, name: &CStr) -> Result<OwnedFd> {
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    rustix::fs::openat(directory, name, flags, Mode::empty())
+}
+
+/// Maps errors for a moved or deleted inode to `ESTALE`, which makes the kernel repeat the path lookup.
+fn gone_is_stale(errno: Errno) -> Errno {
+    match errno {
+        Errno::NOENT | Errno::NOTDIR | Errno::LOOP => Errno::STALE,
+        other => other,
+    }
+}

@@ -1,0 +1,263 @@
+//! The table that maps FUSE file handles to open files and directories.
+
+use std::collections::HashMap;
+use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+
+use afield_abi::fuse::release_flag;
+use rustix::fs::{FlockOperation, OFlags};
+use rustix::io::Errno;
+
+use super::{Handle, OpenDirectory, Pin, Result, sys};
+use crate::chain::Contents;
+use crate::files::hash::Mixing;
+
+/// The open flags that are reapplied when a read-only file, closed while idle, is reopened.
+const REOPEN_FLAGS: OFlags = OFlags::NONBLOCK
+    .union(OFlags::LARGEFILE)
+    .union(OFlags::NOATIME)
+    .union(OFlags::DIRECTORY);
+
+/// An open regular file.
+#[derive(Debug)]
+pub struct OpenFile {
+    /// The open file as guests see it, with any file-system layers such as encryption or copy-on-write
+    /// applied.
+    pub handle: Box<dyn Handle>,
+    pub(super) reads: bool,
+    /// Whether the file was opened with `O_APPEND`, regardless of later flag changes on the node.
+    pub appends: bool,
+    pub(super) writes: bool,
+    /// Whether the node may cache the file's data.
+    pub cached: bool,
+    /// Whether a `flock` or OFD lock has been requested on this open file.
+    pub locks: AtomicBool,
+    /// True if `transfer_locked_file` has duplicated this file's descriptor for a deputy. The deputy then
+    /// holds the file's locks, so closing this FUSE handle must not release them.
+    pub transferred: AtomicBool,
+    /// Keeps the inode's `O_PATH` descriptor open, so that it stays accessible after a rename or unlink.
+    pub inode: Pin,
+}
+
+impl AsFd for OpenFile {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.handle.as_fd()
+    }
+}
+
+impl OpenFile {
+    /// Returns the read and write interface of a layer that transforms this file's data. Encryption is such a
+    /// layer. Returns `None` if there is none.
+    ///
+    /// Fails with `EBADF` if the guest's open mode forbids the access. The kernel cannot check this, because
+    /// the layer may have opened the underlying file with wider access.
+    pub fn translated(&self, for_writing: bool) -> Result<Option<&dyn Contents>> {
+        let is_allowed = if for_writing { self.writes } else { self.reads };
+        match self.handle.contents() {
+            Some(_) if !is_allowed => Err(Errno::BADF),
+            contents => Ok(contents),
+        }
+    }
+
+    pub fn writes(&self) -> bool {
+        self.writes
+    }
+}
+
+#[derive(Debug, Clone)]
+pub enum Open {
+    File(Arc<OpenFile>),
+    Directory(Arc<OpenDirectory>),
+}
+
+impl Open {
+    pub(super) fn pin(&self) -> &Pin {
+        match self {
+            Self::File(file) => &file.inode,
+            Self::Directory(directory) => &directory.inode,
+        }
+    }
+
+    fn inode(&self) -> u64 {
+        self.pin().0.id
+    }
+
+    /// Whether the node may hold this handle although no guest has the file open.
+    pub(super) fn is_cached_reader(&self) -> bool {
+        match self {
+            Self::File(file) => file.cached && !file.writes,
+            Self::Directory(directory) => directory.cached,
+        }
+    }
+
+    /// Returns the open file description on which locks are taken.
+    pub fn lockable(&self) -> Result<BorrowedFd<'_>> {
+        match self {
+            Self::File(file) => file.handle.lockable(),
+            Self::Directory(directory) => Ok(directory.as_fd()),
+        }
+    }
+
+    /// Releases the locks that belong to the open file description.
+    pub(super) fn unlock(&self, release_flags: u32) -> Result<()> {
+        let flock = match release_flags & release_flag::FLOCK_UNLOCK {
+            0 => Ok(()),
+            _ => rustix::fs::flock(self.lockable()?, FlockOperation::Unlock),
+        };
+
+        if matches!(self, Self::File(file) if file.locks.load(Ordering::Relaxed)) {
+            let mut all = libc::flock {
+                l_type: libc::F_UNLCK as i16,
+                l_whence: libc::SEEK_SET as i16,
+                l_start: 0,
+                l_len: 0,
+                l_pid: 0,
+            };
+            sys::ofd_lock(self.lockable()?, libc::F_OFD_SETLK, &mut all)?;
+        }
+        flock
+    }
+
+    /// Returns true if this file can be closed now and reopened later. The handle table and the caller must
+    /// hold the only references, and no file lock may ever have been requested.
+    fn is_idle(&self) -> bool {
+        match self {
+            Self::File(file) => Arc::strong_count(file) == 2 && !file.locks.load(Ordering::Relaxed),
+            Self::Directory(directory) => {
+                Arc::strong_count(directory) == 2 && !directory.locks.load(Ordering::Relaxed)
+            }
+        }
+    }
+}
+
+impl AsFd for Open {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Self::File(file) => file.as_fd(),
+            Self::Directory(directory) => directory.as_fd(),
+        }
+    }
+}
+
+/// The table of open files and directories. A handle is valid only together with its inode ID.
+#[derive(Debug)]
+pub struct Handles {
+    pub(super) table: RwLock<HashMap<u64, Slot, Mixing>>,
+    pub(super) next: AtomicU64,
+    /// The node has already been asked to stop caching the handles below this one.
+    pub(super) recalled: AtomicU64,
+}
+
+/// A handle table entry: an open file, or one that was closed while idle and is reopened on its next use.
+#[derive(Debug)]
+pub(super) enum Slot {
+    Open(Open),
+    Suspended(Arc<SuspendedHandle>),
+}
+
+impl Slot {
+    pub(super) fn inode(&self) -> u64 {
+        match self {
+            Self::Open(open) => open.inode(),
+            Self::Suspended(suspended) => suspended.inode.0.id,
+        }
+    }
+}
+
+impl Handles {
+    pub fn new() -> Self {
+        Self {
+            table: RwLock::default(),
+            next: AtomicU64::new(1),
+            recalled: AtomicU64::new(0),
+        }
+    }
+
+    /// Looks up the open file or directory behind a FUSE handle. Returns `Ok(Err(..))` if home closed the
+    /// file while it was idle; the caller can then reopen it.
+    pub(super) fn find(
+        &self,
+        handle: u64,
+        inode: u64,
+    ) -> Result<std::result::Result<Open, Arc<SuspendedHandle>>> {
+        let table = self.table.read().unwrap_or_else(PoisonError::into_inner);
+        match table.get(&handle).filter(|slot| slot.inode() == inode) {
+            Some(Slot::Open(open)) => Ok(Ok(open.clone())),
+            Some(Slot::Suspended(suspended)) => Ok(Err(Arc::clone(suspended))),
+            None => Err(Errno::BADF),
+        }
+    }
+
+    /// Returns the number of FUSE file handles. An idle handle counts even if home has temporarily closed its
+    /// file.
+    pub fn count(&self) -> usize {
+        self.table.read().unwrap_or_else(PoisonError::into_inner).len()
+    }
+
+    pub fn clear(&self) {
+        let all = std::mem::take(&mut *self.table.write().unwrap_or_else(PoisonError::into_inner));
+        drop(all);
+    }
+
+    pub(super) fn insert(&self, open: Open) -> u64 {
+        let handle = self.next.fetch_add(1, Ordering::Relaxed);
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        table.insert(handle, Slot::Open(open));
+        handle
+    }
+
+    /// Changes an open file's FUSE handle from `from` to `to`. A node may report a `CREATE` as successful
+    /// without waiting for home. The node then chooses the handle, and home must use the same one.
+    pub fn renumber(&self, from: u64, to: u64) {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(slot) = table.remove(&from) {
+            table.insert(to, slot);
+        }
+    }
+
+    pub(super) fn remove(&self, handle: u64) -> Option<Slot> {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        table.remove(&handle)
+    }
+
+    /// Detaches an idle file from its FUSE handle, for the caller to close. The handle's next use reopens the
+    /// file. Fails if another thread is using the file, or if closing it could release a file lock.
+    pub(super) fn suspend(&self, handle: u64, open: &Open) -> Result<Slot> {
+        let suspended = SuspendedHandle {
+            flags: rustix::fs::fcntl_getfl(open)? & REOPEN_FLAGS,
+            inode: open.pin().clone(),
+        };
+
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        match table.get_mut(&handle) {
+            Some(slot @ Slot::Open(_)) if open.is_idle() => {
+                Ok(std::mem::replace(slot, Slot::Suspended(Arc::new(suspended))))
+            }
+            _ => Err(Errno::BUSY),
+        }
+    }
+
+    /// Installs the reopened file for a handle that was closed while idle, unless another thread did so
+    /// first. Returns the handle's open file.
+    pub(super) fn resume(&self, handle: u64, suspended: &Arc<SuspendedHandle>, open: Open) -> Result<Open> {
+        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        match table.get_mut(&handle) {
+            Some(Slot::Suspended(other)) if Arc::ptr_eq(other, suspended) => {
+                table.insert(handle, Slot::Open(open.clone()));
+                Ok(open)
+            }
+            Some(Slot::Open(other)) if other.inode() == open.inode() => Ok(other.clone()),
+            _ => Err(Errno::BADF),
+        }
+    }
+}
+
+/// The state needed to reopen a file that home closed while its FUSE handle was idle. The handle's next use
+/// reopens the file.
+#[derive(Debug)]
+pub(super) struct SuspendedHandle {
+    pub(super) flags: OFlags,
+    /// Keeps the inode reachable even if it is renamed or unlinked.
+    pub(super) inode: Pin,
+}
