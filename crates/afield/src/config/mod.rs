@@ -43,11 +43,11 @@ const GRACE_SECONDS_DEFAULT: u64 = 3600;
 /// Whether nodes cache home's files and their metadata by default.
 const CACHE_DEFAULT: bool = true;
 
-/// Default limit on the number of FUSE replies prefetched to a node per program. A compiler makes a few
+/// Default limit on the number of FUSE replies prefetched to a node at once. A compiler makes a few
 /// hundred requests for its headers.
 const AHEAD_ANSWERS_MAX_DEFAULT: u64 = 1024;
 
-/// Default limit on the bytes of FUSE replies prefetched to a node per program.
+/// Default limit on the bytes of FUSE replies prefetched to a node at once.
 const AHEAD_BYTES_MAX_DEFAULT: u64 = 1 << 20;
 
 /// Maximum configurable timeout for reconnecting to a node.

@@ -11,6 +11,7 @@ modes! {
     standard_descriptors [remote]: |mode| run(mode, standard_descriptors);
     foreign_file [remote]: |mode| run(mode, foreign_file);
     writable_directories [remote]: |mode| run(mode, writable_directories);
+    changed_directories [remote]: |mode| run(mode, changed_directories);
     large_directory [remote]: |mode| run(mode, large_directory);
     other_mount [long_remote]: |mode| run(mode, other_mount);
 }
@@ -29,10 +30,16 @@ fn run(mode: Mode, test: fn(&Arena)) {
 
 /// Runs a job on the node, and returns its round trips by cause and operation.
 fn explain(arena: &Arena, words: &[&str]) -> Value {
+    explain_under(arena, &[], words)
+}
+
+/// Like [`explain`], but `wrapper` executes afield.
+fn explain_under(arena: &Arena, wrapper: &[&str], words: &[&str]) -> Value {
     let mut job = Job::new(Duration::from_secs(60));
     job.arguments = arena.prefix();
     job.arguments.insert(2, "--stay".into());
     job.arguments.extend(words.iter().map(Into::into));
+    job.arguments.splice(..0, wrapper.iter().map(Into::into));
     let running = arena.start(&job);
     let pid = running.pid().to_string();
     running.wait().expect_exit(0);
@@ -105,6 +112,31 @@ poller.poll(0)";
         !operations.any(|(name, _)| name.contains("descriptor")),
         "{causes:#}"
     );
+
+    // A file's attributes may change, but it never hangs up.
+    let wrapper = ["/bin/sh", "-c", "exec \"$@\" > log 2>&1", "sh"];
+    let causes = explain_under(arena, &wrapper, &["/usr/bin/python3", "-c", script]);
+    assert!(!causes.to_string().contains("poll"), "{causes:#}");
+}
+
+/// One lookup shows the node all names that home has removed, and the `stat` of a new directory brings its listing.
+fn changed_directories(arena: &Arena) {
+    arena.prepare("mkdir out; touch out/{1..60}");
+    explain(arena, &["bash", "-ec", "[ -e out/1 ]"]);
+    arena.prepare("rm out/*");
+    expect_trips(
+        arena,
+        "for name in out/{1..60}; do [ ! -e $name ]; done",
+        SHELL_TRIPS_MAX,
+    );
+
+    let script = "import os
+for name in map(str, range(40)):
+    os.mkdir(name); os.close(os.open(name + '/a', os.O_WRONLY | os.O_CREAT | os.O_TRUNC)); os.unlink(name + '/a')
+    os.lstat(name); assert os.listdir(name) == []; os.rmdir(name)";
+    let causes = explain(arena, &["/usr/bin/python3", "-Sc", script]);
+    let listed = causes["miss"]["operations"]["opendir"]["trips"].as_u64();
+    assert!(listed.unwrap_or(0) < 20, "{causes:#}");
 }
 
 /// Home cannot rule out that another user's new file is being written through a mapping.

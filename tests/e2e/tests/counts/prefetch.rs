@@ -13,6 +13,7 @@ modes! {
     cold [remote]: |mode| run(mode, cold);
     changed [remote]: |mode| run(mode, changed);
     filled [remote]: |mode| run(mode, filled);
+    long_trace [remote]: |mode| run(mode, long_trace);
     huge [remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, false));
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, true));
@@ -44,11 +45,17 @@ const PROGRAMS: &[(&[&str], u64, u64)] = &[
 /// revalidations, and the `afield explain` report.
 #[track_caller]
 fn count_misses(arena: &Arena, program: &[&str]) -> (u64, Value) {
+    count_misses_with(arena, ("AFIELD_FILES_CACHE", "true"), program)
+}
+
+#[track_caller]
+fn count_misses_with(arena: &Arena, (name, value): (&str, &str), program: &[&str]) -> (u64, Value) {
     let job = |words: &[&str]| {
         let mut job = Job::new(Duration::from_secs(60));
         job.arguments = arena.prefix();
         job.arguments.extend(words.iter().map(Into::into));
         job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
+        job.environment.push((name.into(), value.into()));
         job
     };
     let running = arena.start(&job(program));
@@ -83,6 +90,18 @@ fn cold(arena: &mut Arena) {
         }
     }
     assert!(report.is_empty(), "{}", report.join("\n"));
+}
+
+/// A program that needs many times the budget waits once for each budget's worth of replies.
+fn long_trace(arena: &mut Arena) {
+    arena.start_node();
+    // No other rule predicts hidden files in hidden directories.
+    arena.prepare("mkdir .{1..100}; for d in .{1..100}; do echo text > $d/.file; done");
+    let program = ["bash", "-ec", "for d in .{1..100}; do read -r _ < $d/.file; done"];
+    let misses = || count_misses_with(arena, ("AFIELD_FILES_AHEAD_ANSWERS_MAX", "50"), &program);
+    assert!(misses().0 >= 100);
+    let (count, explained) = misses();
+    assert!(count <= 30, "{:#}", explained["all"]);
 }
 
 /// How long an entry must be unchanged before a prefetched listing includes its attributes.

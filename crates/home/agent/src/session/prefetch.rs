@@ -32,12 +32,14 @@ pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Re
     if let Some(program) = &program {
         for_program(session, program)?;
     }
-    session.prefetcher.record_request(asking.as_ref(), request, reply);
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    session
+        .prefetcher
+        .record_request(asking.as_ref(), request, reply, send)?;
     if program.is_some() {
         return Ok(());
     }
 
-    let send = |answers: PrefetchBatch| send_batch(session, &answers);
     session.prefetcher.prefetch_siblings(request, send)?;
     session.prefetcher.prefetch_scan(request, reply, send)?;
     session

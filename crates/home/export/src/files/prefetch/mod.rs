@@ -18,11 +18,12 @@
 //!   atime.
 //! * Looking up a name prefetches the directory's listing, with attributes if there are at most 192 entries.
 //!   Attributes are omitted for files changed in the last two seconds. Home might have to open those files,
-//!   and a program watching them would notice. A larger directory's attributes follow after enough lookups.
-//! * Looking up many files of a directory with more than 4,096 entries prefetches further lookups there.
+//!   and a program watching them would notice.
+//! * Looking up several files of a larger directory prefetches the attributes of others.
 //! * Making the same query, such as `getxattr`, on several files in a directory prefetches it for the other
 //!   files there that the node knows.
 //! * Opening a directory's files in order prefetches the next files and their contents.
+//! * Examining a directory that a guest has just made prefetches its listing, with which its removal begins.
 //! * Touching a package prefetches its small files.
 //! * Walking a tree prefetches the listings of the next directories.
 //!
@@ -31,6 +32,7 @@
 
 mod packages;
 mod program;
+mod replay;
 mod round;
 mod scans;
 mod sequential;
@@ -57,14 +59,14 @@ use afield_link::invalidation::{self, Change};
 use afield_link::prefetch::CHUNK_MAX;
 use afield_linux::{Pid, lock};
 use rustix::fs::OFlags;
-use tracing::{debug, trace};
+use tracing::trace;
 use zerocopy::FromBytes;
 
-use super::FileService;
 use super::decode::Request;
+use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
-use round::{Round, merge_adjacent};
+use round::Round;
 pub use traces::Program;
 use traces::{Operation, TraceEntry, Traces};
 
@@ -135,12 +137,12 @@ pub fn save_traces(path: &Path, known: u64) -> io::Result<u64> {
     }
 }
 
-/// Limits on the number and total size of the FUSE replies prefetched for one program.
+/// Limits on the number and total size of the FUSE replies prefetched at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrefetchBudget {
-    /// Maximum number of prefetched replies per program; 0 disables prefetch.
+    /// Maximum number of prefetched replies; 0 disables prefetch.
     pub answers_max: usize,
-    /// Maximum total size of the prefetched replies per program.
+    /// Maximum total size of the prefetched replies.
     pub bytes_max: usize,
 }
 
@@ -163,11 +165,12 @@ pub struct Prefetcher {
     siblings: bool,
     /// Time of the last prefetch for each program.
     recent_programs: Mutex<HashMap<Program, Instant>>,
+    /// The parts of those programs' traces that exceeded the budget.
+    replays: Mutex<HashMap<Program, replay::Replay>>,
     /// Maps a directory's inode ID to the time at which home prefetched its listing to the node.
     listed: Mutex<HashMap<u64, Instant>>,
-    /// Number of successful lookups in each directory that have reached home, or `None` once the attributes of all
-    /// entries have been sent in response.
-    lookups: Mutex<HashMap<u64, Option<usize>>>,
+    /// The directories that guests have made, with the time.
+    made: Mutex<HashMap<u64, Instant>>,
     sibling_queries: Mutex<siblings::QueryHistory>,
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
@@ -204,8 +207,9 @@ impl Prefetcher {
             },
             siblings: budget != PrefetchBudget::NONE && !files.tree.inodes.chain.has(Level::Observe),
             recent_programs: Mutex::default(),
+            replays: Mutex::default(),
             listed: Mutex::default(),
-            lookups: Mutex::default(),
+            made: Mutex::default(),
             sibling_queries: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
@@ -249,18 +253,30 @@ impl Prefetcher {
     /// Records a FUSE request so that its reply can be prefetched when `program` runs again. Skips requests
     /// that cannot be replayed for other nodes. If `program` is `None`, as for kernel read-ahead, the request
     /// is recorded for the program that opened the file.
-    pub fn record_request(&self, program: Option<&Program>, request: &[u8], reply: &[u8]) {
+    ///
+    /// If an earlier run has made the request too, passes the replies to what followed it to `send`.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `send`.
+    pub fn record_request<E>(
+        &self,
+        program: Option<&Program>,
+        request: &[u8],
+        reply: &[u8],
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
         if self.is_off() {
-            return;
+            return Ok(());
         }
 
         let inode = RequestHeader::ref_from_prefix(request).map_or(0, |(header, _)| header.inode);
         let opener = lock(&self.opened).get(&inode).cloned();
         let Some(program) = program.or(opener.as_ref()) else {
-            return;
+            return Ok(());
         };
         let Some(ask) = self.trace_entry(request, reply) else {
-            return;
+            return Ok(());
         };
 
         if let Operation::Open { .. } = ask.operation {
@@ -271,6 +287,7 @@ impl Prefetcher {
             opened.insert(inode, Arc::clone(program));
         }
         trace!("{} asks {ask:?}", String::from_utf8_lossy(program));
+        self.resume_replay(program, &ask.path, send)?;
 
         // Record each chunk separately, so that trace entries do not depend on read sizes.
         match ask.operation {
@@ -284,6 +301,7 @@ impl Prefetcher {
             }
             _ => lock(&TRACES).add(program, ask),
         }
+        Ok(())
     }
 
     /// Converts a FUSE request to a form that names the file by path. Unlike inode IDs, paths remain valid
@@ -361,70 +379,6 @@ impl Prefetcher {
         (path.starts_with(b"/") && path.len() < PATH_BYTES_MAX).then(|| path.into())
     }
 
-    /// Prefetches replies to a program's expected requests and passes them to `send`, unless that was done
-    /// recently.
-    ///
-    /// # Errors
-    ///
-    /// Propagates errors from `send`.
-    pub fn prefetch_program<E>(
-        &self,
-        program: &Program,
-        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
-    ) -> Result<(), E> {
-        if self.is_off() || !self.is_due(program) {
-            return Ok(());
-        }
-
-        let mut asks = lock(&TRACES).of(program);
-        if asks.is_empty() {
-            // Record the predictions now: requests satisfied by prefetch never reach home.
-            let needed = program::predict_requests(program);
-            let mut traces = lock(&TRACES);
-            needed.into_iter().for_each(|ask| traces.add(program, ask));
-            asks = traces.of(program);
-        }
-
-        let Some(mut round) = Round::new(self) else {
-            return Ok(());
-        };
-        let mut asks = asks.into_iter().peekable();
-        while let Some(mut ask) = asks.next() {
-            if round.is_exhausted() {
-                break;
-            }
-            if *ask.path == **program {
-                round.program = round.resolve(program, DEPTH_MAX);
-            }
-            while let Some(next) = asks.peek()
-                && let Some(both) = merge_adjacent(&ask, next)
-            {
-                ask = Arc::new(both);
-                asks.next();
-            }
-            round.answer(&ask);
-            if round.answers.payload.len() >= PAYLOAD_BYTES {
-                send(round.take_batch())?;
-            }
-        }
-
-        debug!(
-            "{} prefetched replies of {} bytes for {}",
-            round.count,
-            round.bytes,
-            String::from_utf8_lossy(program)
-        );
-        // A file that layers hide may still exist for other sessions.
-        if self.files.tree.inodes.chain.is_transparent() {
-            lock(&TRACES).remove(program, &round.obsolete);
-        }
-        round.finish(send)
-    }
-
-    fn is_due(&self, program: &Program) -> bool {
-        is_due(&self.recent_programs, Arc::clone(program))
-    }
-
     fn is_link(&self, inode: u64) -> bool {
         inode != 0
             && self
@@ -454,6 +408,18 @@ impl Prefetcher {
             return Ok(());
         };
         let opcode = Opcode::from_wire(header.opcode);
+        if matches!(opcode, Some(Opcode::GetAttributes | Opcode::Statx))
+            && lock(&self.made)
+                .get(&header.inode)
+                .is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
+            && let Some(mut round) = Round::new(self).filter(|_| !self.files.cache.guests_watch(READING))
+        {
+            round.list(header.inode);
+            if let Some(handle) = round.open(header.inode, Opcode::OpenDirectory, false) {
+                round.suspend(handle, header.inode);
+            }
+            return round.finish(send);
+        }
         if self.is_off()
             || !matches!(
                 opcode,
@@ -482,6 +448,9 @@ impl Prefetcher {
             round.finish(&mut send)?;
         }
 
+        if opcode == Some(Opcode::MakeDirectory) {
+            is_due(&self.made, found);
+        }
         // A new directory is empty, as the reply already states.
         let found = if opcode == Some(Opcode::Lookup) { found } else { 0 };
         let is_directory = |inode| {
@@ -492,21 +461,30 @@ impl Prefetcher {
                 .is_ok_and(|inode| inode.is_directory())
         };
         for inode in [header.inode, found] {
-            if !is_directory(inode) || !is_due(&self.listed, inode) {
+            let is_due = is_directory(inode) && is_due(&self.listed, inode);
+            // A current listing would have answered this. Other names may have gone too, as after `make clean`.
+            let is_outdated = opcode == Some(Opcode::Lookup) && found == 0 && inode != 0;
+            if !is_due && !is_outdated {
                 continue;
             }
             let Some(mut round) = Round::new(self) else {
                 return Ok(());
             };
-            round.list(inode);
+            match is_due {
+                true => round.list(inode),
+                false => _ = round.list_within(inode, 1..=ENTRIES_PER_MISS),
+            }
             if !round.answers.payload.is_empty() {
                 note(inode, Operation::Names);
                 send(round.take_batch())?;
             }
         }
 
-        if found != 0 {
-            self.prefetch_after_lookup(header.inode, found, &mut send)?;
+        if found != 0
+            && let Some(mut round) = Round::new(self)
+        {
+            round.answer_habits(found);
+            round.finish(&mut send)?;
         }
         let touched = if is_directory(found) { found } else { header.inode };
         match opcode {
@@ -517,35 +495,6 @@ impl Prefetcher {
             }
             _ => Ok(()),
         }
-    }
-
-    /// Answers the guests' habits for the inode `found`. Also sends the attributes of all entries of a large
-    /// `directory`, once its lookups have cost as much as that does.
-    fn prefetch_after_lookup<E>(
-        &self,
-        directory: u64,
-        found: u64,
-        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
-    ) -> Result<(), E> {
-        let Some(mut round) = Round::new(self) else {
-            return Ok(());
-        };
-        round.answer_habits(found);
-
-        let mut lookups = lock(&self.lookups);
-        if lookups.len() >= RECENT_MAX {
-            lookups.clear();
-        }
-        let count = lookups.entry(directory).or_insert(Some(0));
-        *count = count.map(|count| count + 1);
-        // Each attempt reads the directory, so they get rarer.
-        let due = count.filter(|count| matches!(count, 4 | 8 | 16 | 32 | 64));
-        drop(lookups);
-
-        if due.is_some_and(|count| round.list_up_to(directory, count * ENTRIES_PER_MISS)) {
-            lock(&self.lookups).insert(directory, None);
-        }
-        round.finish(send)
     }
 
     /// Prefetches the lookup of each component of `path`, a new job's working directory, and passes the

@@ -168,7 +168,7 @@ impl Prefetcher {
         // If the atime tells which files were read during the last day, those are the ones in use. The next
         // miss sends the others.
         let is_recent = |file: &Candidate| file.reading == Reading::Plain;
-        let mut candidates = self.explore(&mut round, extent.directory, extent.descends, send)?;
+        let mut candidates = self.explore(&mut round, program, extent.directory, extent.descends, send)?;
         if candidates.iter().any(is_recent) {
             candidates.retain(is_recent);
         }
@@ -188,7 +188,7 @@ impl Prefetcher {
                 }
                 if self.is_shared(&other) {
                     candidates.extend(
-                        self.explore(&mut round, other, true, send)?
+                        self.explore(&mut round, program, other, true, send)?
                             .into_iter()
                             .filter(is_recent),
                     );
@@ -213,6 +213,7 @@ impl Prefetcher {
     fn explore<E>(
         &self,
         round: &mut Round<'_>,
+        program: Option<&Program>,
         top: Arc<Inode>,
         descends: bool,
         send: &mut impl FnMut(PrefetchBatch) -> Result<(), E>,
@@ -224,7 +225,7 @@ impl Prefetcher {
                 break;
             };
             if descends && round.bytes < LISTING_BYTES_MAX && self.has_room(round) {
-                self.enter(round, directory.id);
+                self.enter(round, program, directory.id);
             }
             if round.answers.payload.len() >= PAYLOAD_BYTES {
                 send(round.take_batch())?;
@@ -319,7 +320,7 @@ impl Prefetcher {
     }
 
     /// Sends what a guest needs to search or list `directory`.
-    fn enter(&self, round: &mut Round<'_>, directory: u64) {
+    fn enter(&self, round: &mut Round<'_>, program: Option<&Program>, directory: u64) {
         if !lock(&self.packages).claim(directory) {
             return;
         }
@@ -327,6 +328,9 @@ impl Prefetcher {
             round.list(directory);
         }
         if let Some(handle) = round.open(directory, Opcode::OpenDirectory, false) {
+            if let Some(path) = self.path_of(directory) {
+                self.expect_open(program, directory, path, None);
+            }
             round.suspend(handle, directory);
         }
     }

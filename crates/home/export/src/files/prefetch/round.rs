@@ -26,7 +26,7 @@ use crate::files::{FileService, Outcome, quiet};
 
 /// Maximum number of entries for which a prefetched directory listing includes file attributes. For a larger
 /// directory, home sends only the names.
-const ATTRIBUTES_MAX: usize = 192;
+pub(super) const ATTRIBUTES_MAX: usize = 192;
 
 /// Maximum number of entries in a directory listing prefetched with attributes. Applies when a guest is
 /// expected to list the whole directory, as in a tree walk.
@@ -241,6 +241,8 @@ impl<'a> Round<'a> {
                 self.open(inode, Opcode::Open, *executes);
             }
             Operation::Listing => {
+                // This spares the entries below from listing it again.
+                self.prefetcher.is_listed(inode);
                 self.list(inode);
                 self.open(inode, Opcode::OpenDirectory, false);
             }
@@ -314,15 +316,11 @@ impl<'a> Round<'a> {
         self.list_with(inode, ATTRIBUTES_MAX + 1..=WALK_ENTRIES_MAX, true);
     }
 
-    /// Like [`list_many`](Self::list_many) for a directory of at most `entries_max` entries that no guest is
-    /// expected to list. Returns whether the listing was sent.
-    pub(super) fn list_up_to(&mut self, inode: u64, entries_max: usize) -> bool {
+    /// Prefetches the listing and attributes of a directory that no guest is expected to list, if the number of its
+    /// entries is within `counts`. Returns whether it is.
+    pub(super) fn list_within(&mut self, inode: u64, counts: RangeInclusive<usize>) -> bool {
         let before = self.count;
-        self.list_with(
-            inode,
-            ATTRIBUTES_MAX + 1..=entries_max.min(WALK_ENTRIES_MAX),
-            false,
-        );
+        self.list_with(inode, counts, false);
         self.count > before
     }
 

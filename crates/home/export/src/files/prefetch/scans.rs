@@ -1,6 +1,8 @@
-//! Prefetches lookups in directories that are too large to be listed with their attributes.
+//! Prefetches lookups in directories that are too large to be listed with their attributes at once.
 //!
-//! `make`, `git status` and `du` look up every file of such a directory. If a node does so in a recognized order,
+//! Up to 4,096 entries, the listing follows when the lookups have cost as much as it does.
+//!
+//! `make`, `git status` and `du` may look up every file of a larger one. If a node does so in a recognized order,
 //! home sends the next names, in a window that doubles. Otherwise the window grows by one name with each miss, so
 //! that a program that needs only a few files costs little.
 
@@ -10,8 +12,8 @@ use std::time::Instant;
 use afield_abi::fuse::{EntryReply, Opcode, ReplyHeader};
 use zerocopy::FromBytes;
 
-use super::round::{Round, WALK_ENTRIES_MAX};
-use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, REPEAT_INTERVAL, lock};
+use super::round::{ATTRIBUTES_MAX, Round, WALK_ENTRIES_MAX};
+use super::{ENTRIES_PER_MISS, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, REPEAT_INTERVAL, lock};
 use crate::files::decode::Request;
 
 /// Number of lookups in a directory after which home reads its names.
@@ -176,6 +178,13 @@ impl Prefetcher {
         let Some(mut round) = (misses >= MISSES_MIN).then(|| Round::new(self)).flatten() else {
             return Ok(());
         };
+
+        // Each attempt reads the directory, so they get rarer.
+        let entries_max = misses * ENTRIES_PER_MISS;
+        let is_due = scan.is_none() && misses.is_power_of_two() && entries_max <= WALK_ENTRIES_MAX;
+        if is_due && round.list_within(directory, ATTRIBUTES_MAX + 1..=entries_max) {
+            return round.finish(send);
+        }
 
         // A directory is read once per scan. Another thread may have the scan at the moment.
         let read = || {

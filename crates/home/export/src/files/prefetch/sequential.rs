@@ -12,7 +12,6 @@
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
 use std::ffi::CString;
-use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{OPEN_FOR_EXECUTION, Opcode, OpenRequest, ReplyHeader};
@@ -97,7 +96,8 @@ struct PrefetchedFile {
     /// The program whose open of a nearby file or directory triggered this prefetch.
     program: Program,
     path: Program,
-    pieces: u32,
+    /// `None` for a directory.
+    pieces: Option<u32>,
 }
 
 impl SequentialState {
@@ -163,14 +163,6 @@ impl SequentialState {
 
     fn is_confident(&self) -> bool {
         self.window >= CONFIDENT_WINDOW
-    }
-
-    /// Remembers a prefetched file until the node reports that a guest has opened it.
-    fn expect(&mut self, inode: u64, sent: PrefetchedFile) {
-        if self.unused.len() >= UNUSED_MAX {
-            self.unused.clear();
-        }
-        self.unused.insert(inode, sent);
     }
 
     /// Records that the file with ID `inode` was left out of a prefetch. If a guest later opens that
@@ -346,19 +338,33 @@ impl Prefetcher {
         inode: u64,
         reading: Reading,
     ) {
-        match (round.prefetch_file(inode, reading), program) {
-            (None, _) => lock(&self.sequential).skip(inode),
-            (Some((path, pieces)), Some(program)) => {
-                let program = Arc::clone(program);
-                let sent = PrefetchedFile {
-                    program,
-                    path,
-                    pieces,
-                };
-                lock(&self.sequential).expect(inode, sent);
-            }
-            (Some(_), None) => {}
+        match round.prefetch_file(inode, reading) {
+            None => lock(&self.sequential).skip(inode),
+            Some((path, pieces)) => self.expect_open(program, inode, path, Some(pieces)),
         }
+    }
+
+    /// Remembers a prefetched file or directory until the node reports that a guest has opened it.
+    pub(super) fn expect_open(
+        &self,
+        program: Option<&Program>,
+        inode: u64,
+        path: Program,
+        pieces: Option<u32>,
+    ) {
+        let Some(program) = program.cloned() else { return };
+        let unused = &mut lock(&self.sequential).unused;
+        if unused.len() >= UNUSED_MAX {
+            unused.clear();
+        }
+        unused.insert(
+            inode,
+            PrefetchedFile {
+                program,
+                path,
+                pieces,
+            },
+        );
     }
 
     /// Returns true if a guest that is reading a whole tree has just finished directory `before` and started
@@ -412,11 +418,17 @@ impl Prefetcher {
         let mut reading = lock(&self.sequential);
         let mut traces = lock(&TRACES);
         for sent in inodes.iter().filter_map(|inode| reading.unused.remove(inode)) {
-            let pieces = (0..sent.pieces).map(|piece| Operation::Pieces(piece, piece + 1));
-            for operation in std::iter::once(Operation::Open { executes: false }).chain(pieces) {
+            let mut add = |operation| {
                 let path = (*sent.path).into();
                 traces.add(&sent.program, TraceEntry { path, operation });
-            }
+            };
+
+            let Some(pieces) = sent.pieces else {
+                add(Operation::Listing);
+                continue;
+            };
+            add(Operation::Open { executes: false });
+            (0..pieces).for_each(|piece| add(Operation::Pieces(piece, piece + 1)));
         }
     }
 }

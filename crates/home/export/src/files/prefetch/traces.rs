@@ -12,8 +12,12 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of programs whose file requests are remembered. The least recently executed one is evicted.
 const PROGRAMS_MAX: usize = 256;
 
-/// Maximum number of file requests recorded for one program. Further requests are ignored.
-const ENTRIES_MAX: usize = 4096;
+/// Maximum number of file requests recorded for one program. An interpreter's trace must go on learning, so a
+/// full one evicts requests that the latest run has not needed. If there are none, further requests are ignored.
+const ENTRIES_MAX: usize = 1 << 14;
+
+/// Number of requests that are evicted at once.
+const EVICTED_MAX: usize = ENTRIES_MAX / 16;
 
 /// Maximum total size of all programs' file request histories, in bytes. Above this size, the histories of
 /// some programs are discarded.
@@ -70,9 +74,12 @@ impl TraceEntry {
 #[derive(Debug, Default)]
 struct Trace {
     order: Vec<Arc<TraceEntry>>,
-    known: HashSet<Arc<TraceEntry>>,
+    /// For each request, the value of `used` when it was last recorded or replayed.
+    known: HashMap<Arc<TraceEntry>, u64>,
     bytes: usize,
     used: u64,
+    /// Whether the latest run has filled the trace by itself.
+    is_saturated: bool,
 }
 
 /// The file requests recorded from each program's earlier runs.
@@ -94,8 +101,17 @@ impl Traces {
         let Some(trace) = self.of.get_mut(program) else {
             return Vec::new();
         };
-        trace.used = self.now;
+        (trace.used, trace.is_saturated) = (self.now, false);
         trace.order.clone()
+    }
+
+    /// Records that `asks` have been replayed for the latest run of `program`.
+    pub fn touch(&mut self, program: &[u8], asks: impl Iterator<Item = Arc<TraceEntry>>) {
+        if let Some(trace) = self.of.get_mut(program) {
+            for ask in asks {
+                trace.known.entry(ask).and_modify(|used| *used = trace.used);
+            }
+        }
     }
 
     /// Returns each program with its recorded file requests, least recently executed program first.
@@ -121,16 +137,26 @@ impl Traces {
                 trace
             }
         };
-        if trace.order.len() >= ENTRIES_MAX || trace.known.contains(&ask) {
+        if trace.is_saturated || trace.known.contains_key(&ask) {
             return;
         }
 
         let ask = Arc::new(ask);
         trace.order.push(Arc::clone(&ask));
-        trace.known.insert(ask);
+        trace.known.insert(ask, trace.used);
         trace.bytes += bytes;
         self.bytes += bytes;
         self.additions += 1;
+        if trace.order.len() >= ENTRIES_MAX {
+            let mut stale = trace.order.clone();
+            stale.retain(|ask| trace.known.get(ask) != Some(&trace.used));
+            stale.sort_by_cached_key(|ask| trace.known.get(ask).copied());
+            trace.is_saturated = stale.is_empty();
+            if trace.is_saturated {
+                stale.extend(trace.order.get(ENTRIES_MAX).cloned());
+            }
+            self.remove(program, &stale.into_iter().take(EVICTED_MAX).collect());
+        }
         self.evict(PROGRAMS_MAX, BYTES_MAX, program);
     }
 
@@ -142,7 +168,7 @@ impl Traces {
         trace.order.retain(|ask| !asks.contains(ask));
         let gone: usize = asks
             .iter()
-            .filter(|ask| trace.known.remove(*ask))
+            .filter(|ask| trace.known.remove(*ask).is_some())
             .map(|ask| ask.bytes())
             .sum();
         trace.bytes -= gone;
@@ -198,7 +224,15 @@ mod tests {
         for number in 0..ENTRIES_MAX + 5 {
             traces.add(&program("/p"), name(&format!("/{number}")));
         }
-        assert_eq!(traces.of(b"/p").len(), ENTRIES_MAX);
+        let first = traces.of(b"/p");
+        assert_eq!(first.len(), ENTRIES_MAX);
+        // The next run needs only the beginning, and something new.
+        traces.touch(b"/p", first[..5].iter().cloned());
+        traces.add(&program("/p"), name("/new"));
+        let second = traces.of(b"/p");
+        assert!(second[..5] == first[..5] && second[5] == first[5 + EVICTED_MAX]);
+        assert_eq!(*second[ENTRIES_MAX - EVICTED_MAX], name("/new"));
+
         for number in 0..PROGRAMS_MAX + 5 {
             let program = program(&format!("/p{number}"));
             traces.of(&program);

@@ -238,7 +238,7 @@ pub struct PrefetchCache {
     /// The number of predicted changes to names that affect each inode and that home has not confirmed. They
     /// have the same effect as `modified`.
     unconfirmed: HashMap<u64, u32>,
-    /// The inodes of prefetched files that guests have opened, not yet reported to home. Home uses the
+    /// The inodes of prefetched files and directories that guests have used, not yet reported to home. Home uses the
     /// reports to prefetch the same files next time.
     opened: Vec<u64>,
     next: u64,
@@ -376,14 +376,8 @@ impl PrefetchCache {
         };
 
         let held = self.remove(number)?;
-        if let HomeResource::Open {
-            inode,
-            directory: false,
-            ..
-        } = held.resource
-            && self.opened.len() < OPENED_REPORTED_MAX
-        {
-            self.opened.push(inode);
+        if let HomeResource::Open { inode, .. } = held.resource {
+            self.note_use(inode);
         }
         match held.payload {
             Payload::Answer(answer) => Some(answer),
@@ -391,7 +385,13 @@ impl PrefetchCache {
         }
     }
 
-    /// Returns and clears the list of inodes that guests have opened using replies that home sent in advance.
+    fn note_use(&mut self, inode: u64) {
+        if self.opened.len() < OPENED_REPORTED_MAX && !self.opened.contains(&inode) {
+            self.opened.push(inode);
+        }
+    }
+
+    /// Returns and clears the list of inodes that guests have opened or searched using replies that home sent in advance.
     /// It has at most `OPENED_REPORTED_MAX` entries.
     pub fn take_opened(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.opened)
@@ -420,6 +420,7 @@ impl PrefetchCache {
         if entry.inode != directory && !others {
             self.unindex(entry.inode, number);
         }
+        self.note_use(directory);
         Some(Ok(entry.as_bytes().to_vec()))
     }
 

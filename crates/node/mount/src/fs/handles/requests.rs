@@ -326,7 +326,10 @@ impl Call<'_> {
 
         let initial = || {
             let is_check = !notify && checks_standard_descriptors(self.tid, request.events);
-            is_check.then(|| handles.streams.take_initial_events(request.handle))?
+            is_check.then(|| match handles.get(request.handle)?.stream {
+                true => handles.streams.take_initial_events(request.handle),
+                false => Some(0),
+            })?
         };
         let known = handles.get(request.handle).unwrap_or_default();
         let sample = known.ready.filter(|_| known.watcher == pid);

@@ -1,0 +1,142 @@
+//! Sends the replies to the requests in a program's [trace](super::traces).
+//!
+//! An interpreter's trace covers all scripts that it has run, so only the beginning is sent when the program starts.
+//! A miss on a later path sends a window of what followed it. The window doubles while the misses follow the trace.
+
+use std::sync::Arc;
+
+use tracing::debug;
+
+use super::round::{Round, merge_adjacent};
+use super::traces::{Program, TraceEntry};
+use super::{DEPTH_MAX, PAYLOAD_BYTES, PrefetchBatch, Prefetcher, TRACES, is_due, lock, program};
+
+/// The bounds of the number of requests that are replayed at once. The budget does not bound home's work, because
+/// what the node has already costs no reply.
+const WINDOW_MIN: usize = 128;
+const WINDOW_MAX: usize = 4096;
+
+/// Maximum number of programs whose traces have been sent in part.
+const REPLAYS_MAX: usize = 64;
+
+/// The requests of a trace that have not been replayed since the program was last prefetched.
+#[derive(Debug)]
+pub(super) struct Replay {
+    asks: Vec<Arc<TraceEntry>>,
+    /// The index of the request after the last window.
+    position: usize,
+    window: usize,
+}
+
+impl Prefetcher {
+    /// Prefetches replies to a program's first requests and passes them to `send`, unless that was done recently.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `send`.
+    pub fn prefetch_program<E>(
+        &self,
+        program: &Program,
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        if self.is_off() || !is_due(&self.recent_programs, Arc::clone(program)) {
+            return Ok(());
+        }
+
+        let mut asks = lock(&TRACES).of(program);
+        if asks.is_empty() {
+            // Record the predictions now: requests satisfied by prefetch never reach home.
+            let needed = program::predict_requests(program);
+            let mut traces = lock(&TRACES);
+            needed.into_iter().for_each(|ask| traces.add(program, ask));
+            asks = traces.of(program);
+        }
+
+        let replay = Replay {
+            asks,
+            position: 0,
+            window: WINDOW_MAX,
+        };
+        self.replay(program, replay, send)
+    }
+
+    /// Continues the replay for `program` at its request for the path `missed`, if that has not been sent.
+    pub(super) fn resume_replay<E>(
+        &self,
+        program: &Program,
+        missed: &[u8],
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let take = || {
+            let mut replays = lock(&self.replays);
+            let position = replays
+                .get(program)?
+                .asks
+                .iter()
+                .position(|ask| *ask.path == *missed)?;
+            Some((replays.remove(program)?, position))
+        };
+        let Some((mut replay, position)) = take() else {
+            return Ok(());
+        };
+
+        replay.window = match position.abs_diff(replay.position) <= WINDOW_MIN {
+            true => 2 * replay.window,
+            false => replay.window / 4,
+        }
+        .clamp(WINDOW_MIN, WINDOW_MAX);
+        replay.position = position;
+        self.replay(program, replay, send)
+    }
+
+    /// Sends the next window, and keeps the rest.
+    fn replay<E>(
+        &self,
+        program: &Program,
+        mut replay: Replay,
+        mut send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let window = replay.asks.iter().skip(replay.position).take(replay.window);
+        let (mut asks, mut count) = (window.cloned().peekable(), 0);
+        let mut round = Round::new(self);
+        while let Some(round) = round.as_mut().filter(|round| !round.is_exhausted())
+            && let Some(mut ask) = asks.next()
+        {
+            if *ask.path == **program {
+                round.program = round.resolve(program, DEPTH_MAX);
+            }
+            count += 1;
+            while let Some(both) = asks.peek().and_then(|next| merge_adjacent(&ask, next)) {
+                (ask, count) = (Arc::new(both), count + 1);
+                asks.next();
+            }
+            round.answer(&ask);
+            if round.answers.payload.len() >= PAYLOAD_BYTES {
+                send(round.take_batch())?;
+            }
+        }
+
+        let sent = replay.asks.drain(replay.position..replay.position + count);
+        lock(&TRACES).touch(program, sent);
+        replay.window = count;
+        let mut replays = lock(&self.replays);
+        replays.retain(|_, other| !other.asks.is_empty());
+        if replays.len() >= REPLAYS_MAX {
+            replays.clear();
+        }
+        replays.insert(Arc::clone(program), replay);
+        drop(replays);
+
+        let Some(round) = round else { return Ok(()) };
+        let name = String::from_utf8_lossy(program);
+        debug!(
+            "{} prefetched replies of {} bytes for {name}",
+            round.count, round.bytes
+        );
+        // A file that layers hide may still exist for other sessions.
+        if self.files.tree.inodes.chain.is_transparent() {
+            lock(&TRACES).remove(program, &round.obsolete);
+        }
+        round.finish(send)
+    }
+}
