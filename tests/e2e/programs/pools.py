@@ -253,17 +253,44 @@ def loss():
     stop_node("KILL")
 
 
+def lose(process):
+    move(process.pid, "node2")
+    with open("signal", "w") as request:
+        print("KILL", file=request)
+    open("stopped").read()
+    process.join()
+
+
+def loss_of_result():
+    results = multiprocessing.SimpleQueue()
+    worker = multiprocessing.Process(target=time.sleep, args=[600])
+    worker.start()
+    lose(worker)
+    results.get()
+
+
+def loss_with_manager():
+    lock = multiprocessing.Manager().Lock()
+    holder = multiprocessing.Process(target=lambda: (lock.acquire(), open("held", "w"), time.sleep(600)))
+    holder.start()
+    while not os.path.exists("held"):
+        time.sleep(0.01)
+    lose(holder)
+
+    waiter = multiprocessing.Process(target=lock.acquire)
+    waiter.start()
+    if place := os.environ["WAITER"]:
+        move(waiter.pid, place)
+    waiter.join()
+
+
 def lose_holder(lock):
     """Kills the node of a process that holds `lock`."""
     holder = multiprocessing.Process(target=lambda: (lock.acquire(), time.sleep(600)))
     holder.start()
     while lock.get_value():
         time.sleep(0.01)
-    move(holder.pid, "node2")
-    with open("signal", "w") as request:
-        print("KILL", file=request)
-    open("stopped").read()
-    holder.join()
+    lose(holder)
 
 
 def loss_with_timeouts():

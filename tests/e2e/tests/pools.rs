@@ -93,6 +93,22 @@ fn a_lost_lock_ends_the_job() {
 
 #[test]
 #[ignore = "long run"]
+fn a_lost_result_ends_the_job() {
+    let script = "stop_node & spread python3 pools.py loss_of_result || status=$?; [ $status = 143 ]";
+    run(&[], script);
+}
+
+#[test]
+#[ignore = "long run"]
+fn a_lost_lock_of_a_manager_ends_its_clients() {
+    let script = "stop_node & spread python3 pools.py loss_with_manager || status=$?; [ $status = 125 ]";
+    for place in ["", "node"] {
+        run(&[], &format!("export WAITER={place}; {script}"));
+    }
+}
+
+#[test]
+#[ignore = "long run"]
 fn a_lost_lock_ends_waits_with_timeouts() {
     let script = "stop_node & spread python3 pools.py loss_with_timeouts || status=$?; [ $status = 143 ]";
     run(&[], script);

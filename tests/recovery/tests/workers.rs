@@ -48,6 +48,8 @@ scenarios! {
     #[ignore = "long run"]
     a_worker_leaves_again_after_opening_a_semaphore: "python3";
     workers_that_share_memory_stay: "python3";
+    #[ignore = "long run"]
+    workers_that_start_sharing_memory_return: "python3";
     workers_leave_the_node_of_their_launcher: "perl";
     a_launcher_of_short_programs_comes_home: "bash";
 }

@@ -1,5 +1,5 @@
 """The workers inherit 16 MiB that cannot be compressed, and each changes some pages. One more child only waits."""
-import mmap, multiprocessing.synchronize, os, random, sys, time, zlib
+import mmap, multiprocessing.synchronize, os, random, sys, tempfile, time, zlib
 
 heap = bytearray(random.Random(1).randbytes(16 << 20))
 shared = mmap.mmap(-1, 1 << 20) if 'shared' in sys.argv else None
@@ -16,6 +16,10 @@ for n in range(1, int(sys.argv[1]) + 1):
         heap[n << 12::1 << 20] = bytes([n]) * 16
         while not os.path.exists('enough'):
             zlib.crc32(heap)
+            if os.path.exists('batches'):
+                with tempfile.TemporaryFile(dir='/dev/shm') as batch:
+                    batch.truncate(1 << 12)
+                    mmap.mmap(batch.fileno(), 0).close()
         os.write(1, b'%d %d\n' % (n, zlib.crc32(heap)))
         os._exit(n)
 

@@ -29,7 +29,6 @@ impl Loss {
     pub(crate) fn new(deputy: Arc<Deputy>, lost: Lost, consequence: String) -> Self {
         // This also unblocks workers that are sending a reply.
         let _ = rustix::net::shutdown(&deputy.channel, Shutdown::Both);
-        deputy.abandon_semaphores();
         let loss = Self {
             deputy,
             lost,
@@ -44,6 +43,7 @@ impl Loss {
     /// Restores the terminal and exits the deputy with status 125. The deputy of a job's first process also
     /// prints why its guest was lost.
     pub fn fail(self) -> ! {
+        self.deputy.abandon_locks();
         self.deputy.report_fatal(&(self.lost.why + &self.consequence));
         process::exit(EXIT_OWN_FAILURE.into())
     }

@@ -23,7 +23,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 29;
+pub const PROTOCOL: u32 = 30;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -320,8 +320,8 @@ pub enum ToSupervisor {
     /// support.
     MissingInstruction(Pid),
     /// The program with this pid, or a descendant, shares memory or IPC objects. Such a program must run at
-    /// home, so afield will start it there next time.
-    Shares(Pid),
+    /// home, so afield will start it there next time. After opening a semaphore, it may leave again.
+    Shares { process: Pid, is_semaphore: bool },
     /// The program with this pid, or a descendant, executes a program that can run only at home.
     ExecutesAtHome(Pid),
     /// Reports the resource usage of an exiting guest whose parent runs at home. Home's kernel does not see

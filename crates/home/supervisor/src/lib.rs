@@ -16,6 +16,7 @@
 //! The supervisor starts that daemon before the job. A daemon started from within the job would inherit the
 //! filter and pass it to all its guests.
 
+mod abandoned;
 mod accounting;
 mod agent;
 mod balance;

@@ -231,6 +231,7 @@ impl Placer {
         Some(match self.planner.obstacle(ticket, self.began.elapsed())? {
             Obstacle::Pinned => Reason::PinnedHome,
             Obstacle::Needed => Reason::Launcher,
+            Obstacle::SharesMemory => Reason::SharesMemory,
             Obstacle::Waits => Reason::Waits,
             Obstacle::RoundTrips => Reason::RoundTrips,
             Obstacle::HasCpu => Reason::HasCpu,
@@ -327,8 +328,8 @@ impl Placer {
 
     /// Records that a program shares memory or IPC objects with other processes, so that later runs start at
     /// home.
-    pub fn shares(&mut self, ticket: Ticket) {
-        self.planner.shares(ticket);
+    pub fn shares(&mut self, ticket: Ticket, is_semaphore: bool) {
+        self.planner.shares(ticket, is_semaphore);
     }
 
     /// Records that a program executes one that can run only at home, so that its later runs start there.

@@ -272,6 +272,8 @@ pub struct Planner {
     profiles: Profiles,
     random: fastrand::Rng,
     moves: moves::Moves,
+    /// The program that last had to come home to share memory. Its other processes would have to as well.
+    sharer: Option<Program>,
     drivers: trees::Drivers,
     /// Records which nodes probably cache each file, judging by where earlier programs ran.
     pub holders: FileHolders,
@@ -302,6 +304,7 @@ impl Planner {
             drivers: trees::Drivers::default(),
             holders: FileHolders::default(),
             home_penalty: 1.0,
+            sharer: None,
             guests_are_confined: false,
         }
     }
@@ -345,9 +348,12 @@ impl Planner {
     }
 
     /// Records that a program shares memory or IPC objects, so that its later runs start at home.
-    pub fn shares(&mut self, ticket: Ticket) {
+    pub fn shares(&mut self, ticket: Ticket, is_semaphore: bool) {
         if let Some(followed) = self.tickets.get(&ticket.0) {
             self.profiles.learn_shares(&followed.program);
+            if !is_semaphore {
+                self.sharer = Some(followed.program.clone());
+            }
         }
     }
 

@@ -213,7 +213,11 @@ pub(super) fn share_at_home(
     // Neither a preloaded library nor another process's open file says anything about the program's next run.
     let remember = || {
         if !maps(Mapped::ChangingFile) && proc::variable(deputy.job, "LD_PRELOAD").is_none() {
-            supervisor.send(&ToSupervisor::Shares(deputy.job));
+            supervisor.send(&ToSupervisor::Shares {
+                process: deputy.job,
+                is_semaphore: maps(Mapped::IpcObject)
+                    && header.arguments[1].get() == afield_abi::semaphore::BYTES,
+            });
         }
     };
     if session.confinement.view().is_restricted() {

@@ -16,6 +16,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use self::arch::Interpreter;
 use crate::Deputy;
+use crate::handles::FileKind;
 use crate::operations::{Operation, Outcome};
 
 /// The mapped semaphores, by handle. Child deputies inherit the table with the mappings. Only the thread that
@@ -38,12 +39,20 @@ impl Deputy {
         }
     }
 
-    /// Tells the job's supervisor that the lost guest will never post its semaphores. This goes through the
-    /// job's seccomp filter, because the agent may be gone.
-    pub(crate) fn abandon_semaphores(&self) {
-        for &handle in lock(&MAPPED).keys() {
-            let open = lock(&self.handles).get(handle);
-            if let Some(Err(errno)) = open.map(|open| Semaphore::map_visibly(open.file.as_fd())) {
+    /// Tells the job's supervisor that the lost guest will never use its semaphores, pipes and sockets again. This
+    /// goes through the job's seccomp filter, because the agent may be gone.
+    pub(crate) fn abandon_locks(&self) {
+        let handles = lock(&self.handles).all();
+        for (handle, open) in handles {
+            let is_semaphore = lock(&MAPPED).contains_key(&handle);
+            if !is_semaphore && open.kind != FileKind::Stream {
+                continue;
+            }
+
+            // The filter sees the call before the kernel rejects the type of file.
+            if let Err(errno) = Semaphore::map_visibly(open.file.as_fd())
+                && is_semaphore
+            {
                 self.print_to_user(&format!(
                     "other processes may wait for a lock of the lost process: {errno}"
                 ));

@@ -67,9 +67,11 @@ impl Supervisor {
         }
 
         let handled = std::fs::metadata(format!("/proc/{}/exe", call.tid)).and_then(|program| {
-            let is_deputy = self.context.is_own_program(&program);
-            self.semaphores
-                .handle_mapping(call.tid, call.arguments[4] as u32, is_deputy)
+            // A deputy makes this call only to report that its guest is lost.
+            match self.context.is_own_program(&program) {
+                true => self.abandoned.add(call.tid, call.arguments[4] as u32),
+                false => self.semaphores.handle_mapping(call.tid, call.arguments[4] as u32),
+            }
         });
         if let Err(error) = handled {
             tracing::debug!("a semaphore of thread {}: {error}", call.tid);

@@ -22,6 +22,7 @@ use afield_linux::{Pid, ptrace, seccomp};
 use afield_proto::messages::RemoteUsage;
 use rustix::event::{PollFd, PollFlags, Timespec, epoll, poll};
 
+use crate::abandoned::Abandoned;
 use crate::accounting::Accounting;
 use crate::agent::Connection;
 use crate::balance::Balance;
@@ -155,6 +156,7 @@ pub struct Supervisor {
     /// The largest CPU count that a tool has been given.
     pub(crate) cpus_shown: u32,
     semaphores: Semaphores,
+    abandoned: Abandoned,
     throttle: throttle::Throttle,
     /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
     /// warns if the compilers started by its background server cannot be sent to nodes.
@@ -235,6 +237,7 @@ impl Supervisor {
             accounting: Accounting::default(),
             cpus_shown: 0,
             semaphores: Semaphores::default(),
+            abandoned: Abandoned::default(),
             throttle: throttle::Throttle::default(),
             checked_tools: Vec::new(),
             bypass_token: pass,
@@ -381,7 +384,7 @@ impl Supervisor {
             .map(|(jail, child)| jail.watch(child));
         let status = loop {
             if let Some(status) = self.step()? {
-                break status;
+                break self.abandoned.correct(status);
             }
             if self.child.is_none() && self.listeners.is_empty() && self.returning.is_none() {
                 break 0;
@@ -425,7 +428,7 @@ impl Supervisor {
             next,
             slow,
             self.agent_next,
-            self.semaphores.next_check,
+            self.abandoned.next_check,
             self.throttle.next_check,
             self.next_balance(),
             self.report.next_timer(),
@@ -589,7 +592,7 @@ impl Supervisor {
                 let _ = ptrace::interrupt(thread);
             }
         }
-        if let Some(notice) = self.semaphores.check(now, || self.report.job_cpu()) {
+        if let Some(notice) = self.abandoned.check(now, || self.report.job_cpu()) {
             self.print(&notice);
         }
         self.placing.try_again();

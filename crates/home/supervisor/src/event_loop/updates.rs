@@ -97,9 +97,15 @@ impl Supervisor {
                     }
                 }
                 Ok(Some(ToSupervisor::Charge { lineage, usage })) => self.accounting.charge(&lineage, &usage),
-                Ok(Some(ToSupervisor::Shares(process))) => {
+                Ok(Some(ToSupervisor::Shares {
+                    process,
+                    is_semaphore,
+                })) => {
                     if let Some(running) = self.running.get(process) {
-                        self.placing.shares(running.ticket);
+                        self.placing.shares(running.ticket, is_semaphore);
+                    }
+                    if !is_semaphore {
+                        self.report.shares_memory(process);
                     }
                 }
                 Ok(Some(ToSupervisor::ExecutesAtHome(process))) => {

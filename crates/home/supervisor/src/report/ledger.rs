@@ -113,7 +113,7 @@ pub struct Ledger {
     pub payload_bytes: u64,
     /// CPU time of the programs that ran at home, keyed by the reason why they were not sent to a node.
     home_cpu: BTreeMap<&'static str, Duration>,
-    /// The diagnosis after a failed move, unless a later one has succeeded.
+    /// The diagnosis after a move has failed or had to be reversed, unless a process has reached a node since.
     pub refusal: Option<String>,
 }
 
@@ -250,7 +250,9 @@ impl Ledger {
                     now,
                 );
                 self.moves += 1;
-                self.refusal = None;
+                if moved.machine != 0 {
+                    self.refusal = None;
+                }
                 self.begin(moved);
             }
             GuestEvent::Exited { status, cpu, trips } => {

@@ -248,6 +248,18 @@ impl Reporter {
         self.add_to_log(LogEntry::Place(pid, format!("not moved: {why}")), Duration::ZERO);
     }
 
+    /// Records that a guest has to come home to share memory.
+    pub fn shares_memory(&mut self, pid: Pid) {
+        if self
+            .ledger
+            .running
+            .get(&pid)
+            .is_some_and(|run| matches!(run.origin, Origin::Moved(_)))
+        {
+            self.ledger.refusal = Some(Reason::SharesMemory.diagnosis().to_owned());
+        }
+    }
+
     /// Records the CPU time that a program has used on its current machine.
     pub fn progress(&mut self, pid: Pid, cpu: Duration) {
         if let Some(run) = self.ledger.running.get_mut(&pid) {

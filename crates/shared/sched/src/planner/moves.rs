@@ -35,6 +35,8 @@ pub enum Obstacle {
     Pinned,
     /// Its children are placed from home, or it could not run again after a move.
     Needed,
+    /// It would soon come home to share memory.
+    SharesMemory,
     /// It mostly waits.
     Waits,
     /// It would spend too much time on round trips.
@@ -188,7 +190,8 @@ impl Planner {
         }
 
         let obstacle = self.best_move(followed, &self.outlook(now)).err()?;
-        (followed.is_worker || obstacle == Obstacle::RoundTrips).then_some(obstacle)
+        (followed.is_worker || matches!(obstacle, Obstacle::RoundTrips | Obstacle::SharesMemory))
+            .then_some(obstacle)
     }
 
     /// Keeps a program at home while it executes others.
@@ -259,6 +262,9 @@ impl Planner {
         }
         if self.is_sent_worker(followed) {
             return target;
+        }
+        if followed.site == Site::Home && self.sharer.as_ref() == Some(&followed.program) {
+            return Err(Obstacle::SharesMemory);
         }
 
         let waiting = match followed.is_worker {
