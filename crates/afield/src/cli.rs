@@ -22,7 +22,7 @@ pub use overview::{definition, groups};
 pub use storage::{Changes, StorageOptions};
 pub use view::ViewOptions;
 
-/// What follows the program's name in the output of `--version`.
+/// The text after the program's name in the output of `--version`.
 pub static VERSION: LazyLock<String> = LazyLock::new(|| {
     let (version, protocol) = (env!("CARGO_PKG_VERSION"), afield_link::PROTOCOL);
     match option_env!("SOURCE_COMMIT") {

@@ -63,7 +63,7 @@ fn files_far() {
     compares("files_far", &["--delay", "2"]);
 }
 
-/// An ordinary user can count round trips, and is told which tools are missing.
+/// An ordinary user can count round trips, and gets a list of the missing tools.
 #[test]
 fn trips() {
     let mode = Mode::EMBEDDED;

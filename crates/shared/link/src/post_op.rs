@@ -62,7 +62,7 @@ pub struct PostOpAttributes {
 }
 
 /// The body of home's reply to an `UNLINK` after which the node may keep the file's data. The file has only holes
-/// and no name, and nobody but its creator has it open. The node removes this body before its kernel sees the reply.
+/// and no name, and only its creator has it open. The node removes this body before its kernel sees the reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C)]
 pub struct RetainableFile {

@@ -13,7 +13,7 @@ use crate::cli::{Cli, groups};
 /// symbolic link, so that `cargo package` copies the page into the crate.
 const CONFIGURATION: &str = include_str!("../../../docs/configuration.md");
 
-/// What the manual adds to `--help`, under one `## afield COMMAND` heading for each command.
+/// The text that the manual adds to `--help`, under one `## afield COMMAND` heading for each command.
 const MANUAL: &str = include_str!("../../../docs/manual.md");
 
 const SOURCE: &str = concat!("afield ", env!("CARGO_PKG_VERSION"));
