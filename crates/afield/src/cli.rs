@@ -238,7 +238,7 @@ pub struct Move {
     /// Move its whole job
     #[arg(long)]
     pub job: bool,
-    /// Move even if the target CPU lacks features whose registers are unused
+    /// Move even if unused CPU features are missing there, or device numbers change
     #[arg(long)]
     pub force: bool,
 }

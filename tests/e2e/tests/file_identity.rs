@@ -29,6 +29,7 @@ cases! {
         .stdin(REOPENED)
         .tools(&["python3"])
         .comes_home();
+    followed_file_moves_home [every_account]: Case::home_bash(script!("file_identity/followed_file.sh")).comes_home();
     shared_offset [everywhere]: Case::home_bash(include_str!("../programs/shared_offset.sh")).tools(&["perl"]).comes_home();
     pipe_of_a_process_at_home:
         Case::home_bash(r#"{ pipe=/proc/$BASHPID/fd/1; $AF sh -c "echo text > $pipe" > /dev/null; echo $?; } | cat"#);

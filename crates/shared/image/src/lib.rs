@@ -67,7 +67,7 @@ pub use page_buffer::PageBuffer;
 pub use pages::Pages;
 pub use replace::{Program, replace};
 pub use restore::{Binding, Filler, Restore, SCRATCH_BYTES, SKELETON};
-pub use search::find_words;
+pub use search::{Stacks, find_words};
 pub use settings::{NodePriorities, OwnPriorities};
 pub use swap::Swap;
 

@@ -4,11 +4,19 @@
 use crate::image::Image;
 use crate::pages;
 
+/// Whether a search includes the threads' stacks above their stack pointers. Those hold many stale values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Stacks {
+    Search,
+    Skip,
+}
+
 /// Searches a process's captured memory for two adjacent, aligned 64-bit words. Calls `test` on each such
-/// pair and returns the first `Some` result. Stack memory below a thread's stack pointer is ignored.
+/// pair and returns the first `Some` result.
 pub fn find_words<'a, T>(
     image: &Image,
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,
+    stacks: Stacks,
     test: impl Fn([u64; 2]) -> Option<T>,
 ) -> Option<T> {
     let unused = image.threads.iter().filter_map(|thread| {
@@ -17,7 +25,10 @@ pub fn find_words<'a, T>(
             .mappings
             .iter()
             .find(|mapping| (mapping.span.start..mapping.span.end).contains(&top))?;
-        Some(stack.span.start..top)
+        Some(match stacks {
+            Stacks::Search => stack.span.start..top,
+            Stacks::Skip => stack.span.start..stack.span.end,
+        })
     });
     let unused: Vec<_> = unused.collect();
 

@@ -51,7 +51,7 @@ use self::checkpoint::periodic::Schedules;
 use self::cpu::Faults;
 use self::driver::Driver;
 use self::guest::Guests;
-use self::home::Home;
+use self::home::{Home, RecordedFiles};
 use self::in_progress::ActiveMigrations;
 use self::native::Natives;
 use self::native::process::refuse_foreign;
@@ -351,7 +351,7 @@ impl Migrator {
         &self,
         driver: &mut Driver<'_, '_>,
         why: ReturnReason<'_>,
-        hook: Option<&mut BeforeResume<'_>>,
+        mut hook: Option<&mut BeforeResume<'_>>,
     ) -> Result<Moved, Refusal> {
         let (deputy, source) = self.sessions.find_guest(driver.pid).ok_or_else(|| {
             match afield_home_sys::proc::start_time(driver.pid) {
@@ -362,10 +362,31 @@ impl Migrator {
         if !source.confinement.view().is_plain() {
             return Err("it has layers or restrictions, and cannot run directly at home".into());
         }
-        driver.run(
-            &mut Guests::new(&source, None, &deputy)?,
-            &mut Home::new(self, (&source, &deputy), why, hook),
-        )
+
+        let mut attempt = |driver: &mut Driver<'_, '_>, files| -> Result<_, Refusal> {
+            let mut home = Home::new(self, (&source, &deputy), why, hook.as_deref_mut());
+            home.files = files;
+            let result = driver.run(&mut Guests::new(&source, None, &deputy)?, &mut home);
+            Ok((result, home.files))
+        };
+        // The other reasons need a native process.
+        let is_optional = matches!(why, ReturnReason::Asked | ReturnReason::Drained);
+        let files = match is_optional && !driver.force && !driver.retry_policy.is_for_balancing() {
+            true => RecordedFiles::Check,
+            false => RecordedFiles::Ignore,
+        };
+        let refusal = match attempt(driver, files)? {
+            (Err(refusal), RecordedFiles::Found) => refusal,
+            (result, _) => return result,
+        };
+
+        // The embedded node has home's CPUs, and translates the numbers.
+        match self.drive_to_node(driver, (&Place::Embedded, "embedded"), &[], Purpose::Required) {
+            Ok(moved) => Ok(moved),
+            Err(_) if matches!(why, ReturnReason::Drained) => attempt(driver, RecordedFiles::Ignore)?.0,
+            Err(other) if other.is_temporary => Err(other),
+            Err(_) => Err(refusal),
+        }
     }
 
     /// Fails if `view` would restrict process `pid` of a job with periodic checkpoints. The job would resume

@@ -70,6 +70,10 @@ impl RetryPolicy {
         }
     }
 
+    pub(super) fn is_for_balancing(&self) -> bool {
+        !self.may_take_sharers
+    }
+
     /// Returns a policy that attempts a migration once and never retries.
     pub(crate) fn none() -> Self {
         Self::new(Duration::ZERO)

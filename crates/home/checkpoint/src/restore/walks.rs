@@ -41,7 +41,7 @@ pub(super) fn refuse_walk(checkpoint: &Checkpoint, process: &Process) -> Result<
     }
 
     checkpoint.memory(process, |chunk| {
-        let recorded = afield_image::find_words(&process.image, [&*chunk], |[device, inode]| {
+        let recorded = afield_image::find_words(&process.image, [&*chunk], afield_image::Stacks::Search, |[device, inode]| {
             let (_, path) = directories.iter().find(|(open, _)| *open == inode)?;
             process.devices.iter().any(|&(_, seen)| seen == device).then_some(path)
         });

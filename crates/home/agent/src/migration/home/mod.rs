@@ -13,8 +13,10 @@ mod walks;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
+use afield_abi::state::descriptors::DIRECTORY_WALK;
 use afield_coordination::events;
 use afield_home_sys::thread::lock;
+use afield_image::Stacks;
 use afield_image::{PageBuffer, ThreadId};
 use afield_link::migration::Refusal;
 use afield_link::wire::{Descriptor, Inherited};
@@ -26,6 +28,7 @@ use tracing::debug;
 use self::clocks::Pause;
 use self::deputy::Guest;
 use self::sharing::SharedFiles;
+use self::walks::find_recorded;
 use super::driver::{Failure, Sink, Snapshot, Target};
 use super::guest::deputy::Migration;
 use super::{HOME, Migrator, ReturnReason, Watcher};
@@ -46,6 +49,15 @@ pub(crate) struct FailedCall {
     pub(crate) errno: Errno,
 }
 
+/// Whether a move is refused if the guest has recorded a node's device number for an open regular file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RecordedFiles {
+    Ignore,
+    Check,
+    /// The move has been refused for that reason.
+    Found,
+}
+
 pub(super) struct Home<'a, 'b> {
     migrator: &'a Migrator,
     /// The session with the node that the guests are leaving.
@@ -55,6 +67,7 @@ pub(super) struct Home<'a, 'b> {
     named: &'a DeputyEntry,
     why: ReturnReason<'a>,
     before_it_runs: Option<&'a mut BeforeResume<'b>>,
+    pub(super) files: RecordedFiles,
     group: Group<'a>,
 }
 
@@ -86,6 +99,7 @@ impl<'a, 'b> Home<'a, 'b> {
             named,
             why,
             before_it_runs,
+            files: RecordedFiles::Ignore,
             group: Group::default(),
         }
     }
@@ -166,11 +180,26 @@ impl Target for Home<'_, '_> {
             .extend(Pause::plan(pid, &mut snapshot.image, Pause::limit(self.why))?);
 
         let precopy = std::mem::take(&mut group.precopy).into_chunks();
-        walks::refuse_walk(
-            &snapshot.guest.spawn,
-            &snapshot.image,
+        let (guest, memory) = (
+            (&snapshot.guest.spawn, &snapshot.image),
             precopy.iter().chain(&pieces),
-        )?;
+        );
+        if let Some(number) = find_recorded(guest, memory.clone(), Stacks::Search, is_directory) {
+            // A program that lists a single directory, as Python does for an import, soon closes it.
+            return Err(Refusal {
+                may_be_temporary: true,
+                ..Refusal::new(DIRECTORY_WALK.refusal(format_args!("descriptor {number}")))
+            });
+        }
+        if self.files == RecordedFiles::Check
+            && let Some(number) = find_recorded(guest, memory, Stacks::Skip, |open| !is_directory(open))
+        {
+            self.files = RecordedFiles::Found;
+            return Err(Refusal::new(format!(
+                "it has recorded a node's device number for the file at descriptor {number}, and may not recognize \
+                 the file at home; use `--force` if it does not compare that number, or start it with `afield run --portable`"
+            )));
+        }
 
         let mut guest = member.unpack(snapshot, (precopy, pieces), &mut group.shared)?;
         member.rehearse(&mut guest)?;

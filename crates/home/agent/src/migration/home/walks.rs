@@ -1,49 +1,38 @@
-//! Prevents a guest from migrating home while it walks a directory tree.
+//! Finds guests that would not recognize their open files at home.
 //!
-//! A directory's `st_dev` differs between the node and home, and nothing translates it for a process at home.
-//! `find`, `du`, `rm` and `tar` remember the `struct stat` of each directory that they are in, and would not
-//! recognize the directory after the migration. A guest that merely has a directory open may still migrate.
+//! A file's `st_dev` differs between the node and home, and nothing translates it for a process at home. `find`, `du`,
+//! `rm` and `tar` remember the `struct stat` of each directory that they are in, and `tail -F` and SQLite the numbers of
+//! their files. A guest that merely has a file open may still migrate.
 
-use afield_abi::state::descriptors::DIRECTORY_WALK;
-use afield_image::Image;
-use afield_link::migration::Refusal;
-use afield_link::wire::{Inherited, Spawn};
+use afield_image::{Image, Stacks};
+use afield_link::wire::{Descriptor, Inherited, Spawn};
 
-/// Refuses to migrate a guest home if it seems to be walking a directory tree. The migration would change
-/// `st_dev` in the middle of the walk. To detect a walk, searches the guest's memory for the `st_dev` and
-/// `st_ino` pair of any open directory.
-pub(super) fn refuse_walk<'a>(
-    spawn: &Spawn,
-    image: &Image,
+/// Searches a guest's memory for a node's `st_dev` next to the `st_ino` of one of the descriptors that `is_wanted`
+/// selects. Returns that descriptor's number.
+pub(super) fn find_recorded<'a>(
+    (spawn, image): (&Spawn, &Image),
     pieces: impl IntoIterator<Item = &'a Vec<u8>>,
-) -> Result<(), Refusal> {
+    stacks: Stacks,
+    is_wanted: impl Fn(&Descriptor) -> bool,
+) -> Option<u32> {
     let devices = spawn.devices.as_deref().unwrap_or_default();
-    let directories = spawn
+    let files = spawn
         .descriptors
         .iter()
         .filter_map(|descriptor| match descriptor.object {
-            Inherited::File { inode, flags, .. } if flags & libc::O_DIRECTORY as u32 != 0 => {
-                Some((inode, descriptor.number))
-            }
+            Inherited::File { inode, .. } if is_wanted(descriptor) => Some((inode, descriptor.number)),
             _ => None,
         });
-    let directories: Vec<(u64, u32)> = directories.collect();
-    if devices.is_empty() || directories.is_empty() {
-        return Ok(());
+    let files: Vec<(u64, u32)> = files.collect();
+    if devices.is_empty() || files.is_empty() {
+        return None;
     }
 
-    let recorded = afield_image::find_words(image, pieces, |[device, inode]| {
-        let (_, number) = directories.iter().find(|(open, _)| *open == inode)?;
-        devices
+    afield_image::find_words(image, pieces, stacks, |[device, inode]| {
+        devices.iter().find(|&&(_, shown)| shown == device)?;
+        files
             .iter()
-            .any(|&(_, shown)| shown == device)
-            .then_some(number)
-    });
-    recorded.map_or(Ok(()), |number| {
-        // A program that lists a single directory, as Python does for an import, soon closes it.
-        Err(Refusal {
-            may_be_temporary: true,
-            ..Refusal::new(DIRECTORY_WALK.refusal(format_args!("descriptor {number}")))
-        })
+            .find(|(open, _)| *open == inode)
+            .map(|&(_, number)| number)
     })
 }
