@@ -187,6 +187,7 @@ fn copied(site: &Site) {
 
 /// As after `podman stop`: the command ends, and fails from then on.
 #[test]
+#[ignore = "long run"]
 fn a_waiting_job_shows_why_the_command_fails() {
     let mut arena = Arena::new(Mode::EMBEDDED);
     arena.set_grace("60");

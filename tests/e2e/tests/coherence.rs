@@ -120,7 +120,7 @@ cases! {
     /// `getcwd` stays correct while home and guests rename and remove the directory and its ancestors.
     where_it_works: Case::home_bash(WHERE).tools(&["python3"]).seconds(60);
     /// Sequential reads of a large file see home's changes.
-    read_through: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
+    read_through [long]: Case::home("python3 h.py; rm F old").setup(THROUGH).tools(&["python3"]).seconds(100);
     /// A guest sees a file's new size and contents once notified by the writer. The writer runs at home and
     /// keeps working on the file meanwhile.
     lengths:

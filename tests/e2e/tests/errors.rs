@@ -221,6 +221,7 @@ fn peer_that_hangs_up() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn silent_peer_times_out() {
     peer(|mut stream| {
         let _ = stream.read_to_end(&mut Vec::new());

@@ -7,7 +7,7 @@ use afield_e2e::{Arena, Case, Job, Mode, Outcome, check_with, modes, need, scrip
 use serde_json::Value;
 
 modes! {
-    shells in shells_far_away [remote];
+    shells in shells_far_away [long_remote];
     inheritance in state_inherited_by_children [remote];
     waits in waiting_for_children [remote];
     groups in signals_for_groups [remote];

@@ -91,7 +91,7 @@ cases! {
 {NODE}
 END
 echo "process.on('message', m => process.send({{ got: m, connected: process.connected }}))" > child.js"#));
-    go: Case::guest("./program; echo $?").tools(&["go"]).seconds(120)
+    go [long]: Case::guest("./program; echo $?").tools(&["go"]).seconds(120)
         .setup(&format!("cat > main.go << 'END'
 {GO}
 END

@@ -52,6 +52,7 @@ fn clocks_never_go_back_on_any_route() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn an_unprivileged_process_waits_for_homes_clock() {
     let Some(text) = after_suspension("8 unprivileged", "node home") else {
         return;

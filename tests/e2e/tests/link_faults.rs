@@ -15,15 +15,15 @@ const ALL: &[&str] = &["cut", "stall", "hole"];
 
 modes! {
     build [long_remote];
-    build_stalled [remote];
+    build_stalled [long_remote];
     sqlite [remote];
     session [remote];
     transfer [remote];
     tampered [remote];
-    half_open [remote];
+    half_open [long_remote];
     frozen [remote];
     grace_over [remote];
-    refused_after [remote];
+    refused_after [long_remote];
 }
 
 fn disturb(faults: &'static [&'static str]) -> impl FnOnce(&mut Arena) {

@@ -245,6 +245,7 @@ int main(void) {
 }"#;
 
 #[test]
+#[ignore = "long run"]
 fn mpi_ranks() {
     let start = "mpicc ranks.c -o ranks || exit
         mpirun --allow-run-as-root --oversubscribe --mca mpi_yield_when_idle 1 -n 2 ./ranks &

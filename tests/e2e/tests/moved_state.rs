@@ -139,6 +139,7 @@ fn cpu_time_survives_further_moves() {
 /// `RLIMIT_CPU` includes the CPU time that a guest used before migrating. The test program uses too little
 /// time on its new node for that kernel to send `SIGXCPU`. It then sleeps until afield sends the signal.
 #[test]
+#[ignore = "long run"]
 fn the_cpu_limit_includes_time_on_earlier_machines() {
     let text = r#"
         mkfifo in; python3 -c '

@@ -19,7 +19,7 @@ cases! {
     children: masked("children", &[]);
     connecting: masked("connecting", &[]);
     passing: masked("passing", &["named"]);
-    sharing_signals: masked("sharing", &["signals"]);
+    sharing_signals [long]: masked("sharing", &["signals"]);
     sharing_threads: masked("sharing", &["threads"]);
     moving_pipes: masked("moving", &["pipes"]);
 }

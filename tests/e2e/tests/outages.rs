@@ -63,6 +63,7 @@ fn tcp() {
 /// Tests starting a job while its node is unreachable. If an earlier job is still running on that node, the
 /// new job shows a notice and waits. Otherwise the new job fails.
 #[test]
+#[ignore = "long run"]
 fn a_job_begins_without_contact() {
     let mut arena = Arena::new(Mode::TCP);
     arena.set_grace("600");

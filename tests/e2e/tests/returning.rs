@@ -10,9 +10,9 @@ modes! {
     configure in a_script_that_configures [remote];
     traced_by_ancestors in where_only_ancestors_may_trace [remote];
     signals in parent_receives_signals [remote];
-    stay in pinned_job_stays [remote];
+    stay in pinned_job_stays [long_remote];
     trees in directory_walkers [remote];
-    again in repeated_jobs [remote];
+    again in repeated_jobs [long_remote];
 }
 
 /// Job timeout, generous enough for slow machines.

@@ -417,6 +417,7 @@ fn fakeroot() {
 }
 
 #[test]
+#[ignore = "long run"]
 fn dpkg_buildpackage() {
     let script = script!("spread_safely/dpkg_buildpackage.sh");
     check(&["dpkg-buildpackage", "fakeroot", "gcc"], script, "12/34\n");

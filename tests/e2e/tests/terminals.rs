@@ -20,7 +20,7 @@ modes! {
     vim;
     less;
     top;
-    stty;
+    stty [long];
     script;
     python_pty;
     expect;

@@ -484,6 +484,7 @@ fn strangers_are_bounded() {
 
 /// A job times out if the node never completes the handshake.
 #[test]
+#[ignore = "long run"]
 fn key_of_a_silent_node() {
     let mut arena = Arena::new(Mode::EMBEDDED);
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();

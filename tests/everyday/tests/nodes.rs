@@ -164,6 +164,7 @@ await says '^big +refused' afield nodes
 }
 
 #[test]
+#[ignore = "long run"]
 fn mistakes_in_files_end_no_jobs() {
     check(
         r#"

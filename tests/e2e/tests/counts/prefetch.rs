@@ -14,7 +14,7 @@ modes! {
     changed [remote]: |mode| run(mode, changed);
     filled [remote]: |mode| run(mode, filled);
     long_trace [remote]: |mode| run(mode, long_trace);
-    huge [remote]: |mode| run(mode, huge);
+    huge [long_remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, false));
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, true));
     small_writes [remote]: |mode| run(mode, small_writes);

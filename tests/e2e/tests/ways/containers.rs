@@ -75,6 +75,7 @@ fn start_without(omitted: &str) -> Option<Podman> {
 /// These two checks share one test, because all of a user's podman instances use the same locks in
 /// `/dev/shm`.
 #[test]
+#[ignore = "long run"]
 fn podman_recipe() {
     the_documented_options_suffice();
     exactly_the_missing_option_is_named();

@@ -145,8 +145,8 @@ afield_e2e::cases! {
     make_install_scratch: make_install().scratch();
     make_install_encrypted: make_install().encrypted("");
     make_install_combined: make_install().encrypted("--scratch");
-    pip_install_scratch: pip_install().scratch();
-    pip_install_encrypted: pip_install().encrypted("");
+    pip_install_scratch [long]: pip_install().scratch();
+    pip_install_encrypted [long]: pip_install().encrypted("");
     pip_install_combined: pip_install().encrypted("--scratch");
     git_scratch: git().scratch();
     git_encrypted: git().encrypted("");
