@@ -219,14 +219,10 @@ fn text(explained: &Explained) -> String {
     }
     let is_alone = explained.own.as_ref() == Some(&explained.all);
     if let Some(own) = explained.own.as_ref().filter(|_| !is_alone) {
-        let _ = writeln!(text, "\nThis process has waited for home {}", times(sum(own)));
+        let _ = writeln!(text, "\nThis process {}", waits(sum(own)));
         table(&mut text, own);
     }
-    let _ = writeln!(
-        text,
-        "\nThe job has waited for home {}",
-        times(sum(&explained.all))
-    );
+    let _ = writeln!(text, "\nThe job {}", waits(sum(&explained.all)));
     table(&mut text, &explained.all);
     path_table(&mut text, explained.paths.clone());
     let all = sum(&explained.all).trips;
@@ -247,11 +243,11 @@ fn text(explained: &Explained) -> String {
     text
 }
 
-fn times(count: Count) -> String {
+fn waits(count: Count) -> String {
     match count.trips {
-        0 => "never.".to_owned(),
-        1 => "once:".to_owned(),
-        trips => format!("{trips} times:"),
+        0 => "has not waited for home.".to_owned(),
+        1 => "has waited for home once:".to_owned(),
+        trips => format!("has waited for home {trips} times:"),
     }
 }
 

@@ -144,7 +144,7 @@ fn a_scan_that_does_not_quite_fit_mostly_hits() {
         let misses = (0..440)
             .map(piece)
             .filter(|piece| store.read(&hash(piece)).is_none());
-        misses.map(|piece| keep(&store, &piece)).count()
+        misses.inspect(|piece| _ = keep(&store, piece)).count()
     };
     assert_eq!(scan(), 440);
     assert!((0..3).all(|_| scan() < 300));

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of programs whose file requests are remembered. The least recently executed one is evicted.
 const PROGRAMS_MAX: usize = 256;
 
-/// Maximum number of file requests recorded for one program. An interpreter's trace must go on learning, so a
+/// Maximum number of file requests recorded for one program. An interpreter's trace must keep learning, so a
 /// full one evicts requests that the latest run has not needed. If there are none, further requests are ignored.
 const ENTRIES_MAX: usize = 1 << 14;
 
