@@ -231,6 +231,18 @@ fn races_for_names_have_one_winner() {
     arena.expect_clean();
 }
 
+/// The copy must wait until home has opened its source, and is then predicted.
+#[test]
+fn a_new_file_is_copied_at_once() {
+    let Some(mut arena) = arena() else { return };
+    arena.start_delay(Duration::from_millis(10));
+
+    let outcome = arena.run(&job(&arena, "", "echo 1 > w; echo text > a; cat a > b; cat b"));
+    outcome.expect_exit(0);
+    assert_eq!(outcome.output(), "text\n");
+    arena.expect_clean();
+}
+
 #[test]
 fn a_lost_race_gives_the_real_error() {
     lose_race("");

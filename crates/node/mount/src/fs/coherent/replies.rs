@@ -20,7 +20,7 @@ use super::state::{InFlightRequest, LINKS_BYTES_MAX, State};
 use super::touched::Modifications;
 use super::{Coherence, Delivery, OWN_REQUEST, is_reading, prefetched_replies};
 use crate::fs::connections::connection_of;
-use crate::fs::{OWN_DEVICES, Request, error_reply, lock};
+use crate::fs::{OWN_DEVICES, Outcome, Request, error_reply, lock};
 use crate::session::Shared;
 
 impl Coherence {
@@ -273,9 +273,13 @@ impl Coherence {
                     Some(errno) => Err(errno),
                     None => shared.files.home.relay(shared, request),
                 };
-                if let Err(errno) = outcome {
-                    shared.files.take(header.unique);
-                    shared.files.reply(&error_reply(header.unique, errno));
+                match outcome {
+                    Ok(Outcome::Reply(reply)) => shared.files.reply(&reply),
+                    Ok(Outcome::Later | Outcome::Instead(_) | Outcome::Promised { .. }) => {}
+                    Err(errno) => {
+                        shared.files.take(header.unique);
+                        shared.files.reply(&error_reply(header.unique, errno));
+                    }
                 }
             }
         }));
