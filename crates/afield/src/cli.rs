@@ -238,7 +238,7 @@ pub struct Move {
     /// Move its whole job
     #[arg(long)]
     pub job: bool,
-    /// Move even if unused CPU features are missing there, or device numbers change
+    /// Move despite missing CPU features that are unused, or new device numbers
     #[arg(long)]
     pub force: bool,
 }
