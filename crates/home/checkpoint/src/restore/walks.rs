@@ -4,6 +4,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
+use afield_image::{Stacks, find_words};
 use afield_link::identity::merged_inode;
 
 use crate::error::Error;
@@ -41,7 +42,7 @@ pub(super) fn refuse_walk(checkpoint: &Checkpoint, process: &Process) -> Result<
     }
 
     checkpoint.memory(process, |chunk| {
-        let recorded = afield_image::find_words(&process.image, [&*chunk], afield_image::Stacks::Search, |[device, inode]| {
+        let recorded = find_words(&process.image, [&*chunk], Stacks::Search, |[device, inode]| {
             let (_, path) = directories.iter().find(|(open, _)| *open == inode)?;
             process.devices.iter().any(|&(_, seen)| seen == device).then_some(path)
         });
