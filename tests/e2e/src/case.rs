@@ -52,6 +52,7 @@ pub struct Case {
     /// presence, type and mode.
     pub(crate) volatile: Vec<&'static str>,
     pub(crate) intent: Intent,
+    dumps_core: bool,
     environment: Vec<(&'static str, &'static str)>,
 }
 
@@ -70,6 +71,7 @@ impl Case {
             mask: None,
             volatile: Vec::new(),
             intent: Intent::default(),
+            dumps_core: false,
         }
     }
 
@@ -150,6 +152,12 @@ impl Case {
     /// Skips the case unless `path` exists.
     pub fn needs(mut self, path: &str) -> Self {
         self.paths.push(path.to_owned());
+        self
+    }
+
+    /// Declares that the script raises its limit on core files.
+    pub fn dumps_core(mut self) -> Self {
+        self.dumps_core = true;
         self
     }
 
@@ -245,6 +253,10 @@ pub fn check_with(
             return;
         }
     }
+    if case.dumps_core && rustix::process::getrlimit(rustix::process::Resource::Core).maximum == Some(0) {
+        return tools::skip(name, "the hard limit on core files is 0");
+    }
+
     let mut compiled = case.programs.clone();
     let mut is_static = false;
     if let Body::Program {

@@ -100,7 +100,7 @@ fn ctrl_z_move_fg() {
 fn sigtrap_ends_a_process() {
     let text =
         "ulimit -c 8; { $AF sh -c 'kill -TRAP $$; echo survived'; } 2> /dev/null; echo $?; rm -f core*";
-    check("sigtrap", &script(text));
+    check("sigtrap", &script(text).dumps_core());
 }
 
 #[test]

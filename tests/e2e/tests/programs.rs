@@ -82,15 +82,15 @@ cases! {
         .with_program("ticking")
         .stderr("0 interrupted");
     /// With `ulimit -c`, a fatal signal sets the core flag and writes the dump in the usual place.
-    core_flag: Case::home_bash(script!("programs/core_flag.sh"))
+    core_flag: Case::home_bash(script!("programs/core_flag.sh")).dumps_core()
         .tools(&["readelf"])
         .mask(mask::numbers)
         .comes_home()
         .stderr("Aborted");
     /// Deputies leave no core dump files of their own.
-    core_directory: Case::home_bash(script!("programs/core_directory.sh")).comes_home();
+    core_directory: Case::home_bash(script!("programs/core_directory.sh")).dumps_core().comes_home();
     /// Home's kernel dumps the guest's core, and a debugger finds the same state in it as natively.
-    core_in_debugger: Case::home_bash(script!("programs/core_in_debugger.sh"))
+    core_in_debugger: Case::home_bash(script!("programs/core_in_debugger.sh")).dumps_core()
         .with_program("crash")
         .tools(&["gdb"])
         .mask(mask::numbers)
@@ -117,7 +117,7 @@ cases! {
         .setup(script!("programs/real_time_between_forks_setup.sh"))
         .tools(&["python3"])
         .comes_home();
-    core_flag_of_child: Case::guest(script!("programs/core_flag_of_child.sh")).tools(&["perl"]).comes_home();
+    core_flag_of_child: Case::guest(script!("programs/core_flag_of_child.sh")).dumps_core().tools(&["perl"]).comes_home();
 }
 
 cases! {

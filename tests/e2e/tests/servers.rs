@@ -189,7 +189,11 @@ const WAYLAND_TOOLS: &[&str] = &["weston", "weston-image", "weston-screenshooter
 const X11_TOOLS: &[&str] = &["Xvfb", "feh", "xwd", "xdpyinfo", "ipcmk", "python3"];
 
 fn display(afield: &str) -> Case {
-    Case::home_bash(&format!("{afield}\n{PICTURE}\n{DISPLAY}\n")).tools(WAYLAND_TOOLS)
+    // Whether the clients print this warning would otherwise depend on the installed themes.
+    Case::home_bash(&format!("{afield}\n{PICTURE}\n{DISPLAY}\n"))
+        .tools(WAYLAND_TOOLS)
+        .env("XCURSOR_PATH", "/nonexistent")
+        .stderr("could not load cursor")
 }
 
 fn x11(afield: &str) -> Case {

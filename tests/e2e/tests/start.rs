@@ -20,7 +20,7 @@ cases! {
     directory: Case::home("mkdir -p a/b; cd a/b; $AF sh -c 'pwd; /bin/pwd; cd ..; /bin/pwd; touch here'");
     /// A guest inherits changed resource limits. The test starts the agent before changing them, because the
     /// agent could not raise a lowered hard limit.
-    limits_changed: Case::home_bash(script!("start/limits_changed.sh"));
+    limits_changed: Case::home_bash(script!("start/limits_changed.sh")).dumps_core();
     few_descriptors: Case::home_bash(script!("start/few_descriptors.sh"));
     /// A guest runs with a hard limit of 10 descriptors. The test first runs `$AF true` to start the agent,
     /// which could neither start under that limit nor raise it.
