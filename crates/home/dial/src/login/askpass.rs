@@ -81,12 +81,15 @@ pub fn answer(prompt: &str) -> io::Result<bool> {
         && let Some(ssh) = getppid()
         && getsid(Some(ssh))? == getsid(None)?
     {
-        kill_process(ssh, Signal::KILL)?;
-        writeln!(
+        // The agent reads the messages as soon as ssh has ended. If the write kills this process, ssh stays stopped.
+        kill_process(ssh, Signal::STOP)?;
+        let written = writeln!(
             io::stderr(),
             "{UNANSWERED} `{}`",
             prompt.trim().replace('\n', " ")
-        )?;
+        );
+        kill_process(ssh, Signal::KILL)?;
+        written?;
     }
     Ok(false)
 }
