@@ -133,6 +133,8 @@ static void fifos(void) {
     HOLDS(is_same(writer, "fifo"));
 
     char buffer[8];
+    MUST(fcntl(writer, F_SETOWN, getpid()));
+    CALL(fcntl(reader, F_GETOWN));
     close(MUST(dup(reader)));
     CALL(write(writer, "text", 4));
     close(writer);

@@ -28,6 +28,7 @@ use tracing::{debug, warn};
 
 use super::handlers::InterceptedCall;
 use super::signal_checks;
+use super::sockets::promotion::own_handle;
 use crate::SupervisorState;
 use crate::forwarded::Unsent;
 
@@ -216,13 +217,15 @@ impl SyscallSupervisor {
         }
 
         let mount = &self.supervisor.mount;
-        let own = mount
-            .guests
-            .pid_of(tid)
-            .and_then(|pid| mount.files.special.handle_of(descriptor.inode, pid));
-        Some((
-            own.or_else(|| mount.files.object_of(descriptor.inode))?,
-            descriptor,
-        ))
+        let named = mount.files.object_of(descriptor.inode)?;
+        if descriptor.inode & HANDLE != 0 {
+            return Some((named, descriptor));
+        }
+
+        // The open files on a FIFO or device can differ in everything, as its reading and writing ends do.
+        let pid = mount.guests.pid_of(tid)?;
+        let own = own_handle(&self.supervisor, (pid, number), named, &descriptor);
+        let own = own.inspect_err(|errno| debug!("identifying descriptor {number} of {pid}: {errno}"));
+        Some((own.unwrap_or(named), descriptor))
     }
 }

@@ -83,6 +83,13 @@ impl SpecialFiles {
         Some(lock(&self.inodes).known.get(&own)?.handles.first()?.0)
     }
 
+    /// Returns whether several open files share the proxy inode `own`.
+    pub fn is_reopened(&self, own: u64) -> bool {
+        let inodes = lock(&self.inodes);
+        let opened = inodes.known.get(&own);
+        opened.is_some_and(|opened| opened.handles.len() > 1)
+    }
+
     /// Returns the latest handle that process `pid` itself has opened on the proxy inode `own`.
     pub fn handle_of(&self, own: u64, pid: Pid) -> Option<u64> {
         let inodes = lock(&self.inodes);

@@ -58,7 +58,8 @@ pub fn own_handle(
     file: &Descriptor,
 ) -> Result<u64, Errno> {
     let mount = &supervisor.mount;
-    if !mount.files.handles.is_reopened(handle) || file.flags & libc::O_PATH as u64 != 0 {
+    let is_reopened = mount.files.handles.is_reopened(handle) || mount.files.special.is_reopened(file.inode);
+    if !is_reopened || file.flags & libc::O_PATH as u64 != 0 {
         return Ok(handle);
     }
 
