@@ -67,6 +67,7 @@ scenarios! {
     native_descriptors_are_restored: "restored state home home node";
     guest_descriptors_are_restored: "restored state node node2 home";
     a_directory_walk_is_restored: "directory_walk";
+    a_followed_file_is_recognized: "followed_file";
     a_pipeline_is_restored: "restored pipeline node home node";
     a_pool_is_restored: "restored pool home node home";
     #[ignore = "long run"]

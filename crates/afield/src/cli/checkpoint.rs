@@ -52,7 +52,7 @@ pub struct Restore {
     /// Give a single process the pid of this command, and use no namespaces
     #[arg(long, conflicts_with = "keep_pids")]
     pub new_pid: bool,
-    /// Restore even if the CPU lacks features that the program may need
+    /// Restore despite missing CPU features, or new device numbers
     #[arg(long)]
     pub force: bool,
     #[command(flatten)]

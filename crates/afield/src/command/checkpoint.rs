@@ -230,13 +230,23 @@ fn root_name(checkpoint: &Checkpoint) -> String {
 pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> {
     super::apparmor::use_exempt_copy();
     let settings = Settings::load(options)?;
-    let nodes = settings
+    let mut nodes: Vec<_> = settings
         .target()?
         .places(&settings.on.value)
         .into_iter()
         .take(1)
         .collect();
     let checkpoint = Checkpoint::open(&choice.file).map_err(failure)?;
+    if nodes.is_empty()
+        && !choice.force
+        && let Some(why) = restore::node_needed(&checkpoint)
+    {
+        afield_proto::print_notice(format!(
+            "{why}; using the embedded node (`--force` prevents that)"
+        ));
+        nodes.push((Place::Embedded, "embedded".to_owned()));
+    }
+
     let how = restore::Options {
         file: absolute(choice.file.clone()),
         nodes,
@@ -290,7 +300,7 @@ pub fn resume(choice: &cli::ResumeJob, mut options: Options) -> Result<u8, Failu
     options.config = schedule.config.clone().map(Into::into);
     // Home needs neither a valid configuration nor the agent.
     let mut nodes = usable_nodes(&runtime, schedule.node.as_ref(), &options).unwrap_or_default();
-    if nodes.is_empty() && restore::needs_node(&checkpoint) {
+    if nodes.is_empty() && restore::node_needed(&checkpoint).is_some() {
         nodes.push((Place::Embedded, "embedded".to_owned()));
     }
 

@@ -369,16 +369,20 @@ impl Migrator {
             let result = driver.run(&mut Guests::new(&source, None, &deputy)?, &mut home);
             Ok((result, home.files))
         };
-        // The other reasons need a native process.
-        let is_optional = matches!(why, ReturnReason::Asked | ReturnReason::Drained);
-        let files = match is_optional && !driver.force && !driver.retry_policy.is_for_balancing() {
-            true => RecordedFiles::Check,
-            false => RecordedFiles::Ignore,
+        let needs_native = matches!(why, ReturnReason::Call(_) | ReturnReason::Sharing);
+        let files = match needs_native || driver.force {
+            true => RecordedFiles::Ignore,
+            false => RecordedFiles::Check,
         };
         let refusal = match attempt(driver, files)? {
             (Err(refusal), RecordedFiles::Found) => refusal,
             (result, _) => return result,
         };
+
+        // These moves only save time.
+        if matches!(why, ReturnReason::Waits(..)) || driver.retry_policy.is_for_balancing() {
+            return Err(refusal);
+        }
 
         // The embedded node has home's CPUs, and translates the numbers.
         match self.drive_to_node(driver, (&Place::Embedded, "embedded"), &[], Purpose::Required) {

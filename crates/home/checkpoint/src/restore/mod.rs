@@ -237,10 +237,16 @@ pub fn dry_run(mut checkpoint: Checkpoint, options: &Options) -> Result<String, 
     })
 }
 
-/// Returns whether a process is in a directory walk that can continue only on a node.
-pub fn needs_node(checkpoint: &Checkpoint) -> bool {
+/// Explains why the saved processes should continue on a node, which translates device numbers, if that is so.
+pub fn node_needed(checkpoint: &Checkpoint) -> Option<String> {
     let mut processes = checkpoint.state.processes.iter();
-    processes.any(|process| matches!(walks::refuse_walk(checkpoint, process), Err(Error::Refused(_))))
+    processes.find_map(
+        |process| match walks::refuse_recorded(checkpoint, process, true) {
+            Err(Error::Refused(why)) => Some(why),
+            // The restore reports a damaged file.
+            _ => None,
+        },
+    )
 }
 
 fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {
@@ -254,7 +260,10 @@ fn check(checkpoint: &Checkpoint, options: &Options) -> Result<(), Error> {
         if options.nodes.is_empty() {
             let checked = process.image.check_cpu(&afield_image::local_cpu(), options.force);
             checked.map_err(|mismatch| loader::reword(&mismatch.to_string()))?;
-            walks::refuse_walk(checkpoint, process)?;
+            if options.force {
+                // Otherwise the caller has used `node_needed`.
+                walks::refuse_recorded(checkpoint, process, false)?;
+            }
         }
     }
     Ok(())

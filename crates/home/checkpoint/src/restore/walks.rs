@@ -1,6 +1,7 @@
-//! Prevents a restore at home in the middle of a directory walk that began on a node.
+//! Finds saved processes that would not recognize their open files at home.
 //!
-//! Nothing translates `st_dev` at home, so `find`, `du` and `rm` would not recognize their directories.
+//! Nothing translates `st_dev` there, so `find` would lose its directories, and `tail -F` would take its file for a
+//! new one.
 
 use std::os::unix::fs::MetadataExt;
 
@@ -11,10 +12,15 @@ use crate::error::Error;
 use crate::state::{Kind, Target, as_path, shown};
 use crate::{Checkpoint, Process};
 
-/// Fails if the process's memory holds a node's device number next to the inode number of an open directory.
-pub(super) fn refuse_walk(checkpoint: &Checkpoint, process: &Process) -> Result<(), Error> {
+/// Fails if the process's memory holds a node's device number next to the inode number of an open directory or,
+/// with `checks_files`, of any open file.
+pub(super) fn refuse_recorded(
+    checkpoint: &Checkpoint,
+    process: &Process,
+    checks_files: bool,
+) -> Result<(), Error> {
     let state = &checkpoint.state;
-    let files = process
+    let open = process
         .descriptors
         .iter()
         .filter_map(|(_, target)| match *target {
@@ -26,30 +32,39 @@ pub(super) fn refuse_walk(checkpoint: &Checkpoint, process: &Process) -> Result<
             _ => None,
         });
 
-    let mut directories = Vec::new();
-    for file in files {
-        // A missing directory is reported when the files are opened.
-        if let Ok(found) = as_path(&file.path).metadata()
-            && found.is_dir()
-        {
-            let inodes = [found.ino(), merged_inode(found.dev(), found.ino())];
-            directories.extend(inodes.map(|inode| (inode, &file.path)));
+    let (mut directories, mut files) = (Vec::new(), Vec::new());
+    for file in open {
+        // A missing file is reported when the files are opened.
+        let Ok(found) = as_path(&file.path).metadata() else {
+            continue;
+        };
+        let inodes = [found.ino(), merged_inode(found.dev(), found.ino())].map(|inode| (inode, &file.path));
+        match found.is_dir() {
+            true => directories.extend(inodes),
+            false => files.extend(inodes.into_iter().filter(|_| checks_files)),
         }
     }
 
-    if process.devices.is_empty() || directories.is_empty() {
+    if process.devices.is_empty() || directories.is_empty() && files.is_empty() {
         return Ok(());
     }
 
     checkpoint.memory(process, |chunk| {
-        let recorded = find_words(&process.image, [&*chunk], Stacks::Search, |[device, inode]| {
-            let (_, path) = directories.iter().find(|(open, _)| *open == inode)?;
-            process.devices.iter().any(|&(_, seen)| seen == device).then_some(path)
-        });
+        let searches = [(&directories, Stacks::Search), (&files, Stacks::Skip)];
+        let recorded = searches
+            .into_iter()
+            .filter(|(open, _)| !open.is_empty())
+            .find_map(|(open, stacks)| {
+                find_words(&process.image, [&*chunk], stacks, |[device, inode]| {
+                    process.devices.iter().find(|&&(_, seen)| seen == device)?;
+                    open.iter()
+                        .find(|(number, _)| *number == inode)
+                        .map(|(_, path)| *path)
+                })
+            });
         recorded.map_or(Ok(()), |path| {
             Err(Error::Refused(format!(
-                "{} has recorded a node's device number for the open directory {}, and would not recognize it at \
-                 home; restore it with `--on NODE` or `--on embedded`",
+                "{} has recorded a node's device number for {}, and would not recognize it at home",
                 shown(process.name()),
                 shown(path)
             )))
