@@ -94,6 +94,14 @@ cases! {
     /// Home sees everything that a guest stores into a mapped file, even if the dirty data exceeds the
     /// write-behind limit.
     much_is_stored: Case::home_bash(script!("writes/much_is_stored.sh")).with_program("storing_much");
+    /// `cp` and `tar` skip what `SEEK_DATA` calls a hole.
+    stores_are_not_holes: Case::guest(
+        r#"python3 -Sc 'import mmap, os
+file = os.open("sparse", os.O_CREAT | os.O_RDWR); os.ftruncate(file, 1 << 20)
+memory = mmap.mmap(file, 0); memory[1 << 19] = 1
+print(os.lseek(file, 0, os.SEEK_DATA) <= 1 << 19)'"#,
+    )
+    .tools(&["python3"]);
     /// SQLite in WAL mode, which uses a mapped index file and locks.
     mapped_database: Case::guest(script!("writes/mapped_database.sh")).tools(&["sqlite3"]);
     linked_by_mapping: Case::guest(script!("writes/linked_by_mapping.sh")).tools(&["cc"]);

@@ -99,8 +99,8 @@ impl MappingBarrier {
     }
 }
 
-/// Returns whether other processes can observe the effect of a FUSE request. Such a request must wait until
-/// guests' dirty mapped pages have been sent home.
+/// Returns whether other processes can observe the effect of a FUSE request, or its result depends on guests' dirty
+/// mapped pages. Such a request must wait until those have been sent home.
 fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
     let header = &request.header;
     if header.pid == INIT {
@@ -135,6 +135,7 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
                 | Opcode::Sync
                 | Opcode::SetAttributes
                 | Opcode::Allocate
+                | Opcode::Seek
                 | Opcode::SetLock
                 | Opcode::SetLockWait
         ) || request.opcode == Opcode::Open && header.inode & SPECIAL != 0;
@@ -152,6 +153,8 @@ fn is_externally_visible(shared: &Shared, request: &Request<'_>) -> bool {
             flags & libc::O_TRUNC as u32 != 0 && !is_mappable()
         }
         Opcode::Write | Opcode::SetAttributes | Opcode::Allocate => !is_mappable(),
+        // Unwritten pages would count as holes, which `cp` and `tar` skip.
+        Opcode::Seek => is_mappable(),
         _ => false,
     }
 }
