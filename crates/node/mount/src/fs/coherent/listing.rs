@@ -29,6 +29,8 @@ pub struct Listing {
     /// True if a directory entry has changed since home sent this listing. The listing can still answer
     /// lookups of other names, but no longer `readdir`.
     changed: bool,
+    /// The offset after the last entry, if the latest `readdir` has returned that entry and no name is new since.
+    end: Option<u64>,
     bytes: usize,
 }
 
@@ -41,6 +43,7 @@ impl Listing {
             full: true,
             // Unusable for `readdir`: home has not sent the `.` and `..` entries.
             changed: true,
+            end: None,
             bytes: 0,
         }
     }
@@ -137,6 +140,7 @@ impl Listing {
         self.changed = true;
         let Some(at) = self.names.get(name) else {
             let record = DirectoryEntryPlus::default();
+            self.end = None;
             self.bytes += 2 * (size_of::<Entry>() + name.len());
             self.names.insert(name.into(), self.entries.len());
             let name = name.into();
@@ -153,6 +157,10 @@ impl Listing {
     /// Also returns the inodes whose lookup references the caller takes over. Returns `None` if the listing
     /// is stale or otherwise cannot answer the request.
     pub fn read_entries(&mut self, offset: u64, size: usize, plus: bool) -> Option<(Vec<u8>, Vec<u64>)> {
+        // A program that removes each entry as it reads it has changed the listing by now.
+        if self.end.take() == Some(offset) {
+            return Some((Vec::new(), Vec::new()));
+        }
         if plus && !self.full || self.changed {
             return None;
         }
@@ -186,6 +194,10 @@ impl Listing {
             body.extend_from_slice(&entry.name);
             body.resize(end, 0);
         }
+
+        self.end = self.entries[start..]
+            .last()
+            .map(|entry| entry.record.directory.offset);
         Some((body, given))
     }
 }
@@ -253,6 +265,22 @@ pub(super) mod tests {
             ),
             (None, None)
         );
+    }
+
+    #[test]
+    fn a_finished_reader_needs_no_current_listing() {
+        let after = |name: &[u8], offsets: &[u64]| {
+            let mut listing = Listing::parse(&encode_entries(&[("a", 7), ("b", 8)]), true).unwrap();
+            listing.read_entries(0, 4096, true).unwrap();
+            listing.invalidate_name(name);
+            let replies = offsets
+                .iter()
+                .map(|offset| listing.read_entries(*offset, 4096, true));
+            replies.collect::<Vec<_>>()
+        };
+        assert_eq!(after(b"a", &[101]), [Some((vec![], vec![]))]);
+        assert_eq!(after(b"new", &[101]), [None]);
+        assert_eq!(after(b"a", &[0, 101]), [None, None]);
     }
 
     #[test]
