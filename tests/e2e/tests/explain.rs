@@ -174,7 +174,7 @@ fn unknown(mode: Mode) {
         let outcome = arena.run(&arena.afield(&["explain", "1"]));
         outcome.expect_exit(125);
         assert!(
-            outcome.message().contains("no process 1 is afield"),
+            outcome.message().contains("process 1 is not on a node"),
             "{}",
             outcome.message()
         );

@@ -55,7 +55,7 @@ pub fn report(runtime: &RuntimeDir, pid: Pid, as_json: bool) -> Result<String, F
         }
         (None, None) => {
             return Err(Failure::internal(format!(
-                "no process {pid} is afield, and no recent job had this pid (see `afield ps`)"
+                "process {pid} is not on a node, and no recent job had this pid (see `afield ps`)"
             )));
         }
     };
@@ -171,7 +171,7 @@ fn object(explained: &Explained) -> serde_json::Value {
 fn text(explained: &Explained) -> String {
     let mut text = String::new();
     let command = printable(&explained.command);
-    let verb = if explained.ended { "took" } else { "runs for" };
+    let verb = if explained.ended { "took" } else { "has run for" };
     let job_time = span(Duration::from_millis(explained.job_ms));
     let _ = writeln!(text, "{} {command}", explained.pid);
     let _ = writeln!(
@@ -368,7 +368,7 @@ mod tests {
         let text = text(&explained());
         let expected = "\
 12 cc1?x.c
-on far; its job 10 runs for 1.5 s, 3 processes so far
+on far; its job 10 has run for 1.5 s, 3 processes so far
 
 This process has waited for home 5 times:
   miss                                           5 100.0 %      500 B

@@ -95,7 +95,7 @@ pub fn print(settings: &Settings, bound: SocketAddr, choice: &Invite) -> Result<
     };
     let _ = writeln!(
         io::stderr(),
-        "listening on {bound}\nAt home, run `afield node add NAME LINE` with this line. It works once, within {time}:"
+        "the node is listening on {bound}\nAt home, run `afield node add NAME LINE` with this line. It works once, within {time}:"
     );
     output(&format!("{invitation}\n"))
 }

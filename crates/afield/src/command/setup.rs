@@ -55,7 +55,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
         Some(prefix) => InstallDirs::below(&std::path::absolute(&prefix).unwrap_or(prefix)),
         None => InstallDirs::of_user()?,
     };
-    let mut text = String::new();
+    let (manuals, mut text) = (places.share.join("man"), String::new());
     for (path, contents) in files(&places)? {
         let failed =
             |error: std::io::Error| Failure::internal(format!("{}: {}", path.display(), error_text(&error)));
@@ -63,8 +63,12 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
             std::fs::create_dir_all(folder).map_err(failed)?;
         }
         std::fs::write(&path, contents).map_err(failed)?;
-        text.push_str(&format!("{}\n", path.display()));
+        if !path.starts_with(&manuals) {
+            text.push_str(&format!("{}\n", path.display()));
+        }
     }
+
+    text.push_str(&format!("{}/man[15]/afield*\n", manuals.display()));
     text.push_str(
         "New shells complete `afield` (zsh: if its `fpath` has that directory). To lend this machine as a node whenever you are\n\
          logged in: systemctl --user enable --now afield-node\n",
@@ -72,7 +76,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     if !places.share.starts_with("/usr") {
         text.push_str(&format!(
             "If `man afield` finds no page, have your shell set MANPATH=:{}\n",
-            places.share.join("man").display()
+            manuals.display()
         ));
     }
     output(&text)?;

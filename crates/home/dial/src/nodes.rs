@@ -76,7 +76,7 @@ pub enum NodeError {
     #[error(
         "node {node} has an untrusted key: its key is {found}, not {expected}{}. Either another host is \
          impersonating it, or it has a new key; if its owner confirms that, run `afield trust remove NAME` \
-         and `afield trust add NAME ADDRESS {found}`",
+         and `afield trust add NAME ADDRESS {found}`, with the name and address from `afield trust list`",
         near_miss(found, expected)
     )]
     KeyMismatch {
@@ -292,9 +292,9 @@ pub fn by_address(address: &str, name: &str, expected: Option<Fingerprint>) -> C
             node: name.clone(),
             source: match source.kind() {
                 io::ErrorKind::ConnectionRefused => {
-                    let port = address.rsplit_once(':').map_or("PORT", |(_, port)| port);
                     let why = format!(
-                        "nothing is listening on {address} (Connection refused): start `afield node --listen 0.0.0.0:{port}` there"
+                        "nothing is listening on {address} (Connection refused): start `afield node` there, with \
+                         `--listen` for that address, or the tunnel that leads to it"
                     );
                     io::Error::new(source.kind(), why)
                 }

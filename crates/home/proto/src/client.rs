@@ -347,7 +347,7 @@ pub fn move_to(
     mut watcher: impl FnMut(Progress),
 ) -> Result<Moved, ClientError> {
     let Some(mut conversation) = AgentConnection::begin(runtime)? else {
-        return Err(ClientError::Refused(format!("no process {pid} is afield")));
+        return Err(ClientError::Refused(format!("process {pid} is not on a node")));
     };
     // Stopping and recreating the threads can take arbitrarily long.
     let unlimited = conversation.socket.set_read_timeout(None);

@@ -82,6 +82,7 @@ fn page(command: &clap::Command, words: &str) -> io::Result<String> {
         .source(SOURCE)
         .render(&mut generated)?;
     let mut page = String::from_utf8_lossy(&generated).replace(".SH EXTRA", ".SH NOTES");
+    replace_synopsis(&mut page, command);
     let top_level = words.split(' ').nth(1);
     if top_level.is_none() {
         group_commands(&mut page, command);
@@ -124,6 +125,20 @@ fn page(command: &clap::Command, words: &str) -> io::Result<String> {
     }
     let overview = top_level.map_or("", |_| ".BR afield (1),\n");
     Ok(format!("{page}.SH SEE ALSO\n{overview}.BR afield-config (5)\n"))
+}
+
+/// Replaces clap_mangen's synopsis, which lists every option without its value, with the usage that `--help` shows.
+fn replace_synopsis(page: &mut String, command: &clap::Command) {
+    let usage = command.clone().render_usage().to_string();
+    let forms = usage
+        .trim_start_matches("Usage:")
+        .lines()
+        .map(|form| inline(form.trim()));
+    let synopsis = format!(".SH SYNOPSIS\n{}\n", forms.collect::<Vec<_>>().join("\n.br\n"));
+
+    if let (Some(start), Some(end)) = (page.find(".SH SYNOPSIS"), page.find(".SH DESCRIPTION")) {
+        page.replace_range(start..end, &synopsis);
+    }
 }
 
 /// Replaces the list of commands in afield(1) with the groups that `--help` shows.

@@ -93,7 +93,7 @@ impl<'a> Refuges<'a> {
                 best.free_bytes -= bytes;
                 (index, best.place.clone(), best.name.clone())
             };
-            let text = format!("its node is draining or short of memory, and {name} has capacity");
+            let text = format!("its node is draining or short of memory; trying {name}, which has capacity");
             self.source.journal.record(Kind::Place, pid, text);
 
             let to = Destination::Node(&place, &name, &[], Purpose::Balancing);

@@ -146,8 +146,8 @@ impl InodeTable {
             .for_each(|(_, inode)| inode.close());
     }
 
-    /// Returns true if the cache of `O_PATH` descriptors is less than half full, and so has room for more
-    /// long-lived descriptors.
+    /// Returns true if the cache of `O_PATH` descriptors is less than half full, so that it can take more
+    /// long-lived ones.
     pub fn has_capacity(&self) -> bool {
         self.open_count() < self.budget.limit() / 2
     }
