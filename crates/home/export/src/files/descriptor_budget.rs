@@ -74,6 +74,8 @@ fn count_open() -> std::io::Result<u64> {
 #[derive(Debug)]
 pub struct DescriptorBudget {
     open: AtomicUsize,
+    /// The descriptors that open files kept from being evicted, if the last eviction has closed all others.
+    pinned: AtomicUsize,
     own_max: usize,
     /// The number of `O_PATH` descriptors that the agent may cache for all nodes together.
     shared: usize,
@@ -88,6 +90,7 @@ impl DescriptorBudget {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         Self {
             open: AtomicUsize::new(0),
+            pinned: AtomicUsize::new(0),
             own_max: own_max.max(1),
             was_near_limit: AtomicBool::new(false),
             shared: (files / 2) as usize,
@@ -123,6 +126,19 @@ impl DescriptorBudget {
         self.open.load(Ordering::Relaxed)
     }
 
+    /// Returns whether an eviction is due. One visits every inode, so it waits until it can close many descriptors.
+    pub fn is_exceeded(&self) -> bool {
+        let (open, limit) = (self.open_count(), self.limit());
+        let pinned = self.pinned.fetch_min(open, Ordering::Relaxed);
+        open > limit && open.saturating_sub(pinned) > (limit / 4).max(pinned / 32)
+    }
+
+    /// Records an eviction. `is_complete` means that all remaining descriptors are in use.
+    pub fn record_eviction(&self, is_complete: bool) {
+        let pinned = if is_complete { self.open_count() } else { 0 };
+        self.pinned.store(pinned, Ordering::Relaxed);
+    }
+
     /// Returns the number of `O_PATH` descriptors that home may currently cache for this node's inodes.
     pub fn limit(&self) -> usize {
         if self.was_near_limit() {
@@ -140,5 +156,32 @@ impl DescriptorBudget {
 impl Drop for DescriptorBudget {
     fn drop(&mut self) {
         CACHES.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn evictions_stay_rare_while_open_files_exceed_the_limit() {
+        let budget = DescriptorBudget::new(SHARE_MIN);
+        let mut evictions = 0;
+        for _ in 0..10 * SHARE_MIN {
+            budget.record_open(rustix::stdio::stdin());
+            if budget.is_exceeded() {
+                evictions += 1;
+                budget.record_eviction(true);
+            }
+        }
+        assert!(evictions <= 10 * SHARE_MIN / 4, "{evictions}");
+
+        // Once the files are closed, the limit applies again.
+        (0..10 * SHARE_MIN).for_each(|_| budget.record_close());
+        let exceeded = (1..).find(|_| {
+            budget.record_open(rustix::stdio::stdin());
+            budget.is_exceeded()
+        });
+        assert_eq!(exceeded, Some(SHARE_MIN + 1));
     }
 }

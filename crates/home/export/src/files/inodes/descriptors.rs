@@ -97,7 +97,7 @@ impl InodeTable {
         let kept = Arc::clone(slot.get_or_insert_with(|| Arc::clone(&fresh)));
         drop(slot);
         drop(fresh);
-        if self.open_count() > self.budget.limit() {
+        if self.budget.is_exceeded() {
             self.evict(inode);
         }
         kept
@@ -188,13 +188,14 @@ impl InodeTable {
         let mut candidates = self.candidates(u64::MAX);
         candidates.retain(|(_, inode)| inode.id != spared.id);
         let count = (self.open_count() / 4).max(1).min(candidates.len());
-        if count == 0 {
-            return;
+        if count > 0 {
+            candidates.select_nth_unstable_by_key(count - 1, |(touched, _)| *touched);
         }
-        candidates.select_nth_unstable_by_key(count - 1, |(touched, _)| *touched);
+
         for (_, inode) in &candidates[..count] {
             inode.close();
         }
+        self.budget.record_eviction(count == candidates.len());
     }
 
     fn reopen(&self, layers: Next<'_>, inode: &Arc<Inode>) -> Result<Arc<PathDescriptor>> {

@@ -32,6 +32,13 @@ use crate::files::inodes::stat_descriptor;
 const FILES_MIN: usize = 8;
 const FILES_MAX: usize = 256;
 
+/// Maximum sum of the windows of directories that are read in turn. Beyond the capacity of the node's cache, each
+/// window would evict the others before they are used.
+const INTERLEAVED_FILES_MAX: usize = 4096;
+
+/// Each prefetched file may hold two descriptors, so those windows also get only this fraction of home's cache of them.
+const DESCRIPTOR_SHARE: usize = 8;
+
 /// Maximum distance, in directory entries, between two opened files that still counts as sequential access.
 /// Gaps are allowed because a program may skip files, such as all but `*.c`.
 const GAP_MAX: usize = 16;
@@ -77,9 +84,14 @@ pub(super) struct SequentialState {
     /// a guess: opening a file sets it, and unlinking a file clears it. Home uses the guess to avoid
     /// prefetching file data for programs such as `find` and `rm`.
     walker: (Pid, bool),
-    /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and when that
-    /// happened.
-    directories: HashMap<u64, (u64, Instant)>,
+    /// Maps a directory's inode ID to the inode ID of the file last opened or prefetched in it, and to the time and
+    /// the value of `misses` when that happened.
+    directories: HashMap<u64, (u64, Instant, usize)>,
+    /// Number of opens that have reached home.
+    misses: usize,
+    /// A decaying maximum of the misses between two in one directory, which estimates how many others are being read
+    /// in turn.
+    interleaved: usize,
     /// Inode IDs of the directory and the file that were most recently requested or prefetched.
     latest: Option<(u64, u64)>,
     /// Prefetched files that no guest is known to have opened.
@@ -106,7 +118,7 @@ impl SequentialState {
     ///
     /// Returns `None` if the directory was not used recently, or if prefetching deliberately skipped `file`.
     fn last(&self, directory: u64, file: u64, now: Instant) -> Option<u64> {
-        let (last, since) = *self.directories.get(&directory)?;
+        let (last, since, _) = *self.directories.get(&directory)?;
         let is_recent = now.duration_since(since) < REPEAT_INTERVAL;
         (is_recent && !self.skipped.contains(&file)).then_some(last)
     }
@@ -114,7 +126,7 @@ impl SequentialState {
     /// Returns true if the node has recently opened a file in `directory`, or has been sent one by prefetch.
     fn is_read(&self, directory: u64, now: Instant) -> bool {
         let last = self.directories.get(&directory);
-        last.is_some_and(|(_, since)| now.duration_since(*since) < REPEAT_INTERVAL)
+        last.is_some_and(|(_, since, _)| now.duration_since(*since) < REPEAT_INTERVAL)
     }
 
     /// Records that a guest has opened `file`, and returns how many of the next files in `directory` to
@@ -125,13 +137,17 @@ impl SequentialState {
     fn opened(&mut self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
         if self.directories.len() >= RECENT_MAX {
             self.directories
-                .retain(|_, (_, since)| now.duration_since(*since) < REPEAT_INTERVAL);
+                .retain(|_, (_, since, _)| now.duration_since(*since) < REPEAT_INTERVAL);
         }
         if self.directories.len() >= RECENT_MAX || self.skipped.remove(&file) {
             return 0;
         }
 
         let is_first = self.last(directory, file, now).is_none();
+        if let Some((.., misses)) = self.directories.get(&directory).filter(|_| !is_first) {
+            self.interleaved = (self.misses - misses).max(self.interleaved * 15 / 16);
+        }
+        self.misses += 1;
         self.sent(directory, file, now);
         match follows {
             Some(order) => {
@@ -176,7 +192,7 @@ impl SequentialState {
 
     /// Records `last` as the file in `directory` that the node most recently opened or received by prefetch.
     fn sent(&mut self, directory: u64, last: u64, now: Instant) {
-        self.directories.insert(directory, (last, now));
+        self.directories.insert(directory, (last, now, self.misses));
         self.latest = Some((directory, last));
     }
 }
@@ -235,7 +251,7 @@ impl Prefetcher {
                             }
                             (None, None) => None,
                         };
-                        let count = lock(&self.sequential).opened(directory, inode, now, order);
+                        let count = self.window_after(directory, inode, now, order);
                         self.send_following(program, directory, (inode, count), &mut send)?;
                         self.prefetch_package(program, inode, &mut send)
                     }
@@ -256,6 +272,14 @@ impl Prefetcher {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Records the open of `file`, and returns how many of the next files in `directory` to prefetch.
+    fn window_after(&self, directory: u64, file: u64, now: Instant, follows: Option<Order>) -> usize {
+        let total = INTERLEAVED_FILES_MAX.min(self.files.tree.inodes.budget.limit() / DESCRIPTOR_SHARE);
+        let mut reading = lock(&self.sequential);
+        let window = reading.opened(directory, file, now, follows);
+        window.min(total.checked_div(reading.interleaved).unwrap_or(window))
     }
 
     /// Prefetches up to `count` files that follow inode `after` in `directory`. If the directory has too few,
@@ -515,6 +539,18 @@ mod tests {
         assert_eq!(reading.opened(3, 9001, now + REPEAT_INTERVAL, None), 0);
         // In a tree, the first file of a directory follows the last one of another.
         assert_eq!(reading.opened(5, 9200, now, Some(Order::Listed)), 8);
+    }
+
+    #[test]
+    fn directories_that_are_read_in_turn_are_counted() {
+        let (now, mut reading) = (Instant::now(), SequentialState::default());
+        let mut open = |directory| {
+            reading.opened(directory, 1, now, None);
+            reading.interleaved
+        };
+        assert!((0..200).all(|directory| open(directory) == 0));
+        assert_eq!([0, 1, 1000, 1000].map(&mut open), [199, 199, 199, 186]);
+        assert_eq!([1000; 60].map(&mut open).last(), Some(&0));
     }
 
     #[test]
