@@ -209,6 +209,39 @@ fn changes_wait_only_once_the_job_cannot_run_again() {
     arena.expect_clean();
 }
 
+/// Undoing the job's change would destroy the other's, so a wrong prediction would end the job.
+#[test]
+fn a_job_stops_predicting_when_another_changes_its_files() {
+    let Some(mut arena) = arena() else { return };
+    fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
+    let on_node = |script| arena.run(&job(&arena, "", script)).expect_exit(0);
+    let cases: [(&str, &dyn Fn(), bool); 5] = [
+        ("echo a > old", &|| arena.prepare("echo b >> src/c/f1"), true),
+        ("echo a > old", &|| arena.prepare("echo b >> old"), false),
+        ("rm old", &|| arena.prepare("echo b > old"), false),
+        ("echo a > old", &|| on_node("echo b >> old"), false),
+        ("echo a > new", &|| on_node("echo b > new"), false),
+    ];
+
+    for (change, interfere, predicts) in cases {
+        arena.prepare("rm -f new flags/*; mkdir -p flags; echo text > old");
+        let script = format!(
+            "{change}; : > flags/ready; until [ -e flags/done ]; do :; done; python3 -S temporary.py"
+        );
+        let running = arena.start(&job(&arena, "", &script));
+        arena.prepare("until [ -e flags/ready ]; do sleep 0.01; done");
+        interfere();
+        arena.prepare(": > flags/done");
+
+        let pid = running.pid().to_string();
+        running.wait().expect_exit(0);
+        let causes = &json(&arena, &["explain", "--json", &pid])["all"]["causes"];
+        let awaited = causes["change"]["trips"].as_u64().expect("a count");
+        assert_eq!(awaited < 7 * 20, predicts, "{change}: {causes:#}");
+    }
+    arena.expect_clean();
+}
+
 #[test]
 fn races_for_names_have_one_winner() {
     let Some(mut arena) = arena() else { return };

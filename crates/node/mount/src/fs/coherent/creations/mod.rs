@@ -12,12 +12,13 @@
 //! | `unlink`, `rmdir`, `rename` to a free name, attribute changes, small copies | The job has created the file. |
 //!
 //! A job that has removed nothing has released no lock, so no process that respects locks has used its files. A
-//! job stops predicting as soon as another process changes one of them.
+//! job stops predicting as soon as another process changes one of them ([`claims`]).
 //!
 //! Only home's kernel can choose inode numbers and timestamps. The node's replies contain uncacheable
 //! placeholders, so `stat` waits for the real values. A new file's dentry is not cached either. Otherwise a
 //! guest could open and map the file without a lookup, and `/proc` would show the placeholder inode number.
 
+mod claims;
 mod requests;
 mod tree;
 
@@ -32,6 +33,7 @@ use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, PostOpAttributes};
 use afield_link::sharing::ALIAS_PREFIX;
 
+use self::claims::Claims;
 use self::tree::NewTree;
 use super::Coherence;
 use super::effects::note_entry;
@@ -60,6 +62,7 @@ struct Unconfirmed {
 #[derive(Debug, Default)]
 pub(super) struct Creations {
     tree: NewTree,
+    claims: Claims,
     /// The changes for which a speculating job waits, by request ID. Home may end the speculation before it
     /// replies. Requests that the node has answered by itself are removed lazily.
     awaited: HashMap<u64, Arc<Speculation>>,
@@ -77,6 +80,11 @@ impl Creations {
     /// `request` is sent to home, before its outcome is known. `touched` lists the affected directory entries
     /// and inodes.
     pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
+        if Coherence::concerns_speculation(request) {
+            self.claims
+                .note(touched, self.awaited.get(&request.header.unique));
+        }
+
         if touched.is_all() {
             self.tree = NewTree::default();
         }
@@ -112,6 +120,14 @@ impl Creations {
             return;
         }
 
+        if let Some((new, job)) = all
+            .iter()
+            .find(|after| after.inode != sent.inode)
+            .zip(job.as_ref())
+        {
+            self.claims.created(new.inode, job);
+        }
+
         let now = Instant::now();
         if let Some(parent) = all.iter().find(|after| after.inode == sent.inode) {
             self.update_lease(parent, now);
@@ -139,6 +155,7 @@ impl Creations {
     /// created. Another process has changed these inodes, so the node can no longer answer FUSE requests
     /// about them without asking home.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
+        self.claims.changed(change);
         self.tree.changed(change);
     }
 

@@ -338,6 +338,11 @@ impl Deferral<'_> {
             return None;
         }
 
+        state.creations.claims.note(&touched, Some(self.job));
+        if let Some(inode) = created {
+            state.creations.claims.created(inode, self.job);
+        }
+
         self.resources = state.touch(&touched);
         // Prefetched replies that are on their way do not reflect this request.
         for inode in touched.inodes() {
@@ -411,11 +416,13 @@ impl Coherence {
         let mut state = lock(&self.state);
         let State { creations, sent, .. } = &mut *state;
         creations.awaited.retain(|unique, _| sent.contains_key(unique));
+        if history.changes >= CHANGES_MAX {
+            job.end();
+        }
         let may_predict = job.may_predict()
             && !creations.is_out_of_order
             && !creations.awaited.values().any(|other| Arc::ptr_eq(other, job))
             && creations.unconfirmed.len() < UNCONFIRMED_MAX
-            && history.changes < CHANGES_MAX
             && self.has_service_credentials(&request.header);
         history.has_replaced |= match request.opcode {
             Opcode::Unlink | Opcode::RemoveDirectory | Opcode::Rename | Opcode::Rename2 => true,
