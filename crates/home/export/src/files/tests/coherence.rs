@@ -463,6 +463,16 @@ fn names_in_restricted_directories_are_per_caller() {
 #[test]
 fn metadata_is_prefetched_throughout_a_large_directory() {
     const FILES: usize = 4200;
+    // The test executes itself, because it would leave concurrent tests no descriptors.
+    if std::env::var_os("ALONE").is_none() {
+        let mut command = std::process::Command::new("/proc/self/exe");
+        command.arg("throughout_a_large_directory").env("ALONE", "1");
+        let child = test_support::start(command.stdout(std::process::Stdio::piped()));
+        let output = child.unwrap().wait_with_output().unwrap();
+        let report = String::from_utf8_lossy(&output.stdout);
+        return assert!(report.contains("ok. 1 passed"), "{report}");
+    }
+
     let client = prefetching_client();
     let mut inode = ROOT_INODE;
     for name in (0..FILES).map(|number| number.to_string()) {
