@@ -25,7 +25,8 @@ use super::*;
 use crate::flow::{Guests, UpdateBuffer};
 
 const HANDLE: u64 = 7;
-const PID: Pid = Pid::new(42);
+/// This process must exist, because credit for a file depends on the limits of its writer.
+const PID: Pid = Pid::INIT;
 const OTHER_PID: Pid = Pid::new(43);
 const IN: u32 = libc::POLLIN as u32;
 const OUT: u32 = libc::POLLOUT as u32;
