@@ -141,6 +141,7 @@ mod tests {
             assert!(text(&format!("/p/share/man/man1/afield-{name}.1")).contains(".SH SYNOPSIS"));
             assert!(text("/p/share/bash-completion/completions/afield").contains(name));
         }
+        assert!(text("/p/share/man/man1/afield-run.1").contains("afield run [OPTIONS]"));
         assert!(text("/p/share/man/man1/afield-trust-add.1").contains("FINGERPRINT"));
         assert!(
             !files

@@ -133,7 +133,7 @@ fn replace_synopsis(page: &mut String, command: &clap::Command) {
     let forms = usage
         .trim_start_matches("Usage:")
         .lines()
-        .map(|form| inline(form.trim()));
+        .map(|form| escape(form.trim()));
     let synopsis = format!(".SH SYNOPSIS\n{}\n", forms.collect::<Vec<_>>().join("\n.br\n"));
 
     if let (Some(start), Some(end)) = (page.find(".SH SYNOPSIS"), page.find(".SH DESCRIPTION")) {

@@ -49,6 +49,10 @@ pub(super) fn refuse_recorded(
         return Ok(());
     }
 
+    let remedy = match checks_files {
+        true => "",
+        false => "; restore it with `--on NODE` or `--on embedded`",
+    };
     checkpoint.memory(process, |chunk| {
         let searches = [(&directories, Stacks::Search), (&files, Stacks::Skip)];
         let recorded = searches
@@ -64,7 +68,7 @@ pub(super) fn refuse_recorded(
             });
         recorded.map_or(Ok(()), |path| {
             Err(Error::Refused(format!(
-                "{} has recorded a node's device number for {}, and would not recognize it at home",
+                "{} has recorded a node's device number for {}, and would not recognize it at home{remedy}",
                 shown(process.name()),
                 shown(path)
             )))
