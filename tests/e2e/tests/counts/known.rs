@@ -119,7 +119,7 @@ poller.poll(0)";
     assert!(!causes.to_string().contains("poll"), "{causes:#}");
 }
 
-/// One lookup shows the node all names that home has removed, and the `stat` of a new directory brings its listing.
+/// One lookup shows the node all names that home has removed.
 fn changed_directories(arena: &Arena) {
     arena.prepare("mkdir out; touch out/{1..60}");
     explain(arena, &["bash", "-ec", "[ -e out/1 ]"]);
@@ -129,14 +129,28 @@ fn changed_directories(arena: &Arena) {
         "for name in out/{1..60}; do [ ! -e $name ]; done",
         SHELL_TRIPS_MAX,
     );
+}
+
+#[test]
+fn the_stat_of_a_new_directory_brings_its_listing() {
+    if !Mode::TCP.is_wanted("known") || !need("known", "python3") {
+        return;
+    }
+
+    let _exclusive = crate::exclusive();
+    let mut arena = Arena::undisturbed(Mode::TCP);
+    arena.start_node();
+    // Without a delay, home's confirmation of the `unlink` may come first and answer the `stat`.
+    arena.start_delay(Duration::from_millis(10));
 
     let script = "import os
 for name in map(str, range(40)):
     os.mkdir(name); os.close(os.open(name + '/a', os.O_WRONLY | os.O_CREAT | os.O_TRUNC)); os.unlink(name + '/a')
     os.lstat(name); assert os.listdir(name) == []; os.rmdir(name)";
-    let causes = explain(arena, &["/usr/bin/python3", "-Sc", script]);
+    let causes = explain(&arena, &["/usr/bin/python3", "-Sc", script]);
     let listed = causes["miss"]["operations"]["opendir"]["trips"].as_u64();
     assert!(listed.unwrap_or(0) < 20, "{causes:#}");
+    arena.expect_clean();
 }
 
 /// Home cannot rule out that another user's new file is being written through a mapping.
