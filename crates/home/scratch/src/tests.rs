@@ -54,6 +54,9 @@ impl Sample {
             let (path, copy) = (home.join(from), store.join(format!("layer/copies/{number}")));
             fs::write(&path, "before\n").unwrap();
             fs::write(&copy, text).unwrap();
+            // A copy keeps the mtime of its original. With another mtime, it counts as edited.
+            let mtime = fs::metadata(&path).unwrap().modified().unwrap();
+            fs::File::open(&copy).unwrap().set_modified(mtime).unwrap();
             fs::hard_link(&copy, stored(&home.join(to))).unwrap();
             let (original, initial) = (original(&path), initial(&copy));
             lines.push(format!(
