@@ -146,12 +146,6 @@ impl InodeTable {
             .for_each(|(_, inode)| inode.close());
     }
 
-    /// Returns true if the cache of `O_PATH` descriptors is less than half full, so that it can take more
-    /// long-lived ones.
-    pub fn has_capacity(&self) -> bool {
-        self.open_count() < self.budget.limit() / 2
-    }
-
     pub fn open_count(&self) -> usize {
         self.budget.open_count()
     }

@@ -43,6 +43,15 @@ pub(super) const OPEN_FLAGS: OFlags = OFlags::RWMODE
     .union(OFlags::LARGEFILE)
     .union(OFlags::NOATIME);
 
+/// How long a node keeps a handle that no guest uses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tenure {
+    Indefinite,
+    /// Until it expires unused, or the node asks to suspend it. Such handles have a share of their own, so that a
+    /// full cache does not end prefetching.
+    Prefetch,
+}
+
 /// The files and directories that a node has open.
 #[derive(Debug)]
 pub struct OpenFiles {
@@ -70,6 +79,16 @@ impl OpenFiles {
 
     pub(super) fn count(&self) -> usize {
         self.handles.count()
+    }
+
+    /// Returns whether home can afford another handle in the node's cache. Each pins an `O_PATH` descriptor. The
+    /// other cached descriptors do not count, because they can be evicted.
+    pub(super) fn has_capacity(&self, tenure: Tenure) -> bool {
+        let limit = self.tree.inodes.budget.limit();
+        match tenure {
+            Tenure::Indefinite => self.count() < limit / 2,
+            Tenure::Prefetch => self.count() < limit / 4 * 3,
+        }
     }
 
     /// Closes cached descriptors, and makes the node close the files that it keeps open for reuse.
@@ -192,21 +211,22 @@ impl OpenFiles {
     /// Fails with `EBUSY` if the file is in use, open for writing or not cacheable. Also fails if the
     /// `O_PATH` descriptor could block an unmount, or if home has no descriptors to spare; `EAGAIN` then allows
     /// the node to open the file again before a guest does.
-    pub(super) fn suspend(&self, handle: u64, inode: u64) -> Result<()> {
+    pub(super) fn suspend(&self, handle: u64, inode: u64, tenure: Tenure) -> Result<()> {
+        let refusal = if self.speculates {
+            Errno::AGAIN
+        } else {
+            Errno::BUSY
+        };
         let Ok(open) = self.handles.find(handle, inode)? else {
-            return Ok(());
+            return self.has_capacity(tenure).then_some(()).ok_or(refusal);
         };
         let inode = &open.pin().0;
         let stays = self.cache.is_permanent_mount(inode.identity.mount) && !inode.is_on_nfs();
         if !open.is_cached_reader() {
             return Err(Errno::BUSY);
         }
-        if !stays || !self.tree.inodes.has_capacity() {
-            return Err(if self.speculates {
-                Errno::AGAIN
-            } else {
-                Errno::BUSY
-            });
+        if !stays || !self.has_capacity(tenure) {
+            return Err(refusal);
         }
 
         let closed = self.handles.suspend(handle, &open)?;
@@ -506,7 +526,7 @@ impl OpenFiles {
     pub(super) fn release(&self, request: &mut Request<'_>) -> Result<()> {
         let record: ReleaseRequest = request.record()?;
         if record.release_flags & release_flag::SUSPEND != 0 {
-            return self.suspend(record.handle, request.header.inode);
+            return self.suspend(record.handle, request.header.inode, Tenure::Indefinite);
         }
 
         let Ok(open) = self.handles.find(record.handle, request.header.inode)? else {

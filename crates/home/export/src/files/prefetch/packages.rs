@@ -25,6 +25,7 @@ use super::round::{Reading, Round};
 use super::{PAYLOAD_BYTES, PrefetchBatch, Prefetcher, Program, RECENT_MAX, lock};
 use crate::files::READING;
 use crate::files::inodes::Inode;
+use crate::files::open::Tenure;
 
 /// Maximum size of the replies and files sent for one miss. Compressed, source code of this size occupies a link
 /// of 100 Mbit/s for about 5 ms.
@@ -316,7 +317,7 @@ impl Prefetcher {
 
     /// Returns whether the configured budget and home's descriptors allow another reply.
     fn has_room(&self, round: &Round<'_>) -> bool {
-        !round.is_exhausted() && self.files.tree.inodes.has_capacity()
+        !round.is_exhausted() && self.files.open_files.has_capacity(Tenure::Prefetch)
     }
 
     /// Sends what a guest needs to search or list `directory`.

@@ -22,6 +22,7 @@ use zerocopy::{FromBytes, IntoBytes};
 
 use super::traces::{Operation, TraceEntry};
 use super::{DEPTH_MAX, PATH_BYTES_MAX, PrefetchBatch, PrefetchBudget, Prefetcher};
+use crate::files::open::Tenure;
 use crate::files::{FileService, Outcome, quiet};
 
 /// Maximum number of entries for which a prefetched directory listing includes file attributes. For a larger
@@ -580,7 +581,7 @@ impl<'a> Round<'a> {
     /// Closes the file behind a prefetched handle, so that it does not affect other processes while it is unused.
     /// The first read reopens it.
     pub(super) fn suspend(&self, handle: u64, inode: u64) {
-        match self.files.open_files.suspend(handle, inode) {
+        match self.files.open_files.suspend(handle, inode, Tenure::Prefetch) {
             Ok(()) | Err(rustix::io::Errno::BUSY | rustix::io::Errno::AGAIN) => {}
             Err(errno) => tracing::debug!(inode, "a prefetched file stays open: {errno}"),
         }
