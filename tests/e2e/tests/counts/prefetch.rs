@@ -14,6 +14,7 @@ modes! {
     changed [remote]: |mode| run(mode, changed);
     filled [remote]: |mode| run(mode, filled);
     long_trace [remote]: |mode| run(mode, long_trace);
+    large_trace [remote]: |mode| run(mode, large_trace);
     huge [long_remote]: |mode| run(mode, huge);
     packages [remote]: |mode| run(mode, |arena| packages(arena, false));
     installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, true));
@@ -102,6 +103,22 @@ fn long_trace(arena: &mut Arena) {
     assert!(misses().0 >= 100);
     let (count, explained) = misses();
     assert!(count <= 30, "{:#}", explained["all"]);
+}
+
+/// A new node fetches a program's recorded reads in bulk, even if they exceed its limit on data in flight.
+fn large_trace(arena: &mut Arena) {
+    arena.start_node();
+    arena.prepare("head -c 64M /dev/urandom > large");
+    // Read-ahead follows only sequential reads.
+    let script =
+        "import os; f = os.open('large', 0); [os.pread(f, 1 << 16, n * 7 % 1024 << 16) for n in range(1024)]";
+    let program = ["python3", "-Sc", script];
+    assert!(count_misses(arena, &program).0 >= 256);
+
+    arena.restart_node();
+    fs::remove_dir_all(arena.node_cache()).unwrap();
+    let (count, explained) = count_misses(arena, &program);
+    assert!(count <= 128, "{:#}", explained["all"]);
 }
 
 /// How long an entry must be unchanged before a prefetched listing includes its attributes.

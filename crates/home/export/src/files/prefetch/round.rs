@@ -123,7 +123,8 @@ impl<'a> Round<'a> {
         let before = self.answers.payload.len();
         prefetch::append(&mut self.answers.payload, item);
         self.bytes += self.answers.payload.len() - before;
-        self.count += 1;
+        // The node limits the data that it fetches, and ignores ranges that arrive after it has opened the file.
+        self.count += usize::from(!matches!(item, Item::Chunks { .. }));
         self.answers
             .inodes
             .extend(inodes.iter().filter(|inode| **inode != 0));

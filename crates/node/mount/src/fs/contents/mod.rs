@@ -362,14 +362,23 @@ impl ContentCache {
     /// Returns the file chunks to fetch from home as read-ahead after this read.
     fn look_ahead(&self, reading: &CachedRead) -> Vec<Fetch> {
         let known = &reading.known;
-        let is_wanted = |piece| {
+        let is_wanted = |piece, may_be_absent: bool| {
             let at_hand = known.hash_of(piece).is_some_and(|hash| {
-                !known.is_absent() || self.in_memory(&hash).is_some() || self.store.has(&hash)
+                !may_be_absent || self.in_memory(&hash).is_some() || self.store.has(&hash)
             });
             !at_hand && self.try_reserve(READAHEAD_BYTES_MAX)
         };
         let range = (reading.offset, reading.size as u64);
-        let ranges = lock(&known.readahead).follow(range, known.size(), is_wanted);
+        let mut readahead = lock(&known.readahead);
+        let mut ranges = readahead.follow(range, known.size(), |piece| is_wanted(piece, known.is_absent()));
+
+        // The file is in use, so the rest of its record is worth fetching now.
+        let own = reading.covered().unwrap_or_default();
+        let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes.load(Ordering::Relaxed));
+        let due: Vec<u64> = std::iter::from_fn(|| readahead.postponed.pop_first())
+            .take(room / CHUNK_BYTES)
+            .collect();
+        ranges.extend(readahead.reserve(due, |piece| !own.contains(&piece) && is_wanted(piece, true)));
         split_fetches(known, ranges)
     }
 
@@ -384,12 +393,18 @@ impl ContentCache {
             _ => return Vec::new(),
         };
         let pieces = pieces.start..pieces.end.min(known.piece_count() as u64);
+        let mut excess = Vec::new();
         let is_wanted = |piece| {
             let hash = known.hash_of(piece);
-            let at_hand = hash.is_some_and(|hash| lock(&self.pool).get(&hash).is_some());
-            !at_hand && self.try_reserve(STARTING_BYTES_MAX)
+            let is_missing = hash.is_none_or(|hash| lock(&self.pool).get(&hash).is_none());
+            let has_room = is_missing && self.try_reserve(STARTING_BYTES_MAX);
+            excess.extend((is_missing && !has_room).then_some(piece));
+            has_room
         };
-        let ranges = lock(&known.readahead).reserve(pieces, is_wanted);
+
+        let mut readahead = lock(&known.readahead);
+        let ranges = readahead.reserve(pieces, is_wanted);
+        readahead.postponed.extend(excess);
         split_fetches(&known, ranges)
     }
 

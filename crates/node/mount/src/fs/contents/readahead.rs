@@ -1,6 +1,6 @@
 //! Read-ahead for files that are read sequentially, or through page faults.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
 
 use afield_link::contents::CHUNK_BYTES;
@@ -28,6 +28,8 @@ pub struct Readahead<W> {
     until: u64,
     /// Indices of the file chunks that have been requested from home and have not arrived yet.
     in_flight: HashSet<u64>,
+    /// The chunks that a program is expected to read, but that exceeded the limit on data in flight.
+    pub postponed: BTreeSet<u64>,
     /// The reads that wait for data from home, each with the indices of the file chunks that it needs.
     waiting: Vec<(Range<u64>, W)>,
 }
@@ -39,6 +41,7 @@ impl<W> Default for Readahead<W> {
             window: 0,
             until: 0,
             in_flight: HashSet::new(),
+            postponed: BTreeSet::new(),
             waiting: Vec::new(),
         }
     }
@@ -86,9 +89,13 @@ impl<W> Readahead<W> {
         self.reserve(from..until, wanted)
     }
 
-    /// Selects file chunks to fetch from the range `pieces`, and marks them as in flight. A chunk is skipped
+    /// Selects file chunks to fetch from `pieces`, and marks them as in flight. A chunk is skipped
     /// if it is already in flight or `wanted` rejects it. Returns the selected chunks as ranges of indices.
-    pub fn reserve(&mut self, pieces: Range<u64>, wanted: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
+    pub fn reserve(
+        &mut self,
+        pieces: impl IntoIterator<Item = u64>,
+        mut wanted: impl FnMut(u64) -> bool,
+    ) -> Vec<Range<u64>> {
         let mut ranges: Vec<Range<u64>> = Vec::new();
         for piece in pieces {
             if self.in_flight.contains(&piece) || !wanted(piece) {
