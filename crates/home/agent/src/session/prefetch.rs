@@ -50,6 +50,12 @@ pub(crate) fn for_request(session: &Session, request: &[u8], reply: &[u8]) -> Re
         .prefetch_listings(asking.as_ref(), request, reply, send)?)
 }
 
+/// Like [`for_request`] for a request that home executes in order. Called after home has replied.
+pub(crate) fn after_ordered_request(session: &Session, request: &[u8]) -> Result<(), SessionError> {
+    let send = |answers: PrefetchBatch| send_batch(session, &answers);
+    Ok(session.prefetcher.prefetch_spent_directory(request, send)?)
+}
+
 /// Prefetches the files that a node needs to start a job's program. Returns a tracker initialized with that
 /// program's path.
 pub(crate) fn for_spawn(session: &Session, spawn: &Spawn) -> Result<ProgramTracker, SessionError> {

@@ -150,6 +150,7 @@ impl Session {
                     validity,
                     &mut reply,
                 )?;
+                prefetch::after_ordered_request(self, &frame.payload)?;
             }
             Kind::Call => self.pass_call(&frame)?,
             Kind::Handle => self.pass_operation(&frame)?,

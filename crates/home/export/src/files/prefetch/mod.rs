@@ -44,6 +44,7 @@ mod walk;
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
@@ -66,7 +67,7 @@ use super::decode::Request;
 use super::{FileService, READING};
 use crate::chain::{Level, Next};
 use crate::coherence::LogPosition;
-use round::Round;
+use round::{ATTRIBUTES_MAX, Round};
 pub use traces::Program;
 use traces::{Operation, TraceEntry, Traces};
 
@@ -83,6 +84,9 @@ const RECENT_MAX: usize = 1 << 14;
 
 /// Number of directory entries whose attributes cost about as much as a round trip.
 const ENTRIES_PER_MISS: usize = 64;
+
+/// Maximum number of entries, with `.` and `..`, of a new directory that is taken for a temporary one.
+const SPENT_ENTRIES_MAX: usize = 8;
 
 /// Maximum size of the prefetcher's map from files to the programs that opened them. Each connection to a
 /// node has its own map.
@@ -171,6 +175,8 @@ pub struct Prefetcher {
     listed: Mutex<HashMap<u64, Instant>>,
     /// The directories that guests have made, with the time.
     made: Mutex<HashMap<u64, Instant>>,
+    /// Those of them that were listed because they seemed to have served their purpose.
+    spent: Mutex<HashMap<u64, Instant>>,
     sibling_queries: Mutex<siblings::QueryHistory>,
     /// Number of misses of each of the [`HABITS`](siblings::HABITS).
     habit_misses: [AtomicU64; siblings::HABITS.len()],
@@ -210,6 +216,7 @@ impl Prefetcher {
             replays: Mutex::default(),
             listed: Mutex::default(),
             made: Mutex::default(),
+            spent: Mutex::default(),
             sibling_queries: Mutex::default(),
             habit_misses: Default::default(),
             packages: Mutex::default(),
@@ -408,17 +415,8 @@ impl Prefetcher {
             return Ok(());
         };
         let opcode = Opcode::from_wire(header.opcode);
-        if matches!(opcode, Some(Opcode::GetAttributes | Opcode::Statx))
-            && lock(&self.made)
-                .get(&header.inode)
-                .is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
-            && let Some(mut round) = Round::new(self).filter(|_| !self.files.cache.guests_watch(READING))
-        {
-            round.list(header.inode);
-            if let Some(handle) = round.open(header.inode, Opcode::OpenDirectory, false) {
-                round.suspend(handle, header.inode);
-            }
-            return round.finish(send);
+        if matches!(opcode, Some(Opcode::GetAttributes | Opcode::Statx)) && self.is_new(header.inode) {
+            return self.prefetch_new_directory(header.inode, 0..=ATTRIBUTES_MAX, send);
         }
         if self.is_off()
             || !matches!(
@@ -495,6 +493,63 @@ impl Prefetcher {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Prefetches the listing of a small new directory once a guest has moved a file out of it, or has opened one
+    /// again. Such a directory is usually temporary, and removing it begins with a listing.
+    ///
+    /// Call after replying, since the node rejects a listing that precedes the confirmation of its change.
+    ///
+    /// # Errors
+    ///
+    /// Propagates errors from `send`.
+    pub fn prefetch_spent_directory<E>(
+        &self,
+        request: &[u8],
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Ok((request, _)) = RequestHeader::read_from_prefix(request) else {
+            return Ok(());
+        };
+        let directory = match Opcode::from_wire(request.opcode) {
+            Some(Opcode::Rename | Opcode::Rename2) => Some(request.inode),
+            Some(Opcode::Open) => self
+                .files
+                .tree
+                .inodes
+                .get(request.inode)
+                .ok()
+                .and_then(|file| file.parent()),
+            _ => None,
+        };
+        match directory.filter(|&directory| self.is_new(directory) && is_due(&self.spent, directory)) {
+            Some(directory) => self.prefetch_new_directory(directory, 1..=SPENT_ENTRIES_MAX, send),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns whether a guest has just made `directory`.
+    fn is_new(&self, directory: u64) -> bool {
+        let made = lock(&self.made).get(&directory).copied();
+        made.is_some_and(|when| when.elapsed() < REPEAT_INTERVAL)
+    }
+
+    /// Sends what a guest needs to list a new directory, if the number of its entries is within `counts`.
+    fn prefetch_new_directory<E>(
+        &self,
+        directory: u64,
+        counts: RangeInclusive<usize>,
+        send: impl FnMut(PrefetchBatch) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let Some(mut round) = Round::new(self).filter(|_| !self.files.cache.guests_watch(READING)) else {
+            return Ok(());
+        };
+        if round.list_within(directory, counts)
+            && let Some(handle) = round.open(directory, Opcode::OpenDirectory, false)
+        {
+            round.suspend(handle, directory);
+        }
+        round.finish(send)
     }
 
     /// Prefetches the lookup of each component of `path`, a new job's working directory, and passes the
