@@ -1,7 +1,7 @@
 // Unpacks files as `tar -k` does, and lets the test create one of them first.
 //
 // The test steps the program through two pipes of the node's kernel, which work while home is stopped. It opens
-// them as descriptors 10 and 11 in /proc.
+// them as descriptors 10 and 11 in /proc. The argument names a file that exists in the second run.
 #include "check.h"
 #include <sys/sem.h>
 
@@ -20,12 +20,14 @@ static void step(void) {
     MUST(read(10, &byte, 1));
 }
 
+static void fail(const char *name) {
+    fprintf(stderr, "%s: Cannot create: %s\n", name, strerror(errno));
+    exit(2);
+}
+
 static int create(const char *name) {
     int file = open(name, O_WRONLY | O_CREAT | O_EXCL, 0644);
-    if (file == -1) {
-        fprintf(stderr, "%s: Cannot open: %s\n", name, strerror(errno));
-        exit(2);
-    }
+    if (file == -1) fail(name);
     return file;
 }
 
@@ -38,9 +40,9 @@ static void unpack(int first, int last) {
     }
 }
 
-int main(void) {
+int main(int count, char **arguments) {
     int in[2], out[2];
-    is_rerun = access("raced", F_OK) == 0;
+    is_rerun = access(arguments[count - 1], F_OK) == 0;
     // A page fault would wait for home.
     MUST(mlockall(MCL_CURRENT));
     MUST(pipe(in) | pipe(out));
@@ -49,9 +51,9 @@ int main(void) {
     step();
 
     // The directory outlasts the first run, because it holds the test's file.
-    if (access("d", F_OK) == 0 || scandir(".", &(struct dirent **){0}, is_d, NULL) != 0) return 3;
+    if (access("d", F_OK) == 0 || scandir(".", &(struct dirent **){0}, is_d, NULL) > 0) return 3;
     if (is_rerun && semget(KEY, 0, 0) != -1) return 4;
-    MUST(mkdir("d", 0755));
+    if (mkdir("d", 0755) == -1) fail("d");
     MUST(mkdir("d/removed", 0755));
     unpack(1, 15);
 

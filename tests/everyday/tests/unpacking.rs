@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use afield_e2e::{Arena, Case, Job, Mode, Process, Random, cases, need, script};
+use afield_e2e::{Arena, Case, Job, Mode, Outcome, Process, Random, cases, need, script};
 use serde_json::Value;
 
 /// Number of regular files that `TREE` creates.
@@ -209,22 +209,15 @@ fn changes_wait_only_once_the_job_cannot_run_again() {
     arena.expect_clean();
 }
 
-/// Undoing the job's change would destroy the other's, so a wrong prediction would end the job.
+/// A second run could not undo or repeat these events, so a wrong prediction would show.
 #[test]
-fn a_job_stops_predicting_when_another_changes_its_files() {
+fn a_job_stops_predicting_when_others_interfere() {
     let Some(mut arena) = arena() else { return };
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
+    let at_home = |script| arena.prepare(script);
     let on_node = |script| arena.run(&job(&arena, "", script)).expect_exit(0);
-    let cases: [(&str, &dyn Fn(), bool); 5] = [
-        ("echo a > old", &|| arena.prepare("echo b >> src/c/f1"), true),
-        ("echo a > old", &|| arena.prepare("echo b >> old"), false),
-        ("rm old", &|| arena.prepare("echo b > old"), false),
-        ("echo a > old", &|| on_node("echo b >> old"), false),
-        ("echo a > new", &|| on_node("echo b > new"), false),
-    ];
-
-    for (change, interfere, predicts) in cases {
-        arena.prepare("rm -f new flags/*; mkdir -p flags; echo text > old");
+    let is_predicted = |change: &str, interfere: &dyn Fn()| {
+        arena.prepare("rm -rf new moved flags/*; mkdir -p flags a/b; echo text > old");
         let script = format!(
             "{change}; : > flags/ready; until [ -e flags/done ]; do :; done; python3 -S temporary.py"
         );
@@ -236,9 +229,64 @@ fn a_job_stops_predicting_when_another_changes_its_files() {
         let pid = running.pid().to_string();
         running.wait().expect_exit(0);
         let causes = &json(&arena, &["explain", "--json", &pid])["all"]["causes"];
-        let awaited = causes["change"]["trips"].as_u64().expect("a count");
-        assert_eq!(awaited < 7 * 20, predicts, "{change}: {causes:#}");
+        causes["change"]["trips"].as_u64().expect("a count") < 7 * 20
+    };
+
+    assert!(is_predicted("echo a > old", &|| at_home(
+        "echo b >> src/c/f1; mv a moved"
+    )));
+    assert!(!is_predicted("echo a > old", &|| at_home("echo b >> old")));
+    assert!(!is_predicted("rm old", &|| at_home("echo b > old")));
+    assert!(!is_predicted("echo a > old", &|| on_node("echo b >> old")));
+    assert!(!is_predicted("echo a > new", &|| on_node("echo b > new")));
+    assert!(!is_predicted("echo a > a/b/new", &|| at_home("mv a moved")));
+    assert!(!is_predicted("echo a > a/b/new", &|| on_node("mv a moved")));
+
+    let child = "sleep 60 & echo $! > flags/child; : > flags/ready; wait";
+    assert!(!is_predicted(child, &|| at_home("kill $(cat flags/child)")));
+
+    let mut writer = arena.start(&job(&arena, "", "exec 3>> old; echo ready; read x < go"));
+    writer.until_output("ready\n");
+    assert!(!is_predicted("echo a > old", &|| at_home("echo > go")));
+    writer.wait().expect_exit(0);
+
+    // Any guest can use a semaphore set without a call that the node intercepts.
+    assert!(!is_predicted(":", &|| on_node("ipcmk -S 1")));
+    assert!(!is_predicted(":", &|| ()));
+    on_node("ipcrm --all=sem");
+    assert!(is_predicted(":", &|| ()));
+    arena.expect_clean();
+}
+
+/// After a lost race, a second run might print the message in other words.
+#[test]
+fn no_exclusive_creation_is_predicted_after_a_message() {
+    let Some(mut arena) = arena() else { return };
+    for (message, is_predicted) in [(":", true), ("echo unpacking >&2", false)] {
+        arena.prepare("rm -rf out; mkdir out");
+        let script = format!("{message}; tar xf src.tar -C out");
+        let (awaited, all) = trips(&arena, ("--retry 1", &script), &["change"]);
+        assert_eq!(awaited < FILES, is_predicted, "{all:#}");
     }
+    arena.expect_clean();
+}
+
+/// Compilers write their output in a temporary directory, move it out, and remove the directory's tree.
+#[test]
+fn a_spent_directory_is_listed_in_advance() {
+    let Some(mut arena) = arena() else { return };
+    let program = r#"
+import os
+for number in range(20):
+    os.mkdir(f"d{number}"); open(f"d{number}/t", "w").close(); os.rename(f"d{number}/t", f"f{number}")
+    os.mkdir(f"e{number}"); assert not os.listdir(f"d{number}")"#;
+    fs::write(arena.work().join("spent.py"), program).unwrap();
+
+    let (_, all) = trips(&arena, ("", "python3 -S spent.py"), &[]);
+    assert!(
+        all["miss"]["operations"]["opendir"]["trips"].as_u64() < Some(20),
+        "{all:#}"
+    );
     arena.expect_clean();
 }
 
@@ -286,14 +334,10 @@ fn a_lost_race_gives_the_real_error_under_a_layer() {
     lose_race("--read-only src");
 }
 
-/// Creates a file at home just before a guest does. The agent is stopped meanwhile, so the node reports success
-/// before it learns of the conflict. The job must end as if it had waited for home, although it has also
-/// lost a directory, received a signal and gone on to create a semaphore.
-fn lose_race(options: &str) {
-    let Some(mut arena) = arena() else { return };
-    arena.install_program("lost_race");
-    let running = arena.start(&job(&arena, options, "exec ../bin/lost_race"));
-
+/// Runs `lost_race` as `job`. While the agent is stopped, runs the script `interference` at home, with the job's
+/// pid in `$JOB`, and lets the guest create a file. So the node reports success before it learns of the conflict.
+fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
+    let running = arena.start(job);
     let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
     let is_ready =
         |process: &Process| process.is_guest() && process.comm == "lost_race" && pipe(process, 11).exists();
@@ -310,18 +354,49 @@ fn lose_race(options: &str) {
         .expect("the first files are created");
 
     agent.stop();
-    fs::write(arena.work().join("d/taken"), "mine").unwrap();
-    fs::write(arena.work().join("raced"), "").unwrap();
-    arena.prepare(&format!("rmdir d/removed; kill -USR1 {}", running.pid()));
+    arena.prepare(&format!("JOB={}; : > raced; {interference}", running.pid()));
     to_guest.write_all(b".").unwrap();
     from_guest
         .read_exact(&mut [0])
         .expect("the creation does not wait for home");
     agent.resume();
+    running.wait()
+}
 
-    let outcome = running.wait();
+#[test]
+fn a_removed_working_directory_gives_the_real_error() {
+    let Some(mut arena) = arena() else { return };
+    arena.install_program("lost_race");
+    arena.prepare("mkdir gone");
+    let (bin, work) = (arena.bin(), arena.work());
+    let script = format!("exec {}/lost_race {}/raced", bin.display(), work.display());
+    let mut job = job(&arena, "", &script);
+    job.arguments.splice(..0, ["env", "-C", "gone"].map(Into::into));
+
+    let outcome = race(&arena, &job, "rm -r gone");
     outcome.expect_exit(2);
-    assert_eq!(outcome.message().trim_end(), "d/taken: Cannot open: File exists");
+    let message = outcome.message();
+    assert!(message.contains("d: Cannot create: No such file"), "{message}");
+    arena.expect_clean();
+}
+
+/// The job must end as if it had waited for home, although it has also lost a directory, received a signal and gone
+/// on to create a semaphore.
+fn lose_race(options: &str) {
+    let Some(mut arena) = arena() else { return };
+    arena.install_program("lost_race");
+
+    let interference = "printf mine > d/taken; rmdir d/removed; kill -USR1 $JOB";
+    let outcome = race(
+        &arena,
+        &job(&arena, options, "exec ../bin/lost_race raced"),
+        interference,
+    );
+    outcome.expect_exit(2);
+    assert_eq!(
+        outcome.message().trim_end(),
+        "d/taken: Cannot create: File exists"
+    );
     assert_eq!(outcome.output(), "");
 
     // The node has dropped the files that it had acknowledged in vain.

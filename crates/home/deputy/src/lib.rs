@@ -301,8 +301,11 @@ impl Deputy {
     /// Forwards one signal, unless it is a `SIGCHLD` that the deputy has already synthesized for the guest, or
     /// is [withheld](rerun::signals). The caller must hold `send_lock`.
     fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
-        let is_admitted = || self.signal_log.admit(info, || !self.children.pids().is_empty());
-        match self.children.record_signal(info) && (self.root.is_none() || is_admitted()) {
+        let is_admitted = || {
+            self.signal_log
+                .admit(info, self.root.is_some(), || !self.children.pids().is_empty())
+        };
+        match self.children.record_signal(info) && is_admitted() {
             true => self.send_signal(info),
             false => Ok(()),
         }

@@ -3,6 +3,7 @@
 
 use afield_abi::syscalls::{self, nr};
 
+use crate::journal::Word;
 use crate::{Journal, Severity};
 
 /// System calls that a restarted program may safely repeat. They either only query state or affect only the
@@ -51,16 +52,21 @@ impl Journal {
         }
     }
 
-    /// Records a signal to the program's first process as a reason against restarting it after a loss. Returns
-    /// false for the signals that do not count: those of job control, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
-    pub fn record_signal(&self, signal: i32) -> bool {
+    /// Records a signal to one of the program's processes. Returns false for the signals that do not count: those
+    /// of job control, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
+    ///
+    /// A signal to the first process is a reason against restarting the program after a loss.
+    pub fn record_signal(&self, signal: i32, is_first_process: bool) -> bool {
         let severity = match signal {
             libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return false,
             libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return false,
             libc::SIGINT | libc::SIGQUIT | libc::SIGTERM | libc::SIGHUP => Severity::Final,
             _ => Severity::Noticeable,
         };
-        self.add_reason(severity, &format!("it has received signal {signal}"));
+        self.set(Word::Signalled, 1);
+        if is_first_process {
+            self.add_reason(severity, &format!("it has received signal {signal}"));
+        }
         true
     }
 }

@@ -100,6 +100,8 @@ pub(crate) enum Word {
     Attached,
     /// Nonzero if the program's first run has ended with a wrong prediction.
     Mispredicted,
+    /// Nonzero once any of the program's processes has received a signal.
+    Signalled,
     LeftoversLength,
     /// Number of names that the current run and the previous one have created, removed or renamed.
     Changes,
@@ -169,10 +171,10 @@ impl Journal {
         self.get(Word::Attached) != 0 && self.reruns() == 0 && self.is_undoable() && !self.has_written_data()
     }
 
-    /// Returns whether the program's node may make further predictions. A signal ends them, so that few signals
-    /// have to be repeated.
+    /// Returns whether the program's node may make further predictions. A signal ends them, since only those to
+    /// the first process can be repeated.
     pub fn may_speculate(&self) -> bool {
-        self.can_hide_misprediction() && self.is_reversible()
+        self.can_hide_misprediction() && self.get(Word::Signalled) == 0
     }
 
     /// Records that the program's node has predicted wrongly, which allows one more automatic restart.

@@ -5,7 +5,8 @@
 //! before it replies to one. A job therefore makes no prediction while it awaits a reply. Requests without a
 //! reply end its speculation here.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -16,13 +17,18 @@ use afield_linux::{Pid, lock};
 
 use crate::Guests;
 
+/// The lists of System V semaphore sets and message queues. Each shows the IPC namespace of the process that has
+/// opened it.
+pub const IPC_TABLES: [&str; 2] = ["/proc/sysvipc/sem", "/proc/sysvipc/msg"];
+
 /// What a job has done to files so far.
 #[derive(Debug, Default)]
 pub struct History {
     /// The number of requests that have changed a file or a name, other than writes.
     pub changes: u32,
-    /// Whether the job has removed or renamed anything, or opened a file for writing that might have existed.
-    pub has_replaced: bool,
+    /// Whether others are likely to notice a second run: the job has printed a message, removed or renamed
+    /// anything, or opened a file for writing that might have existed.
+    pub is_conspicuous: bool,
     /// Whether one of the job's predictions may yet turn out wrong.
     pub is_unconfirmed: bool,
 }
@@ -78,26 +84,61 @@ pub struct Speculations {
     jobs: Mutex<HashMap<Pid, Arc<Speculation>>>,
     /// By the frame ID of each request that awaits a deputy's reply.
     requests: Mutex<HashMap<u64, Arc<Speculation>>>,
+    ipc: Mutex<SystemV>,
+}
+
+/// What shows whether the sandbox has System V semaphore sets or message queues.
+#[derive(Debug, Default)]
+struct SystemV {
+    /// The [`IPC_TABLES`].
+    tables: Vec<OwnedFd>,
+    /// The live guests that have asked for such an object. The tables may not list it yet.
+    users: HashSet<Pid>,
+}
+
+impl SystemV {
+    fn is_in_use(&self) -> bool {
+        let is_empty = |table| {
+            let mut text = [0; 1024];
+            let read = rustix::io::pread(table, &mut text, 0);
+            // The first line is a heading.
+            read.is_ok_and(|count| !text[..count].trim_ascii_end().contains(&b'\n'))
+        };
+        !self.users.is_empty() || !self.tables.iter().all(is_empty)
+    }
 }
 
 impl Speculations {
+    /// Sets the sandbox's [`IPC_TABLES`], as far as the kernel has them.
+    pub fn set_ipc_tables(&self, tables: Vec<OwnedFd>) {
+        lock(&self.ipc).tables = tables;
+    }
+
     /// Registers a job that is about to start. It predicts nothing until home allows it.
     pub fn begin(&self, spawn: &Spawn) {
         let handles = spawn.descriptors.iter().filter_map(|one| match one.object {
             Inherited::Handle { handle, .. } => Some(handle),
             _ => None,
         });
+        let ipc = lock(&self.ipc);
         let job = Speculation {
             root: spawn.pid,
             inherited: handles.collect(),
             is_granted: AtomicBool::new(false),
-            is_over: AtomicBool::new(false),
+            is_over: AtomicBool::new(ipc.is_in_use()),
             unanswered: AtomicUsize::new(0),
             history: Mutex::default(),
         };
         if let Some(former) = lock(&self.jobs).insert(spawn.pid, Arc::new(job)) {
             former.end();
         }
+    }
+
+    /// Call before guest `pid` creates or looks up a System V semaphore set or message queue. Any guest can use
+    /// these by id, in calls that are not intercepted, so no job predicts while one exists.
+    pub fn note_ipc_user(&self, pid: Pid) {
+        lock(&self.ipc).users.insert(pid);
+        lock(&self.jobs).values().for_each(|job| job.end());
     }
 
     /// Returns the speculation of the job whose first process is `root`.
@@ -116,6 +157,7 @@ impl Speculations {
 
     /// Call before home learns that process `pid` is gone. A job cannot run again without its first process.
     pub fn exited(&self, pid: Pid) {
+        lock(&self.ipc).users.remove(&pid);
         let job = lock(&self.jobs).remove(&pid);
         if let Some(job) = job {
             job.end_in_order();
@@ -168,6 +210,8 @@ impl Guests {
         let Some(job) = self.speculation_of(pid) else {
             return;
         };
+
+        job.history().is_conspicuous |= op == HandleOp::Write;
         match op {
             HandleOp::Poll => {}
             // The other end of a FIFO would see it closed and opened again.

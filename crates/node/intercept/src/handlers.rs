@@ -59,6 +59,10 @@ impl SyscallSupervisor {
                 ReplyAction::Execute,
             );
         }
+        if matches!(call.number, nr::SEMGET | nr::MSGGET) {
+            self.supervisor.mount.guests.speculations.note_ipc_user(call.pid);
+        }
+
         let row = syscalls::row(call.number);
         let (class, handler) = row.map_or((Class::Never(Errno::ENOSYS), Handler::Class), |row| {
             (row.class(&call.arguments), row.handler)

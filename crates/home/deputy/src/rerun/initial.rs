@@ -13,7 +13,7 @@ use afield_home_sys::{proc, process};
 use afield_link::wire::{DESCRIPTORS_MAX, Inherited, Spawn};
 use afield_rerun::Severity;
 use rustix::fs::{Mode, OFlags, SeekFrom};
-use rustix::io::fcntl_dupfd_cloexec;
+use rustix::io::{Errno, fcntl_dupfd_cloexec};
 
 use super::effects::is_job_server;
 use super::{journal, journal_fd};
@@ -93,8 +93,14 @@ impl InitialState {
             return Err(io::Error::other("it has changed its user or group"));
         }
 
-        if !rustix::process::getcwd(Vec::new()).is_ok_and(|now| now.as_bytes() == spawn.directory) {
-            rustix::process::chdir(spawn.directory.as_slice())?;
+        let enter = || rustix::process::chdir(spawn.directory.as_slice());
+        match rustix::process::getcwd(Vec::new()) {
+            Ok(now) if now.as_bytes() == spawn.directory => {}
+            // In a removed directory, the program gets the errors that it would get natively.
+            Err(Errno::NOENT) => {
+                enter().or_else(|errno| (errno == Errno::NOENT).then_some(()).ok_or(errno))?
+            }
+            _ => enter()?,
         }
         process::set_umask(spawn.umask);
         for (resource, &limit) in (0..).zip(&spawn.limits) {
@@ -122,9 +128,7 @@ impl InitialState {
         let mut files: HashMap<u32, Arc<OwnedFd>> = HashMap::new();
         for descriptor in descriptors {
             let file = match &descriptor.object {
-                Inherited::Duplicate { number } => {
-                    files.get(number).cloned().ok_or(rustix::io::Errno::BADF)?
-                }
+                Inherited::Duplicate { number } => files.get(number).cloned().ok_or(Errno::BADF)?,
                 object => self.open(deputy, object)?,
             };
             files.insert(descriptor.number, Arc::new(fcntl_dupfd_cloexec(file, above)?));

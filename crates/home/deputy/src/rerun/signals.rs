@@ -42,9 +42,16 @@ pub(crate) struct SignalLog(Mutex<Vec<(Instant, [u8; INFO_BYTES])>>);
 
 impl SignalLog {
     /// Records a signal, and returns whether the guest gets it now.
-    pub(crate) fn admit(&self, info: &[u8; INFO_BYTES], has_children: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn admit(
+        &self,
+        info: &[u8; INFO_BYTES],
+        is_first_process: bool,
+        has_children: impl FnOnce() -> bool,
+    ) -> bool {
         let signal = i32::from(info[0]);
-        let Some(journal) = journal().filter(|journal| journal.record_signal(signal)) else {
+        let Some(journal) =
+            journal().filter(|journal| journal.record_signal(signal, is_first_process) && is_first_process)
+        else {
             return true;
         };
 

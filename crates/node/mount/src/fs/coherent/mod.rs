@@ -313,7 +313,8 @@ impl Coherence {
                 );
                 let touched = Modifications::by(request, &means, &state.kernel_cache);
                 back = state.touch(&touched);
-                state.creations.sent(request, &touched);
+                let state = &mut *state;
+                state.creations.sent(request, &touched, &state.kernel_cache);
                 let opcode = match request.opcode {
                     // A directory lock; see `serve`.
                     Opcode::Ioctl if request.header.opcode != Opcode::Ioctl as u32 => Opcode::SetLockWait,

@@ -50,11 +50,11 @@ impl Coherence {
         }
 
         {
-            let mut state = lock(&self.state);
+            let state = &mut *lock(&self.state);
             for change in changes {
                 back.extend(state.prefetched.changed(&change));
                 shared.files.special.changed(&change);
-                state.creations.changed(&change);
+                state.creations.changed(&change, &state.kernel_cache);
                 state.fixed_entries.changed(&change);
                 match (change, &shared.files.contents) {
                     (Change::Everything, Some(contents)) => contents.all_changed(),

@@ -7,7 +7,7 @@
 //! | request | condition |
 //! |---|---|
 //! | create with `O_TRUNC` | Home has leased the directory. If another process creates the file first, both succeed. |
-//! | `mkdir`, `symlink`, create with `O_EXCL` | The job has made the directory, the name is new, and the job has removed and overwritten nothing. |
+//! | `mkdir`, `symlink`, create with `O_EXCL` | The job has made the directory, the name is new, and the job has printed, removed and overwritten nothing. |
 //! | `mkstemp` in a directory such as `/tmp` | It is the job's first change, so there is nothing to take back. |
 //! | `unlink`, `rmdir`, `rename` to a free name, attribute changes, small copies | The job has created the file. |
 //!
@@ -37,6 +37,7 @@ use self::claims::Claims;
 use self::tree::NewTree;
 use super::Coherence;
 use super::effects::note_entry;
+use super::kernel_cache::KernelCache;
 use super::state::{InFlightRequest, State};
 use super::touched::Modifications;
 use crate::fs::connections::connection_of;
@@ -79,10 +80,10 @@ impl Creations {
     /// Invalidates the cached state of any newly created files that a FUSE request may change. Called when
     /// `request` is sent to home, before its outcome is known. `touched` lists the affected directory entries
     /// and inodes.
-    pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
+    pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications, cache: &KernelCache) {
         if Coherence::concerns_speculation(request) {
             self.claims
-                .note(touched, self.awaited.get(&request.header.unique));
+                .note(touched, self.awaited.get(&request.header.unique), cache);
         }
 
         if touched.is_all() {
@@ -154,8 +155,8 @@ impl Creations {
     /// Removes the inodes affected by `change` from the table of files and directories that guests have just
     /// created. Another process has changed these inodes, so the node can no longer answer FUSE requests
     /// about them without asking home.
-    pub(super) fn changed(&mut self, change: &Change<'_>) {
-        self.claims.changed(change);
+    pub(super) fn changed(&mut self, change: &Change<'_>, cache: &KernelCache) {
+        self.claims.changed(change, cache);
         self.tree.changed(change);
     }
 

@@ -123,6 +123,8 @@ fn opens_for_writing(request: &Request<'_>) -> bool {
 struct Deferral<'a> {
     state: &'a mut State,
     job: &'a Arc<Speculation>,
+    /// What the request modifies.
+    touched: &'a Modifications,
     /// The header to put on this FUSE request when it is sent to home.
     header: RequestHeader,
     now: Instant,
@@ -145,16 +147,15 @@ impl Deferral<'_> {
         let parent = self.state.creations.tree.recent(directory, self.now)?;
         let lease_until = parent.lease_until;
         let is_uncontested = match parent.is_created_by(self.job) {
-            true => {
-                history.changes >= CHANGES_MIN && !history.has_replaced && !parent.names.contains_key(name)
-            }
+            true => history.changes >= CHANGES_MIN && !parent.names.contains_key(name),
             false => {
                 history.changes == 0
                     && mode == libc::S_IFREG | 0o600
                     && parent.attributes.mode & libc::S_ISVTX != 0
             }
         };
-        if self.now >= lease_until || is_exclusive && (!is_uncontested || is_lock_name(name)) {
+        let may_race = is_uncontested && !history.is_conspicuous && !is_lock_name(name);
+        if self.now >= lease_until || is_exclusive && !may_race {
             return None;
         }
 
@@ -332,18 +333,21 @@ impl Deferral<'_> {
     /// the request must wait for home after all.
     fn commit(&mut self, request: &Request<'_>, created: Option<u64>) -> Option<()> {
         let state = &mut *self.state;
-        let touched = Modifications::by(request, &reply_effect(request), &state.kernel_cache);
+        let touched = self.touched;
         let changes_names = request.opcode.changes_names();
-        if changes_names && state.is_being_read(&touched) {
+        if changes_names && state.is_being_read(touched) {
             return None;
         }
 
-        state.creations.claims.note(&touched, Some(self.job));
+        state
+            .creations
+            .claims
+            .note(touched, Some(self.job), &state.kernel_cache);
         if let Some(inode) = created {
             state.creations.claims.created(inode, self.job);
         }
 
-        self.resources = state.touch(&touched);
+        self.resources = state.touch(touched);
         // Prefetched replies that are on their way do not reflect this request.
         for inode in touched.inodes() {
             match changes_names {
@@ -397,6 +401,15 @@ impl Coherence {
             || opens_for_writing(request)
     }
 
+    /// Records that `job` starts in `directory`, which a second run would have to find by its path.
+    pub fn note_first_directory(&self, job: &Arc<Speculation>, directory: u64) {
+        let state = &mut *lock(&self.state);
+        state
+            .creations
+            .claims
+            .rely_on(directory, job, &state.kernel_cache);
+    }
+
     /// Tries to answer a change by guest `pid` of `job` without waiting for home. On success, returns the body of
     /// the predicted FUSE reply, and rewrites `request` for sending to home. Returns `None` if the guest must
     /// wait.
@@ -414,9 +427,13 @@ impl Coherence {
         let is_retained = shared.files.home.retained.has(inode);
 
         let mut state = lock(&self.state);
+        let touched = Modifications::by(request, &reply_effect(request), &state.kernel_cache);
         let State { creations, sent, .. } = &mut *state;
         creations.awaited.retain(|unique, _| sent.contains_key(unique));
-        if history.changes >= CHANGES_MAX {
+        // Writes make no claims, so a file that is open already counts as another's.
+        let is_shared =
+            |inode| !creations.claims.holds(job, inode) && shared.files.write_behind.has_writer(inode);
+        if history.changes >= CHANGES_MAX || touched.targets().any(is_shared) {
             job.end();
         }
         let may_predict = job.may_predict()
@@ -424,7 +441,7 @@ impl Coherence {
             && !creations.awaited.values().any(|other| Arc::ptr_eq(other, job))
             && creations.unconfirmed.len() < UNCONFIRMED_MAX
             && self.has_service_credentials(&request.header);
-        history.has_replaced |= match request.opcode {
+        history.is_conspicuous |= match request.opcode {
             Opcode::Unlink | Opcode::RemoveDirectory | Opcode::Rename | Opcode::Rename2 => true,
             Opcode::Create => request
                 .record()
@@ -442,6 +459,7 @@ impl Coherence {
         let mut deferral = Deferral {
             state: &mut state,
             job,
+            touched: &touched,
             header,
             now,
             resources: Vec::new(),
