@@ -1,4 +1,4 @@
-//! Handles system calls that set a guest's user and group ids.
+//! Handles system calls that concern a guest's user and group ids, and its capabilities.
 //!
 //! Many such calls set the ids to their current values, for example in every child of `make`. The node
 //! executes these no-op calls itself. Forwarding one would cost a round trip. Home would also assume that the
@@ -8,8 +8,10 @@ use std::fs;
 use std::sync::Arc;
 
 use afield_abi::syscalls::nr;
+use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::{credentials, memory};
 use afield_linux::{Errno, Pid, proc};
+use afield_mount::facts::FactQuery;
 use afield_trace::Order;
 
 use super::handlers::{EXECUTE, InterceptedCall};
@@ -20,6 +22,10 @@ use crate::forwarded::{Call, Reply, ReplyAction};
 
 /// The id -1, which means "leave unchanged" in calls that set several ids.
 const UNCHANGED: u32 = u32::MAX;
+
+/// The current version of the arguments of `capget` and `capset`, and the size of its sets.
+const PREFERRED_VERSION: u32 = 0x2008_0522;
+const CAPABILITY_SETS_BYTES: usize = 24;
 
 impl SyscallSupervisor {
     /// Arranges to drop `CAP_IPC_OWNER` on the node if a guest's system call, such as `setuid`, may give it
@@ -46,6 +52,42 @@ impl SyscallSupervisor {
             let tid = call.tid;
             self.supervisor.tracer.send(Order::DropIpcOwner { tid });
         }
+    }
+
+    /// Answers a guest's `capget` for itself from the cache, or else fills the cache from home's reply.
+    pub(super) fn get_capabilities(&mut self, call: &InterceptedCall) -> Result<Option<Verdict>, Errno> {
+        let ([header, place, ..], (tid, pid)) = (call.arguments, call.caller());
+        if call.number != nr::CAPGET || place == 0 {
+            return Ok(None);
+        }
+        let mut words = [[0; 4]; 2];
+        memory::read(tid, header, words.as_flattened_mut())?;
+        let [version, target] = words.map(u32::from_ne_bytes);
+        if version != PREFERRED_VERSION || ![0, pid.get()].contains(&target) {
+            return Ok(None);
+        }
+
+        let facts = &self.supervisor.mount.facts;
+        if let Some(cached) = facts.get(pid, FactQuery::Capabilities) {
+            memory::write(tid, place, &cached.data)?;
+            return Ok(Some(Verdict::Answer(Answer::Result(cached.result))));
+        }
+
+        let effect = facts.begin_query(FactQuery::Capabilities);
+        let then = move |supervisor: &Arc<SupervisorState>, call: Call, mut reply: Reply| {
+            // The reply begins with the header. Home must not choose how much is written to the guest.
+            if let (0, Some(sets)) = (reply.result, reply.data.last_chunk::<CAPABILITY_SETS_BYTES>()) {
+                supervisor.mount.facts.replied(pid, effect, 0, sets);
+            }
+            if reply.result == 0
+                && let Err(errno) = calls::write_outputs(&call, &reply.data)
+            {
+                reply.result = errno.negated();
+            }
+            calls::complete_call(supervisor, call, &reply);
+        };
+        self.forward_on(call, ReplyAction::Continue(Box::new(then)))
+            .map(Some)
     }
 
     /// Handles `setuid` and related system calls. They run both at home and on the node, or only on the node
@@ -107,14 +149,13 @@ pub(super) fn file_id(tid: Pid, number: u32) -> Option<u32> {
 /// Validates the header version of `capget` or `capset`. Like the kernel, replaces an unknown version with
 /// the preferred version and fails with `EINVAL`.
 pub(super) fn check_version(tid: Pid, header: u64) -> Result<(), Errno> {
-    const KNOWN: [u32; 3] = [0x1998_0330, 0x2007_1026, PREFERRED];
-    const PREFERRED: u32 = 0x2008_0522;
+    const KNOWN: [u32; 3] = [0x1998_0330, 0x2007_1026, PREFERRED_VERSION];
     let mut version = [0; 4];
     memory::read(tid, header, &mut version)?;
     if KNOWN.contains(&u32::from_ne_bytes(version)) {
         return Ok(());
     }
-    memory::write(tid, header, &PREFERRED.to_ne_bytes())?;
+    memory::write(tid, header, &PREFERRED_VERSION.to_ne_bytes())?;
     Err(Errno::EINVAL)
 }
 

@@ -154,7 +154,7 @@ impl SyscallSupervisor {
                 if arguments[1] != 0 {
                     credentials::check_version(tid, arguments[0])?;
                 }
-                return Ok(None);
+                return self.get_capabilities(call);
             }
             Handler::Filter => {
                 filters::check_program(tid, number, &arguments)?;

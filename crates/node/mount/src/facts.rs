@@ -29,6 +29,8 @@ pub enum FactQuery {
     Session,
     /// One of the caller's own resource limits (`prlimit64`), by `RLIMIT_*`.
     Limit(u32),
+    /// The caller's own capability sets (`capget`). Node.js reads them for many environment variables.
+    Capabilities,
     /// Home's system information (`uname`).
     System,
     /// An `open` of `/dev/tty` that fails because the guest has no controlling terminal. The node may cache
@@ -66,6 +68,7 @@ impl FactQuery {
 pub fn changes(number: u32, arguments: &[u64; 6]) -> bool {
     match number {
         nr::SETPGID | nr::SETSID | nr::SETRLIMIT | nr::SETHOSTNAME | nr::SETDOMAINNAME => true,
+        nr::CAPSET | nr::SETUID | nr::SETREUID | nr::SETRESUID | nr::SETFSUID => true,
         // The personality affects the result of `uname`.
         nr::PERSONALITY => true,
         nr::PRLIMIT64 => arguments[2] != 0,
