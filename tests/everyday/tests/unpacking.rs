@@ -70,6 +70,10 @@ cases! {
     changes_at_home_are_seen [remote]: unpacker(
         "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15')",
         "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; : > d/theirs; rm d/15; echo > go; cat; }");
+    /// The node answers reads of a new file that has only been extended, until anyone writes to it.
+    extended_files [remote]: Case::home_bash("mkfifo ready; python3 extended.py home & $AF python3 extended.py; wait")
+        .setup(&format!("cat > extended.py <<'END'\n{}\nEND", script!("unpacking/extended.py")))
+        .tools(&["python3"]);
     /// A guest that creates many files gets the same errors as natively when the file system runs out of
     /// inodes but has ample free blocks.
     full_disk [remote]: unpacker(

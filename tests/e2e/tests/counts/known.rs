@@ -13,6 +13,8 @@ modes! {
     writable_directories [remote]: |mode| run(mode, writable_directories);
     changed_directories [remote]: |mode| run(mode, changed_directories);
     large_directory [remote]: |mode| run(mode, large_directory);
+    capabilities [remote]: |mode| run(mode, capabilities);
+    extended_file [remote]: |mode| run(mode, extended_file);
     other_mount [long_remote]: |mode| run(mode, other_mount);
 }
 
@@ -117,6 +119,22 @@ poller.poll(0)";
     let wrapper = ["/bin/sh", "-c", "exec \"$@\" > log 2>&1", "sh"];
     let causes = explain_under(arena, &wrapper, &["/usr/bin/python3", "-c", script]);
     assert!(!causes.to_string().contains("poll"), "{causes:#}");
+}
+
+fn capabilities(arena: &Arena) {
+    let program = "import ctypes
+header, sets = (ctypes.c_uint * 2)(0x20080522), (ctypes.c_uint * 6)()
+assert not any(ctypes.CDLL(None).capget(header, sets) for _ in range(100))";
+    expect_warm_trips(arena, &format!("exec python3 -Sc '{program}'"), SHELL_TRIPS_MAX);
+}
+
+/// Linkers extend their output and then fill it through a mapping.
+fn extended_file(arena: &Arena) {
+    let program = "import mmap, os
+for extend in os.ftruncate, lambda file, size: os.posix_fallocate(file, 0, size):
+    file = os.open(\"out\", os.O_RDWR | os.O_CREAT); extend(file, 16 << 20)
+    assert mmap.mmap(file, 0)[::4096] == bytes(4096); os.unlink(\"out\")";
+    expect_warm_trips(arena, &format!("exec python3 -Sc '{program}'"), SHELL_TRIPS_MAX);
 }
 
 /// One lookup shows the node all names that home has removed.

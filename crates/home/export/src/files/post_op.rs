@@ -5,7 +5,7 @@ use std::os::fd::AsFd;
 
 use afield_abi::fuse::{
     AccessRequest, CreateRequest, EntryReply, LinkRequest, Opcode, OpenReply, OpenRequest, Rename2Request,
-    RenameRequest, ReplyHeader,
+    RenameRequest, ReplyHeader, SetAttributesRequest, set_flag,
 };
 use afield_link::deferred::DEFERRED;
 use afield_link::post_op::{
@@ -96,9 +96,14 @@ impl PostOp<'_> {
                     after.extend(self.post_op_attributes(inode, 0));
                 }
             }
-            Opcode::SetExtended | Opcode::RemoveExtended => after.extend(self.post_op_attributes(inode, 0)),
-            Opcode::SetAttributes if request.header.padding == DEFERRED => {
+            Opcode::SetExtended | Opcode::RemoveExtended | Opcode::Allocate => {
                 after.extend(self.post_op_attributes(inode, 0))
+            }
+            Opcode::SetAttributes => {
+                let resizes = |set: SetAttributesRequest| set.valid & set_flag::SIZE != 0;
+                if request.header.padding == DEFERRED || request.record().is_ok_and(resizes) {
+                    after.extend(self.post_op_attributes(inode, 0));
+                }
             }
             Opcode::Access => {
                 if let Ok(AccessRequest { mask, .. }) = request.record()

@@ -449,9 +449,9 @@ impl Coherence {
             Opcode::Read | Opcode::ReadDirectory | Opcode::ReadDirectoryPlus => {
                 if let (Opcode::Read, Ok(ReadRequest { offset, size, .. })) =
                     (request.opcode, request.record())
-                    && let Some(bytes) = state.new_files.read(inode, offset, size as usize)
+                    && let Some(bytes) = state.read_new_file(inode, offset, size as usize)
                 {
-                    return Ok(Some(Outcome::Reply(data_reply(unique, &[bytes]))));
+                    return Ok(Some(Outcome::Reply(data_reply(unique, &[&bytes]))));
                 }
                 translate(state, request)?;
             }

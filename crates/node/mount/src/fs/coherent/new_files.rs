@@ -9,6 +9,8 @@
 //! * home reports changes by other writers, and
 //! * home executes the node's writes in the order sent.
 //!
+//! Linkers extend a new file and then map it. Such a file holds only zeros until it is written, whatever its size.
+//!
 //! The limits are 1 MiB per file and 32 MiB in total. The cache is disabled if guests use `inotify`, because
 //! they would miss read events.
 
@@ -43,6 +45,8 @@ struct NewFile {
     /// A sequence number that distinguishes this cached copy of a file from earlier copies of the same inode.
     number: u64,
     bytes: Vec<u8>,
+    /// Whether the file may have been extended before its first write. `bytes` is then empty.
+    is_blank: bool,
 }
 
 impl NewFileCache {
@@ -60,6 +64,7 @@ impl NewFileCache {
             NewFile {
                 number,
                 bytes: Vec::new(),
+                is_blank: false,
             },
         );
         self.order.push_back((inode, number));
@@ -76,7 +81,7 @@ impl NewFileCache {
         };
         let start = usize::try_from(offset).unwrap_or(usize::MAX);
         let end = start.saturating_add(data.len());
-        if end > FILE_BYTES_MAX {
+        if end > FILE_BYTES_MAX || draft.is_blank {
             return self.forget(inode);
         }
         let before = draft.bytes.len();
@@ -91,13 +96,26 @@ impl NewFileCache {
 
     /// Returns whether the contents of the newly written file with `inode` are cached.
     pub fn has(&self, inode: u64) -> bool {
-        self.of.contains_key(&inode)
+        self.of.get(&inode).is_some_and(|draft| !draft.is_blank)
+    }
+
+    /// Applies a change that may alter a file's size, but adds only zeros.
+    pub fn resize(&mut self, inode: u64) {
+        match self.of.get_mut(&inode).filter(|draft| draft.bytes.is_empty()) {
+            Some(draft) => draft.is_blank = true,
+            None => self.forget(inode),
+        }
+    }
+
+    /// Returns whether a file of unknown size is known to hold only zeros.
+    pub fn is_blank(&self, inode: u64) -> bool {
+        self.of.get(&inode).is_some_and(|draft| draft.is_blank)
     }
 
     /// Reads up to `size` bytes at `offset` from a newly written file's cached contents. Returns `None` if
     /// the file is not cached.
     pub fn read(&self, inode: u64, offset: u64, size: usize) -> Option<&[u8]> {
-        let bytes = &self.of.get(&inode)?.bytes[..];
+        let bytes = &self.of.get(&inode).filter(|draft| !draft.is_blank)?.bytes[..];
         let start = usize::try_from(offset).unwrap_or(usize::MAX).min(bytes.len());
         let end = start.saturating_add(size).min(bytes.len());
         Some(&bytes[start..end])

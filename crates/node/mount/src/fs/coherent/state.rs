@@ -1,6 +1,7 @@
 //! The combined state of the node's caches of home's files. It includes a logical clock, which detects
 //! replies from home that a guest's concurrent change has made stale.
 
+use std::borrow::Cow;
 use std::collections::HashMap;
 use std::time::Instant;
 
@@ -23,6 +24,7 @@ use super::prefetch::{self, HomeResource, PrefetchCache};
 use super::query_cache::{InodeQuery, QueryCache};
 use super::status::BirthTimes;
 use super::touched::Modifications;
+use crate::fs::TRANSFER_BYTES_MAX;
 
 /// Maximum total size of cached symbolic link targets.
 pub(super) const LINKS_BYTES_MAX: usize = 8 << 20;
@@ -118,7 +120,9 @@ impl State {
         self.changes += 1;
         for inode in touched.inodes() {
             self.changed.note(inode, self.changes);
-            if touched.replaces_contents(inode) {
+            if touched.adds_only_zeros {
+                self.new_files.resize(inode);
+            } else if touched.replaces_contents(inode) {
                 self.new_files.forget(inode);
             }
         }
@@ -203,6 +207,18 @@ impl State {
         }) {
             self.new_files.begin(inode);
         }
+    }
+
+    /// Reads up to `size` bytes of a new file, if the node knows them.
+    pub(super) fn read_new_file(&self, inode: u64, offset: u64, size: usize) -> Option<Cow<'_, [u8]>> {
+        if !self.new_files.is_blank(inode) {
+            return self.new_files.read(inode, offset, size).map(Cow::Borrowed);
+        }
+        let end = self.attributes.for_page_cache(inode, Instant::now())?.size;
+        let count = end
+            .saturating_sub(offset)
+            .min(size.min(TRANSFER_BYTES_MAX) as u64);
+        Some(vec![0; count as usize].into())
     }
 
     /// Caches the fact that `name` no longer exists in `directory`, after a guest removed it. Home must be

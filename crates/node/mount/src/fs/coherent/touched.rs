@@ -22,6 +22,8 @@ pub struct Modifications {
     /// If the FUSE request is a write at a known file offset, the file's inode and the offset at which the
     /// write ends.
     written: Option<(u64, u64)>,
+    /// Whether the FUSE request adds nothing but zeros to a file, as `ftruncate` does.
+    pub adds_only_zeros: bool,
     /// True if the node cannot tell which inodes the FUSE request modifies. All inodes must be treated as
     /// modified.
     all: bool,
@@ -32,7 +34,10 @@ impl Modifications {
     /// have on the caches.
     pub(super) fn by(request: &Request<'_>, means: &ReplyEffect, kept: &KernelCache) -> Self {
         let inode = request.header.inode;
-        let mut touched = Self::default();
+        let mut touched = Self {
+            adds_only_zeros: matches!(request.opcode, Opcode::SetAttributes | Opcode::Allocate),
+            ..Self::default()
+        };
 
         match (request.opcode, means) {
             (
@@ -96,6 +101,7 @@ impl Modifications {
     pub(super) fn set(inode: u64) -> Self {
         Self {
             own: vec![inode],
+            adds_only_zeros: true,
             ..Self::default()
         }
     }
