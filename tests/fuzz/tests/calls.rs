@@ -392,7 +392,7 @@ impl Home for StubPeer {
         Ok(())
     }
 
-    fn exec(&self, _: Pid, _: Vec<u8>, _: Vec<u8>) -> Result<(), ()> {
+    fn exec(&self, _: Pid, _: u64, _: Vec<u8>, _: Vec<u8>) -> Result<(), ()> {
         Ok(())
     }
 
@@ -514,7 +514,7 @@ fn control_calls() {
     node.ready(Pid::new(5), 6, 7, 8).unwrap();
     node.release(Pid::new(5)).unwrap();
     let forked = home.begin_fork(Pid::new(5), 17, false, true).unwrap();
-    home.exec(Pid::new(5), b"name".to_vec(), b"a\0b\0".to_vec())
+    home.exec(Pid::new(5), 0, b"name".to_vec(), b"a\0b\0".to_vec())
         .unwrap();
     home.exit(Pid::new(5), 256, Usage::default()).unwrap();
     home.reap(Pid::new(4), Pid::new(5)).unwrap();

@@ -55,6 +55,6 @@ pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     if let Some(process) = mount.guests.lock().process_mut(pid) {
         process.title = digest(&arguments);
     }
-    log_send_error(mount.home.exec(pid, name, arguments.clone()));
+    log_send_error(mount.home.exec(pid, program, name, arguments.clone()));
     arguments
 }

@@ -245,9 +245,10 @@ pub trait Home {
     #[maybe]
     fn unfork(&self, parent: Pid, pid: Pid);
     /// Reports that the guest executed a new program. `name` is the command name, at most 15 bytes;
-    /// `arguments` are NUL-separated, as in `/proc/PID/cmdline`, at most 128 KiB.
+    /// `arguments` are NUL-separated, as in `/proc/PID/cmdline`, at most 128 KiB. `program` is the executable's
+    /// inode ID, or 0.
     #[maybe]
-    fn exec(&self, pid: Pid, name: Vec<u8>, arguments: Vec<u8>);
+    fn exec(&self, pid: Pid, program: u64, name: Vec<u8>, arguments: Vec<u8>);
     /// Reports that the guest changed its command name (`PR_SET_NAME` in its main thread).
     #[maybe]
     fn name(&self, pid: Pid, name: Vec<u8>);

@@ -98,7 +98,8 @@ fn long_trace(arena: &mut Arena) {
     arena.start_node();
     // No other rule predicts hidden files in hidden directories.
     arena.prepare("mkdir .{1..100}; for d in .{1..100}; do echo text > $d/.file; done");
-    let program = ["bash", "-ec", "for d in .{1..100}; do read -r _ < $d/.file; done"];
+    // The second `cat` is executed without a request to home, as a compiler is after a check of its version.
+    let program = ["bash", "-ec", "cat /dev/null; cat .{1..100}/.file > /dev/null"];
     let misses = || count_misses_with(arena, ("AFIELD_FILES_AHEAD_ANSWERS_MAX", "50"), &program);
     assert!(misses().0 >= 100);
     let (count, explained) = misses();

@@ -438,7 +438,7 @@ fn call_every_procedure(s: &mut Scene) {
             "forked" => home.forked(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "unfork" => home.unfork(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
             "reap" => home.reap(afield_linux::Pid::new(own), afield_linux::Pid::new(pid)),
-            "exec" => home.exec(afield_linux::Pid::new(pid), Vec::new(), Vec::new()),
+            "exec" => home.exec(afield_linux::Pid::new(pid), 0, Vec::new(), Vec::new()),
             "name" => home.name(afield_linux::Pid::new(pid), Vec::new()),
             "title" => home.title(afield_linux::Pid::new(pid), Vec::new()),
             "exit" => home.exit(afield_linux::Pid::new(pid), libc::SIGKILL, Default::default()),

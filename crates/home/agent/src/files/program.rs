@@ -6,8 +6,8 @@ use afield_export::files::prefetch::Program;
 const OPENED_MAX: usize = 16;
 
 /// Tracks which program a guest runs, so that home can send that program's files to the node in advance. Home
-/// infers the program from the files that the node opens for `execve`, and so misses programs that the node
-/// has fully cached.
+/// infers the program from the files that the node opens for `execve`, so that each script counts as a
+/// program of its own.
 #[derive(Debug, Clone, Default)]
 pub struct ProgramTracker {
     /// The program that the guest is running, if home knows it.
@@ -30,10 +30,10 @@ impl ProgramTracker {
         self.opened.get_or_insert_with(|| Program::clone(program));
     }
 
-    /// Updates the guest's current program after a completed `execve`. Home infers the program from the
-    /// node's file requests. If the node had all the files cached, the program is recorded as unknown.
-    pub fn executed(&mut self) {
-        (self.now, self.count) = (self.opened.take(), 0);
+    /// Updates the guest's current program after a completed `execve`. If the node had all the files
+    /// cached, that is the `executable` that it reports.
+    pub fn executed(&mut self, executable: Option<Program>) {
+        (self.now, self.count) = (self.opened.take().or(executable), 0);
     }
 
     /// Returns the program to which home attributes the guest's file requests. This is the new program during

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::Instant;
 
 use afield_export::files::WorkingDirectoryPin;
+use afield_export::files::prefetch::Program;
 use afield_jobs::SwapFile;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
@@ -226,9 +227,9 @@ pub struct GuestProgram {
 }
 
 impl GuestProgram {
-    pub fn executed(&mut self, command: String) {
+    pub fn executed(&mut self, command: String, executable: Option<Program>) {
         self.command = command;
-        self.tracker.executed();
+        self.tracker.executed(executable);
         self.fork_count = 0;
         self.write_guard = None;
     }

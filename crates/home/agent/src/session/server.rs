@@ -72,7 +72,7 @@ impl Home for Server<'_> {
         self.session.unfork(parent, pid)
     }
 
-    fn exec(&self, pid: Pid, name: Vec<u8>, arguments: Vec<u8>) -> Result<(), SessionError> {
+    fn exec(&self, pid: Pid, program: u64, name: Vec<u8>, arguments: Vec<u8>) -> Result<(), SessionError> {
         bounded("name", &name, NAME_BYTES_MAX)?;
         bounded("arguments", &arguments, ARGUMENTS_BYTES_MAX)?;
         let Some(deputy) = self.session.deputy(pid) else {
@@ -80,9 +80,10 @@ impl Home for Server<'_> {
         };
 
         deputy.job_record.executed(pid);
+        let program = self.session.prefetcher.program_of(program);
         let no_root = {
             let mut status = lock(&deputy.status);
-            status.program.executed(join_arguments(&arguments));
+            status.program.executed(join_arguments(&arguments), program);
             status.program.no_root
         };
         self.session.files.tree.layers_for(pid).executed(&arguments);

@@ -73,12 +73,14 @@ pub fn receive(shared: &Arc<Shared>, payload: &[u8], late: bool) -> Result<(), L
             }
             Item::Chunks { .. } if late => {}
             Item::Chunks { inode, first, end } => {
-                if let (Some(contents), Some(handle)) = (
-                    &shared.files.contents,
-                    shared.files.coherent.prefetched_handle(inode),
-                ) {
-                    let pieces = u64::from(first)..u64::from(end);
-                    wanted.push((inode, handle, contents.reserve_pieces(inode, pieces)));
+                let Some(contents) = &shared.files.contents else {
+                    continue;
+                };
+                let pieces = u64::from(first)..u64::from(end);
+                match shared.files.coherent.prefetched_handle(inode) {
+                    Some(handle) => wanted.push((inode, handle, contents.reserve_pieces(inode, pieces))),
+                    // Another program has opened the file, and may have needed other parts of it.
+                    None => contents.postpone(inode, pieces),
                 }
             }
         }

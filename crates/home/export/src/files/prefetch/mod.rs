@@ -257,6 +257,11 @@ impl Prefetcher {
         (flags & OPEN_FOR_EXECUTION != 0).then(|| self.path_of(request.header.inode))?
     }
 
+    /// Returns the program whose executable is `inode`. Always returns `None` if prefetching is off.
+    pub fn program_of(&self, inode: u64) -> Option<Program> {
+        (!self.is_off()).then(|| self.path_of(inode))?
+    }
+
     /// Records a FUSE request so that its reply can be prefetched when `program` runs again. Skips requests
     /// that cannot be replayed for other nodes. If `program` is `None`, as for kernel read-ahead, the request
     /// is recorded for the program that opened the file.

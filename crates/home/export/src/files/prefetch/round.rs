@@ -123,7 +123,7 @@ impl<'a> Round<'a> {
         let before = self.answers.payload.len();
         prefetch::append(&mut self.answers.payload, item);
         self.bytes += self.answers.payload.len() - before;
-        // The node limits the data that it fetches, and ignores ranges that arrive after it has opened the file.
+        // A range is no reply, and the node limits the data that it fetches.
         self.count += usize::from(!matches!(item, Item::Chunks { .. }));
         self.answers
             .inodes

@@ -171,6 +171,11 @@ impl FileManifest {
         matches!(*lock(&self.local), LocalCopy::Open(_))
     }
 
+    /// Like [`Self::is_local`], but also true if the node has yet to look for such a copy.
+    pub fn may_be_local(&self) -> bool {
+        !matches!(*lock(&self.local), LocalCopy::None)
+    }
+
     /// Reads the chunk at `index` from the node's own installed copy of the file. Returns it only if its hash
     /// is `wanted`.
     pub fn local(&self, index: u64, wanted: &Hash) -> Option<Vec<u8>> {

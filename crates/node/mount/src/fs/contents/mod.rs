@@ -373,12 +373,13 @@ impl ContentCache {
         let mut ranges = readahead.follow(range, known.size(), |piece| is_wanted(piece, known.is_absent()));
 
         // The file is in use, so the rest of its record is worth fetching now.
-        let own = reading.covered().unwrap_or_default();
-        let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes.load(Ordering::Relaxed));
-        let due: Vec<u64> = std::iter::from_fn(|| readahead.postponed.pop_first())
-            .take(room / CHUNK_BYTES)
-            .collect();
-        ranges.extend(readahead.reserve(due, |piece| !own.contains(&piece) && is_wanted(piece, true)));
+        if !readahead.postponed.is_empty() && !known.may_be_local() {
+            let own = reading.covered().unwrap_or_default();
+            let room = READAHEAD_BYTES_MAX.saturating_sub(self.in_flight_bytes.load(Ordering::Relaxed));
+            let due = std::iter::from_fn(|| readahead.postponed.pop_first()).take(room / CHUNK_BYTES);
+            let due: Vec<u64> = due.filter(|piece| !own.contains(piece)).collect();
+            ranges.extend(readahead.reserve(due, |piece| is_wanted(piece, true)));
+        }
         split_fetches(known, ranges)
     }
 
@@ -406,6 +407,15 @@ impl ContentCache {
         let ranges = readahead.reserve(pieces, is_wanted);
         readahead.postponed.extend(excess);
         split_fetches(&known, ranges)
+    }
+
+    /// Arranges to fetch the missing ones of `pieces` when a guest next reads `inode`.
+    pub fn postpone(&self, inode: u64, pieces: Range<u64>) {
+        let known = lock(&self.table).files.get(&inode).cloned();
+        if let Some(known) = known.filter(|_| !self.full.load(Ordering::Relaxed)) {
+            let pieces = pieces.start..pieces.end.min(known.piece_count() as u64);
+            lock(&known.readahead).postponed.extend(pieces);
+        }
     }
 
     /// Loads the file chunks in `wanted` from the node's disk, where possible. Returns the missing chunks,

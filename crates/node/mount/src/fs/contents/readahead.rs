@@ -28,7 +28,7 @@ pub struct Readahead<W> {
     until: u64,
     /// Indices of the file chunks that have been requested from home and have not arrived yet.
     in_flight: HashSet<u64>,
-    /// The chunks that a program is expected to read, but that exceeded the limit on data in flight.
+    /// The chunks that a program is expected to read, but that could not be requested at its start.
     pub postponed: BTreeSet<u64>,
     /// The reads that wait for data from home, each with the indices of the file chunks that it needs.
     waiting: Vec<(Range<u64>, W)>,
