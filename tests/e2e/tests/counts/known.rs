@@ -15,6 +15,7 @@ modes! {
     large_directory [remote]: |mode| run(mode, large_directory);
     capabilities [remote]: |mode| run(mode, capabilities);
     extended_file [remote]: |mode| run(mode, extended_file);
+    empty_file [remote]: |mode| run(mode, empty_file);
     other_mount [long_remote]: |mode| run(mode, other_mount);
 }
 
@@ -134,6 +135,15 @@ fn extended_file(arena: &Arena) {
 for extend in os.ftruncate, lambda file, size: os.posix_fallocate(file, 0, size):
     file = os.open(\"out\", os.O_RDWR | os.O_CREAT); extend(file, 16 << 20)
     assert mmap.mmap(file, 0)[::4096] == bytes(4096); os.unlink(\"out\")";
+    expect_warm_trips(arena, &format!("exec python3 -Sc '{program}'"), SHELL_TRIPS_MAX);
+}
+
+/// pytest empties the files that capture a test's output, whether or not they hold any.
+fn empty_file(arena: &Arena) {
+    let program = "import os
+file = open(os.open(\".\", os.O_RDWR | os.O_TMPFILE), \"r+b\", 0)
+for text in [bytes(9), *100 * [bytes()]]:
+    file.write(text); file.seek(0); assert file.read() == text; file.seek(0); file.truncate()";
     expect_warm_trips(arena, &format!("exec python3 -Sc '{program}'"), SHELL_TRIPS_MAX);
 }
 

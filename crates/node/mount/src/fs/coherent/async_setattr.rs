@@ -95,6 +95,17 @@ pub(super) fn attributes_after(
     Some(attributes)
 }
 
+/// Returns whether `set` is an `ftruncate` that would change only the times of a removed, empty file. The node skips
+/// these: pytest makes six for each test, and calls `fstat` in between, which would wait for home's times.
+pub(super) fn is_idle_truncation(file: &Attributes, set: &SetAttributesRequest) -> bool {
+    const REQUIRED: u32 = set_flag::SIZE | set_flag::HANDLE;
+    const IMPLIED: u32 =
+        set_flag::LOCK_OWNER | set_flag::MODIFY_TIME | set_flag::MODIFY_TIME_NOW | set_flag::KILL_SUIDGID;
+    set.valid & !IMPLIED == REQUIRED
+        && (set.size, file.size, file.blocks, file.links) == (0, 0, 0, 0)
+        && file.mode & SPECIAL_BITS == 0
+}
+
 /// Returns whether a request sets a file's owner or group.
 pub(super) fn sets_owner(set: &SetAttributesRequest) -> bool {
     set.valid & OWNER != 0

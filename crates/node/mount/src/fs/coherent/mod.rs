@@ -462,6 +462,13 @@ impl Coherence {
                 return self.prepare_lock(state, request);
             }
             Opcode::SetAttributes | Opcode::SetExtended | Opcode::RemoveExtended => {
+                if request.opcode == Opcode::SetAttributes
+                    && let Some(reply) = cached_attributes(state, inode, GetAttributesRequest::default())
+                    && async_setattr::is_idle_truncation(&reply.attributes, &request.record()?)
+                {
+                    return Ok(Some(Outcome::Reply(data_reply(unique, &[reply.as_bytes()]))));
+                }
+
                 closings.extend(state.opens.invalidate(inode));
                 state.answers.invalidate_for(request.opcode, inode);
                 translate(state, request)?;
