@@ -94,6 +94,9 @@ impl Tracer {
 
     /// Handles guests' ptrace stops and other threads' commands until the guests' sandbox exits.
     pub fn run(mut self) {
+        // A guest may be killed while calls are injected into it.
+        ptrace::leave_exits_to_poll();
+
         loop {
             let mut is_busy = false;
             while let Some(event) = next_event() {

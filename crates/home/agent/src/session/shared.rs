@@ -8,7 +8,7 @@ use std::collections::HashMap;
 use std::os::fd::OwnedFd;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_home_sys::thread::lock;
 use afield_linux::Errno;
@@ -28,6 +28,9 @@ const FETCH_ID: u64 = 3 << 61;
 
 /// Maximum time to wait for a deputy to send a descriptor.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(10);
+
+/// Interval at which a thread that waits for a descriptor checks that the deputy is still alive.
+const LIFE_CHECK_PERIOD: Duration = Duration::from_millis(50);
 
 /// Duplicates of the descriptors that guests pass to each other. The agent holds them for the receivers'
 /// deputies, keyed by the id that the node uses.
@@ -57,11 +60,13 @@ impl SharedObjects {
         let (id, (sender, fetched)) = (FETCH_ID | session.new_handles(1), channel());
         lock(&self.fetches).insert(id, sender);
         let sent = session.send_message(deputy, id, &ToDeputy::Share { handle }, None);
-        let file = sent
-            .ok()
-            .and_then(|()| fetched.recv_timeout(FETCH_TIME_MAX).ok()?);
+
+        let (deadline, mut answer) = (Instant::now() + FETCH_TIME_MAX, None);
+        while sent.is_ok() && answer.is_none() && !deputy.is_dead() && Instant::now() < deadline {
+            answer = fetched.recv_timeout(LIFE_CHECK_PERIOD).ok();
+        }
         lock(&self.fetches).remove(&id);
-        file
+        answer?
     }
 }
 

@@ -1,11 +1,15 @@
 //! ptrace(2) requests for the calling thread's tracees, which must be stopped unless noted otherwise.
 
+use std::cell::Cell;
 use std::io;
+use std::time::Duration;
 
+use rustix::io::Errno;
+use rustix::process::{WaitId, WaitIdOptions};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-use crate::Pid;
 use crate::arch::{EXTENDED_REGISTER_SET, Registers};
+use crate::{Pid, proc};
 
 /// `PTRACE_EVENT_STOP`, which the C library's header does not define.
 pub const EVENT_STOP: i32 = 128;
@@ -282,13 +286,78 @@ pub fn robust_list(tid: Pid) -> io::Result<(u64, u64)> {
     Ok((head, length as u64))
 }
 
+/// Interval at which [`wait`] polls a main thread while other tracees have events pending.
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
+
+thread_local! {
+    static LEAVES_EXITS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Makes [`wait`] on the calling thread fail with `ESRCH` instead of reaping a tracee, so that [`poll_any`] reports
+/// every exit.
+pub fn leave_exits_to_poll() {
+    LEAVES_EXITS.set(true);
+}
+
 /// Waits for a tracee of the calling thread to stop or exit, and returns its wait status.
+///
+/// The exit of a main thread is not reported until the tracer has reaped the process's other threads, so a plain
+/// `waitpid` would block for ever if the process were killed.
 pub fn wait(tid: Pid) -> io::Result<i32> {
-    loop {
-        if let Some(event) = wait_with(tid, 0)? {
-            return Ok(event.status);
+    let target = WaitId::Pid(tid.to_rustix().ok_or(Errno::CHILD)?);
+    let has_exited = loop {
+        if let Some(has_exited) = peek(target.clone(), WaitIdOptions::NOHANG)? {
+            break has_exited;
+        }
+        peek(WaitId::All, WaitIdOptions::empty())?;
+        if let Some(has_exited) = peek(target.clone(), WaitIdOptions::NOHANG)? {
+            break has_exited;
+        }
+
+        // Another tracee's event is pending, and would end each further wait for any tracee.
+        let status = proc::Status::of(tid)?;
+        if status.number("Tgid") != Some(tid.get()) || status.number("Threads") == Some(1) {
+            break peek(target, WaitIdOptions::empty())? == Some(true);
+        }
+        if is_zombie(&status) && LEAVES_EXITS.get() {
+            break true;
+        } else if is_zombie(&status) {
+            reap_other_threads(tid)?;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    };
+
+    if has_exited && LEAVES_EXITS.get() {
+        return Err(Errno::SRCH.into());
+    }
+    match wait_with(tid, libc::WNOHANG)? {
+        Some(event) => Ok(event.status),
+        // `SIGKILL` has ended the stop.
+        None => wait(tid),
+    }
+}
+
+/// Returns whether the next event of `target` is an exit, without consuming it.
+fn peek(target: WaitId<'_>, options: WaitIdOptions) -> io::Result<Option<bool>> {
+    let own_tracees = WaitIdOptions::from_bits_retain((libc::__WALL | libc::__WNOTHREAD) as u32);
+    let options = options | own_tracees | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let event = rustix::io::retry_on_intr(|| rustix::process::waitid(target.clone(), options))?;
+    Ok(event.map(|event| !event.trapped()))
+}
+
+fn is_zombie(status: &proc::Status) -> bool {
+    status.text("State").is_some_and(|state| state.starts_with('Z'))
+}
+
+/// Reaps those threads of process `pid`, other than its main thread, that have exited.
+fn reap_other_threads(pid: Pid) -> io::Result<()> {
+    for tid in proc::threads(pid)?.into_iter().filter(|&tid| tid != pid) {
+        if proc::Status::of(tid).is_ok_and(|status| is_zombie(&status)) {
+            // A thread that is not traced reaps itself.
+            let _ = try_wait(tid);
         }
     }
+    Ok(())
 }
 
 /// Returns a tracee's wait status if it has stopped or exited, without blocking.
