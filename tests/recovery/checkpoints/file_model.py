@@ -142,6 +142,7 @@ def run_round(seed, fault, interval):
         process = subprocess.Popen(restore)
 
     assert process.wait() == 0
+    subprocess.run(["diff", native / "tree/out", tree / "out"], stdout=sys.stderr, check=True)
     assert snapshot(tree) == snapshot(native / "tree"), snapshot(tree).items() ^ snapshot(native / "tree").items()
 
 

@@ -96,6 +96,9 @@ scenarios! {
     clocks_continue_after_a_reboot: "rebooted";
     #[ignore = "long run"]
     the_command_is_killed_while_writing: "interrupted client";
+    a_process_is_killed_while_it_is_saved: "killed_while_saved home";
+    a_guest_is_killed_while_it_is_saved: "killed_while_saved node";
+    an_interrupted_seek_is_repeated_at_home: "seeking";
     the_agent_is_killed_while_writing: "interrupted agent";
     the_agent_is_killed_during_injected_calls: "injections 4";
     #[ignore = "long run"]

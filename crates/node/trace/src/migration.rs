@@ -21,7 +21,7 @@ use crate::filters::Watch;
 use crate::signals::Signals;
 use crate::tracees::{Keep, MigrationState, Operation, Thread, Tracees, has_ended, interrupt};
 use crate::usage::EarlierUsage;
-use crate::{Handle, PrecopyState, siginfo, signalfd};
+use crate::{Handle, PrecopyState, log_failure, siginfo, signalfd, watches};
 
 /// The reason why a guest cannot be checkpointed for migration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,6 +88,10 @@ impl Migrations {
         sleepers: &SleepSamples,
     ) -> Result<Image, CaptureError> {
         let ids = self.stopped_threads(tracees, pid)?;
+        for ThreadId { outer, .. } in &ids {
+            log_failure(*outer, "restoring a call", watches::restore_call(*outer));
+        }
+
         let captured = self
             .mount
             .guests

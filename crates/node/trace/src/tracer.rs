@@ -499,6 +499,8 @@ impl Tracer {
             .thread_mut(tid)
             .is_some_and(|thread| std::mem::take(&mut thread.was_interrupted_at_home));
         log_failure(tid, "restarting a call", restarts::force_restart(tid, has_begun));
+        // The process may move while the handler runs.
+        log_failure(tid, "restoring a call", watches::restore_call(tid));
         if !self.crashes.send_home(tracees, tid, pid, signal) {
             tracees.resume(tid, Resume::Run(signal));
         }

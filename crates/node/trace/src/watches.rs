@@ -16,7 +16,7 @@ use std::io;
 use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
-use afield_linux::arch::{Registers, nr};
+use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
 use afield_linux::{Pid, ptrace};
 use afield_mount::fs::proc::descriptor_of_link;
 use afield_mount::session::Shared;
@@ -49,6 +49,35 @@ pub(crate) fn link_call(tid: Pid, pid: Pid, registers: &Registers) -> io::Result
         ptrace::set_registers(tid, &registers.with_number(number))?;
     }
     Ok(())
+}
+
+/// Gives a stopped thread its own system call back if it is about to repeat one with a fake number. No filter
+/// intercepts that number at home.
+pub(crate) fn restore_call(tid: Pid) -> io::Result<()> {
+    let registers = ptrace::registers(tid)?;
+    let real = |number| match number {
+        SEEK_AT_HOME => Some(nr::LSEEK),
+        READLINK_AT_HOME => Some(nr::READLINK),
+        READLINKAT_AT_HOME => Some(nr::READLINKAT),
+        _ => None,
+    };
+
+    if let Some(number) = registers.system_call().and_then(real)
+        && is_restart_code(registers.result())
+    {
+        return ptrace::set_registers(tid, &registers.with_number(number));
+    }
+
+    // A thread that has been rewound holds the number in place of the result.
+    let Some(number) = u32::try_from(registers.result()).ok().and_then(real) else {
+        return Ok(());
+    };
+    let mut code = [0; CALL_BYTES as usize];
+    match memory::read(tid, registers.instruction_pointer(), &mut code).map(|()| find_call_instruction(&code))
+    {
+        Ok(Some(0)) => ptrace::set_registers(tid, &registers.after_call(number.into())),
+        _ => Ok(()),
+    }
 }
 
 /// Rewinds a guest thread so that it repeats its `readlink`. The node's kernel answered the first attempt;

@@ -8,8 +8,7 @@ mod rescue;
 mod stub;
 
 pub use calls::{AUDIT_ARCH, CALLS, X32_BIT, nr};
-pub use registers::Registers;
-pub(crate) use registers::find_call_instruction;
+pub use registers::{CALL_BYTES, Registers, find_call_instruction};
 pub use rescue::RESCUE_BYTES;
 pub(crate) use rescue::{TEMPORARY_THREAD_ENTRY, rescue_code, rescue_entry};
 pub use stub::RECORD_BYTES;

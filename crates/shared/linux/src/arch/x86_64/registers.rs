@@ -62,7 +62,7 @@ const CODE_64: u64 = 0x33;
 const TRAP_FLAG: u64 = 1 << 8;
 
 /// Length of the `syscall` instruction.
-const CALL_BYTES: u64 = 2;
+pub const CALL_BYTES: u64 = 2;
 
 /// Bytes below the stack pointer that belong to the program.
 const RED_ZONE_BYTES: u64 = 128;
