@@ -5,7 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use rustix::io::Errno;
-use rustix::process::{WaitId, WaitIdOptions};
+use rustix::process::{WaitId, WaitIdOptions, WaitIdStatus};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::arch::{EXTENDED_REGISTER_SET, Registers};
@@ -305,44 +305,48 @@ pub fn leave_exits_to_poll() {
 /// `waitpid` would block for ever if the process were killed.
 pub fn wait(tid: Pid) -> io::Result<i32> {
     let target = WaitId::Pid(tid.to_rustix().ok_or(Errno::CHILD)?);
-    let has_exited = loop {
-        if let Some(has_exited) = peek(target.clone(), WaitIdOptions::NOHANG)? {
-            break has_exited;
+    let peek = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let mut has_waited = false;
+
+    loop {
+        if let Some(event) = wait_for(&target, peek | WaitIdOptions::NOHANG)? {
+            if event.trapped() {
+                // `SIGKILL` may end the stop meanwhile, so this must not accept an exit.
+                let stop = wait_for(&target, WaitIdOptions::STOPPED | WaitIdOptions::NOHANG);
+                match stop.ok().flatten().and_then(|stop| stop.trapping_signal()) {
+                    Some(signal) => return Ok(libc::W_STOPCODE(signal)),
+                    None => continue,
+                }
+            }
+            return match LEAVES_EXITS.get() {
+                true => Err(Errno::SRCH.into()),
+                false => Ok(wait_with(tid, 0)?.ok_or(Errno::CHILD)?.status),
+            };
         }
-        peek(WaitId::All, WaitIdOptions::empty())?;
-        if let Some(has_exited) = peek(target.clone(), WaitIdOptions::NOHANG)? {
-            break has_exited;
+        if !std::mem::replace(&mut has_waited, true) {
+            wait_for(&WaitId::All, peek)?;
+            continue;
         }
 
         // Another tracee's event is pending, and would end each further wait for any tracee.
         let status = proc::Status::of(tid)?;
         if status.number("Tgid") != Some(tid.get()) || status.number("Threads") == Some(1) {
-            break peek(target, WaitIdOptions::empty())? == Some(true);
+            wait_for(&target, peek)?;
+            continue;
         }
         if is_zombie(&status) && LEAVES_EXITS.get() {
-            break true;
+            return Err(Errno::SRCH.into());
         } else if is_zombie(&status) {
             reap_other_threads(tid)?;
         }
         std::thread::sleep(POLL_INTERVAL);
-    };
-
-    if has_exited && LEAVES_EXITS.get() {
-        return Err(Errno::SRCH.into());
-    }
-    match wait_with(tid, libc::WNOHANG)? {
-        Some(event) => Ok(event.status),
-        // `SIGKILL` has ended the stop.
-        None => wait(tid),
     }
 }
 
-/// Returns whether the next event of `target` is an exit, without consuming it.
-fn peek(target: WaitId<'_>, options: WaitIdOptions) -> io::Result<Option<bool>> {
-    let own_tracees = WaitIdOptions::from_bits_retain((libc::__WALL | libc::__WNOTHREAD) as u32);
-    let options = options | own_tracees | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-    let event = rustix::io::retry_on_intr(|| rustix::process::waitid(target.clone(), options))?;
-    Ok(event.map(|event| !event.trapped()))
+/// Calls `waitid` for the calling thread's tracees and children.
+fn wait_for(target: &WaitId<'_>, options: WaitIdOptions) -> rustix::io::Result<Option<WaitIdStatus>> {
+    let options = options | WaitIdOptions::from_bits_retain((libc::__WALL | libc::__WNOTHREAD) as u32);
+    rustix::io::retry_on_intr(|| rustix::process::waitid(target.clone(), options))
 }
 
 fn is_zombie(status: &proc::Status) -> bool {
