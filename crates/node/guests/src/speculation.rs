@@ -87,7 +87,7 @@ pub struct Speculations {
     ipc: Mutex<SystemV>,
 }
 
-/// What shows whether the sandbox has System V semaphore sets or message queues.
+/// The signs that the sandbox has System V semaphore sets or message queues.
 #[derive(Debug, Default)]
 struct SystemV {
     /// The [`IPC_TABLES`].
@@ -211,7 +211,9 @@ impl Guests {
             return;
         };
 
-        job.history().is_conspicuous |= op == HandleOp::Write;
+        if op == HandleOp::Write {
+            job.history().is_conspicuous = true;
+        }
         match op {
             HandleOp::Poll => {}
             // The other end of a FIFO would see it closed and opened again.

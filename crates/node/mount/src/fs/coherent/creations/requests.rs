@@ -123,7 +123,7 @@ fn opens_for_writing(request: &Request<'_>) -> bool {
 struct Deferral<'a> {
     state: &'a mut State,
     job: &'a Arc<Speculation>,
-    /// What the request modifies.
+    /// The names and inodes that the request modifies.
     touched: &'a Modifications,
     /// The header to put on this FUSE request when it is sent to home.
     header: RequestHeader,
