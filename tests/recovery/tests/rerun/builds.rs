@@ -34,7 +34,16 @@ fn stop_during_compilation(arena: &Arena) -> Process {
     super::until("a compiler on a node", || {
         let session = Process::read(session_with(arena, compiles)?)?;
         session.stop();
-        if session_with(arena, |guest| compiles(guest) && guest.is_below(session.pid)).is_none() {
+
+        // A program whose start has not reached home cannot be lost. It is merely started elsewhere.
+        let log = arena.run(&arena.afield(&["log"])).output();
+        let is_known = |guest: &Process| {
+            let pid = guest.inner_pid.unwrap_or_default().to_string();
+            let reports_start = |line: &str| line.split_whitespace().skip(2).take(2).eq(["start", &pid]);
+            guest.comm != "rustc" || log.lines().any(reports_start)
+        };
+        let is_caught = |guest: &Process| compiles(guest) && guest.is_below(session.pid) && is_known(guest);
+        if session_with(arena, is_caught).is_none() {
             session.resume();
             return None;
         }
