@@ -302,6 +302,20 @@ PROBE(PENDING_SIGNALS) {
     drain(SIGSEGV);
 }
 
+// A thread can stop between a fault and the delivery of its signal. A queued signal holds that state still.
+static void faulted_thread(void) {
+    block(SIGBUS);
+    queue_anonymous(SIGBUS, BUS_ADRERR);
+    await_move();
+    CALL(handled);
+}
+
+PROBE(PENDING_SIGNALS__fault) {
+    block(SIGSEGV);
+    queue_anonymous(SIGSEGV, SEGV_ACCERR);
+    move_with_thread(faulted_thread);
+}
+
 PROBE(MANY_PENDING_SIGNALS) {
     sigset_t set = block(SIGRTMIN);
     signal(SIGRTMIN, count_signal);

@@ -6,7 +6,8 @@ use afield_abi::state::process as rows;
 use afield_abi::usage::{RUSAGE_BYTES, Statistics, Usage};
 use afield_linux::arch::{Call, PAGE_BYTES, RECORD_BYTES, RESCUE_BYTES, Registers, nr};
 use afield_linux::inject::{
-    ALL_BUT_TRAP, Caller, Injection, Injector, STUB_PAGE_BYTES, has_pending_trap, succeeded, wait_for_stop,
+    ALL_BUT_TRAP, Caller, Injection, Injector, STUB_PAGE_BYTES, succeeded, wait_for_stop,
+    would_trap_lose_signal,
 };
 use afield_linux::ptrace::{self, Resume};
 use afield_linux::{Errno, Pid, memory};
@@ -192,7 +193,7 @@ fn leave_vdso(thread: &mut FrozenThread, vdso: Option<memory::Span>) -> Result<(
         {
             return Ok(());
         }
-        if has_pending_trap(tid) {
+        if would_trap_lose_signal(tid) {
             break;
         }
         ptrace::resume(tid, Resume::Step, 0).step("a step in the vDSO")?;

@@ -5,8 +5,8 @@
 //! afterwards.
 //!
 //! Both methods raise `SIGTRAP`. If that signal is blocked or ignored, the kernel resets its disposition to
-//! the default. The signal is therefore left unblocked. If the process ignores `SIGTRAP` or has one pending,
-//! the injector uses the slower syscall stops instead.
+//! the default. The signal is therefore left unblocked. If the process ignores `SIGTRAP` or has a synchronous
+//! signal pending, the injector uses the slower syscall stops instead.
 //!
 //! The injector always waits for one specific thread, so the caller misses no stops of other threads.
 
@@ -15,7 +15,8 @@ use std::io;
 use rustix::process::{Signal, kill_process};
 
 use super::{
-    Detour, Error, Injection, RescueArea, Step, call_instruction, has_pending_trap, succeeded, wait_for_stop,
+    Detour, Error, Injection, RescueArea, Step, call_instruction, succeeded, wait_for_stop,
+    would_trap_lose_signal,
 };
 use crate::arch::{self, Call, PAGE_BYTES, RECORD_BYTES, Registers, STUB, STUB_END, nr};
 use crate::proc::Status;
@@ -191,7 +192,7 @@ impl Injector {
     }
 
     fn may_trap(&mut self, tid: Pid) -> bool {
-        self.avoids_traps = self.avoids_traps || has_pending_trap(tid);
+        self.avoids_traps = self.avoids_traps || would_trap_lose_signal(tid);
         !self.avoids_traps
     }
 

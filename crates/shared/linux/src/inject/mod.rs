@@ -21,8 +21,18 @@ pub use rescue::{Injection, RescueArea};
 /// Maximum number of vDSO bytes searched for a `syscall` instruction.
 const VDSO_BYTES_MAX: u64 = 64 << 10;
 
-/// Maximum number of pending signals searched for a `SIGTRAP`.
+/// Maximum number of pending signals searched for a synchronous one.
 const SIGNALS_MAX: usize = 1 << 16;
+
+/// The signals that an instruction can raise.
+const SYNCHRONOUS: [i32; 6] = [
+    libc::SIGSEGV,
+    libc::SIGBUS,
+    libc::SIGILL,
+    libc::SIGTRAP,
+    libc::SIGFPE,
+    libc::SIGSYS,
+];
 
 /// A failure to inject a system call.
 #[derive(Debug, thiserror::Error)]
@@ -75,14 +85,17 @@ pub fn wait_for_stop(tid: Pid) -> Result<i32, Error> {
     }
 }
 
-/// Returns whether a `SIGTRAP` is pending for a thread or its process. Single-stepping the thread would
-/// consume that signal.
-pub fn has_pending_trap(tid: Pid) -> bool {
+/// Returns whether a trap would make a thread lose a pending signal. The trap merges with a pending `SIGTRAP`, and
+/// makes the kernel deliver any earlier synchronous signal first, even a blocked one.
+pub fn would_trap_lose_signal(tid: Pid) -> bool {
     let queues = [false, true].into_iter();
     let mut signals = queues
         .flat_map(|of_process| ptrace::pending(tid, of_process, SIGNALS_MAX))
         .flatten();
-    signals.any(|info| info.starts_with(&libc::SIGTRAP.to_ne_bytes()))
+    signals.any(|info| {
+        let number = info.first_chunk().copied().map(i32::from_ne_bytes);
+        number.is_some_and(|number| SYNCHRONOUS.contains(&number))
+    })
 }
 
 /// Returns the address of a `syscall` instruction in a process's vDSO.
