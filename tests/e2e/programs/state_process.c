@@ -282,7 +282,8 @@ static void signalled_thread(void) {
     signal(SIGRTMIN + 1, count_signal);
     queue_anonymous(SIGRTMIN + 1, SI_QUEUE);
     queue_anonymous(SIGRTMIN + 1, SI_USER);
-    raise(SIGTRAP);
+    // As `int3` raises it.
+    queue_anonymous(SIGTRAP, SI_KERNEL);
     await_move();
     pthread_sigmask(SIG_UNBLOCK, &set, NULL);
     CALL(handled);

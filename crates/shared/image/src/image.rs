@@ -165,21 +165,6 @@ impl Signal {
         faults.contains(&self.number()) && self.code() > 0
     }
 
-    /// Copies this siginfo, changing `si_code` to `SI_USER` for a kernel-generated `SIGTRAP` or `SIGSYS`.
-    ///
-    /// The change keeps the signal pending while system calls are injected. The kernel dequeues synchronous
-    /// signals first, even if blocked, and would otherwise deliver this one between two injected calls.
-    pub(crate) fn as_sent(&self) -> Self {
-        let mut info = self.0.clone();
-        if [libc::SIGTRAP, libc::SIGSYS].contains(&self.number())
-            && self.code() > 0
-            && let Some(code) = info.get_mut(CODE)
-        {
-            code.copy_from_slice(&libc::SI_USER.to_ne_bytes());
-        }
-        Self(info)
-    }
-
     /// Returns `si_code`.
     fn code(&self) -> i32 {
         let code = self.0.get(CODE).and_then(<[u8]>::first_chunk);

@@ -260,8 +260,9 @@ impl Restore {
 
         let place = self.layout.data();
         for (signal, own) in own.chain(shared.iter().map(|signal| (signal, false))) {
+            // The trap after this very call could already lose the signal.
             self.injector.avoid_traps();
-            self.write(place, &signal.as_sent().0, "a pending signal")?;
+            self.write(place, &signal.0, "a pending signal")?;
             let number = signal.number() as u64;
             let call = match own {
                 true => Call::new(nr::RT_TGSIGQUEUEINFO, [process, thread.id.into(), number, place]),
