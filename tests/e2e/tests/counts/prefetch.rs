@@ -15,9 +15,11 @@ modes! {
     filled [remote]: |mode| run(mode, filled);
     long_trace [remote]: |mode| run(mode, long_trace);
     large_trace [remote]: |mode| run(mode, large_trace);
+    new_files [remote]: |mode| run(mode, new_files);
     huge [long_remote]: |mode| run(mode, huge);
-    packages [remote]: |mode| run(mode, |arena| packages(arena, false));
-    installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, true));
+    packages [remote]: |mode| run(mode, |arena| packages(arena, |_| {}));
+    installed_packages [long_remote]: |mode| run(mode, |arena| packages(arena, give_to_root));
+    packages_after_many_files [long_remote]: |mode| run(mode, |arena| packages(arena, fill_descriptor_cache));
     small_writes [remote]: |mode| run(mode, small_writes);
 }
 
@@ -125,6 +127,21 @@ fn large_trace(arena: &mut Arena) {
 /// How long an entry must be unchanged before a prefetched listing includes its attributes.
 const SETTLED: Duration = Duration::from_secs(3);
 
+/// Files that are too new to be prefetched when a program starts to read them are prefetched once they have settled.
+fn new_files(arena: &mut Arena) {
+    arena.start_node();
+    arena.prepare("mkdir new; for f in new/{1000..1999}; do echo text > $f; done");
+    // The pause comes after the lookups have paid for the largest listing.
+    let script = format!(
+        "for f in new/*; do read text < $f; [ $f != new/1120 ] || sleep {}; done",
+        SETTLED.as_secs()
+    );
+
+    let (count, explained) = count_misses(arena, &["sh", "-ec", &script]);
+    // Without prefetching, each file costs two.
+    assert!(count <= 600, "{:#}", explained["all"]);
+}
+
 /// Creates 32 packages, and a script that reads one file of the first four, and five files of each other. At the
 /// end, it reads files that must not have been sent in advance.
 const PACKAGES: &str = r#"
@@ -147,19 +164,34 @@ for f in 10/etc/.hidden.x 20/etc/private.x 30/etc/notes.y; do check $f; done
 END
 "#;
 
-/// The first use of a package costs at most one round trip, and changes no access time. If `is_installed`, the packages
-/// belong to root, so that home cannot use `O_NOATIME`.
-fn packages(arena: &mut Arena, is_installed: bool) {
+/// Makes the packages belong to root, so that home cannot use `O_NOATIME`.
+fn give_to_root(arena: &Arena) {
+    let mut chown = std::process::Command::new("find");
+    chown
+        .arg(arena.work().join("all"))
+        .args(["!", "-name", "private.x", "-exec", "chown", "0:0", "{}", "+"]);
+    assert!(chown.status().expect("find").success());
+}
+
+/// Has a guest read files until they take a quarter of the agent's descriptors, which is all that idle files may keep.
+/// While open they take twice as many, still below the two thirds at which caching stops.
+fn fill_descriptor_cache(arena: &Arena) {
+    arena.prepare("mkdir many; for f in many/{1..2100}; do echo text > $f; done");
+    let mut job = Job::new(Duration::from_secs(60));
+    job.arguments = vec!["prlimit".into(), "--nofile=8192".into()];
+    job.arguments.extend(arena.prefix());
+    job.arguments
+        .extend(["sh", "-c", "cat many/* > /dev/null"].map(Into::into));
+    job.environment.push(("AFIELD_FILES_CACHE".into(), "true".into()));
+    arena.run(&job).expect_exit(0);
+}
+
+/// The first use of a package costs at most one round trip, and changes no access time.
+fn packages(arena: &mut Arena, prepare: fn(&Arena)) {
     arena.start_node();
     arena.prepare(PACKAGES);
+    prepare(arena);
     let all = arena.work().join("all");
-    if is_installed {
-        let mut chown = std::process::Command::new("find");
-        chown
-            .arg(&all)
-            .args(["!", "-name", "private.x", "-exec", "chown", "0:0", "{}", "+"]);
-        assert!(chown.status().expect("find").success());
-    }
     std::thread::sleep(SETTLED);
     let access_times = || {
         ["p9/lib/unused.x", "p9/lib/deep", "p9"].map(|path| {
