@@ -47,8 +47,6 @@ type Directories = HashMap<u64, HashSet<u64, Mixing>, Mixing>;
 /// The table's locks are never held across a system call. Lock `by_identity` before `by_id`.
 #[derive(Debug)]
 pub struct InodeTable {
-    /// The file-system layers through which all operations on these inodes pass.
-    pub chain: Chain,
     /// The connection to the node that uses this inode table. Home's file server queries the connection for
     /// information about the node's guests.
     pub owner: OnceLock<Weak<dyn Occupancy>>,
@@ -67,6 +65,9 @@ pub struct InodeTable {
     /// The values of `clock` at the last two calls of `trim`, older first. The next call closes every cached
     /// descriptor that has not been used since the older of these times.
     trimmed: Mutex<[u64; 2]>,
+    /// The file-system layers through which all operations on these inodes pass. Dropped last: whoever locks a
+    /// scratch layer next must find its files closed, or removing them would free no space.
+    pub chain: Chain,
 }
 
 impl InodeTable {

@@ -55,10 +55,11 @@ pub(super) enum Tenure {
 /// The files and directories that a node has open.
 #[derive(Debug)]
 pub struct OpenFiles {
+    /// Dropped first, so that the files are closed before their layers.
+    handles: Handles,
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,
-    handles: Handles,
     /// Whether anything on NFS was opened since the last [`close_nfs_files`](Self::close_nfs_files).
     has_nfs_files: AtomicBool,
     /// Whether files may be opened before a guest asks for them.
