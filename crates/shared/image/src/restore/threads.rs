@@ -260,7 +260,7 @@ impl Restore {
 
         let place = self.layout.data();
         for (signal, own) in own.chain(shared.iter().map(|signal| (signal, false))) {
-            // The trap after this very call could already lose the signal.
+            // A trap at the end of the call would deliver the signal that the call has queued.
             self.injector.avoid_traps();
             self.write(place, &signal.0, "a pending signal")?;
             let number = signal.number() as u64;
