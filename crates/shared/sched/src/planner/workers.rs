@@ -15,8 +15,9 @@ pub const WORKER_CPU_MIN: Duration = Duration::from_millis(30);
 /// Time for which a worker is observed before it may migrate.
 const OBSERVATION: Duration = Duration::from_millis(250);
 
-/// Seconds that home needs to serve a request, in addition to the network's round trip.
-const SERVICE_SECONDS: f64 = 100e-6;
+/// Seconds that the node and home need to pass on and serve a request, in addition to the network's round trip. On a
+/// fast link this is most of the wait.
+const SERVICE_SECONDS: f64 = 250e-6;
 
 /// Number of round trips that say nothing about their rate, such as those for a worker's first task.
 const TRIPS_IGNORED: f64 = 24.0;
