@@ -65,8 +65,8 @@ pub struct InodeTable {
     /// The values of `clock` at the last two calls of `trim`, older first. The next call closes every cached
     /// descriptor that has not been used since the older of these times.
     trimmed: Mutex<[u64; 2]>,
-    /// The file-system layers through which all operations on these inodes pass. Dropped last: whoever locks a
-    /// scratch layer next must find its files closed, or removing them would free no space.
+    /// The file-system layers through which all operations on these inodes pass. Dropped last: the next process to
+    /// lock a scratch layer must find its files closed, or removing them would free no space.
     pub chain: Chain,
 }
 

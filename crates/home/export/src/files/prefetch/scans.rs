@@ -179,8 +179,8 @@ impl Prefetcher {
             return Ok(());
         };
 
-        // Each attempt reads the directory, so they get rarer. They go on after a success, because a listing omits the
-        // attributes of files that have just changed.
+        // Each attempt reads the directory, so they get rarer. They continue after a success, because a listing omits
+        // the attributes of files that have just changed.
         let entries_max = (misses * ENTRIES_PER_MISS).min(WALK_ENTRIES_MAX);
         let is_due = scan.is_none() && misses.is_power_of_two();
         if is_due && round.list_within(directory, ATTRIBUTES_MAX + 1..=entries_max) {
