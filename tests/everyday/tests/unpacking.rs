@@ -1,4 +1,4 @@
-//! Tests guests that create and remove files. While a job can run again, a remote node predicts home's replies.
+//! Tests guests that create and remove files. A remote node defers the changes that cannot lose a race.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -18,14 +18,14 @@ const TREE: &str = r#"mkdir -p src/a/b src/c
     ln -s f1 src/c/link; chmod 400 src/c/f2; chmod 751 src/c/f3 src/a/b
     find src -exec touch -h -d @1500000000 {} +; tar --sort=name -cf src.tar src"#;
 
-/// Python prelude that creates the directory `d` and 16 files in it, as `tar` would. The node then
-/// creates the program's further files without waiting for home.
+/// Python prelude that creates the directory `d` and 16 files in it. The node then creates the program's further
+/// files without waiting for home, unless that is exclusive.
 const UNPACKER: &str = r#"
 import mmap, os, sys
-def create(name, mode=0o644):
-    return os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-def unpack(name, mode=0o644):
-    file = create(name, mode); os.write(file, name.encode()); os.close(file); os.utime(name, (1, 2))
+def create(name, mode=0o644, flag=os.O_TRUNC):
+    return os.open(name, os.O_WRONLY | os.O_CREAT | flag, mode)
+def unpack(name, mode=0o644, flag=os.O_TRUNC):
+    file = create(name, mode, flag); os.write(file, name.encode()); os.close(file); os.utime(name, (1, 2))
 def attempt(call, *arguments):
     try: call(*arguments); print("ok")
     except OSError as error: print(error)
@@ -53,10 +53,10 @@ assert f"ino:\t{os.stat('d/again').st_ino}\n" in info
 show("d", os.stat("d"))"#,
         script!("unpacking/attributes_are_true.sh"));
     errors_are_immediate: unpacker(r#"
-attempt(unpack, "d/15"); attempt(os.mkdir, "d/14"); attempt(unpack, "d/" + "x" * 256); attempt(unpack, "d/13/f")
+attempt(unpack, "d/15", 0o644, os.O_EXCL); attempt(os.mkdir, "d/14"); attempt(unpack, "d/" + "x" * 256); attempt(unpack, "d/13/f")
 for index, change in enumerate([
     lambda d: os.chmod(d, 0o500), lambda d: os.chmod(d, 0o2755), lambda d: os.rename(d, d + "moved"), os.rmdir,
-    lambda d: os.mkfifo(d + "/f"), lambda d: os.link("d/1", d + "/f"), lambda d: os.rename("d/2", d + "/f"),
+    lambda d: os.mkdir(d + "/f"), lambda d: os.link("d/1", d + "/f"), lambda d: os.rename("d/2", d + "/f"),
     lambda d: os.symlink("none", d + "/f"), lambda d: (unpack(d + "/f"), os.unlink(d + "/f")),
 ]):
     for number in range(4): unpack(f"d/{index}.{number}")
@@ -68,8 +68,14 @@ unpack("d/secret", 0); attempt(open, "d/secret"); os.chmod("d/secret", 0o600); p
 cases! {
     tools [remote]: Case::guest(script!("unpacking/tools.sh")).setup(TREE).tools(&["perl"]);
     changes_at_home_are_seen [remote]: unpacker(
-        "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15')",
-        "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; : > d/theirs; rm d/15; echo > go; cat; }");
+        "print(flush=True); input(); attempt(unpack, 'd/theirs'); attempt(unpack, 'd/15', 0o644, os.O_EXCL)",
+        "mkfifo go; $AF python3 unpack.py <> go | { read; cat d/15; mkdir d/theirs; rm d/15; echo > go; cat; }");
+    a_removed_working_directory_is_seen [remote]: unpacker(
+        "os.mkdir('e'); os.chdir('e'); unpack('f'); os.unlink('f'); print(flush=True); input(); attempt(unpack, 'g')",
+        "mkfifo go; $AF python3 unpack.py <> go | { read; rmdir e; echo > go; cat; }");
+    /// Not even a build step defers a rename to another mount of the same file system.
+    rename_across_mounts [remote]: Case::home_bash(script!("unpacking/rename_across_mounts.sh"))
+        .tools(&["python3", "unshare"]);
     /// The node answers reads of a new file that has only been extended, until anyone writes to it.
     extended_files [remote]: Case::home_bash("mkfifo ready; python3 extended.py home & $AF python3 extended.py; wait")
         .setup(&format!("cat > extended.py <<'END'\n{}\nEND", script!("unpacking/extended.py")))
@@ -89,7 +95,7 @@ os.write(file, b"after"); memory[:2] = b"ab"; os.mkdir("f", dir_fd=directory); p
 
 fn arena() -> Option<Arena> {
     let mode = Mode::TCP;
-    let has_tools = ["flock", "git", "ipcmk", "perl", "python3", "unzip"]
+    let has_tools = ["git", "perl", "python3", "unzip"]
         .iter()
         .all(|tool| need("unpacking", tool));
     (mode.is_wanted("unpacking") && has_tools).then(|| {
@@ -97,15 +103,21 @@ fn arena() -> Option<Arena> {
         arena.set_grace("30");
         arena.start_node();
         arena.prepare(TREE);
-        arena.prepare("mkfifo go");
+        arena.prepare("mkfifo go; ln -s /bin/sh cc");
         arena
     })
 }
 
 fn job(arena: &Arena, options: &str, script: &str) -> Job {
     let mut job = arena.afield_script(script);
+    // With the option `cc`, the shell has the name of a build step.
+    if options == "cc" {
+        let shell = job.arguments.len() - 3;
+        job.arguments[shell] = "./cc".into();
+    }
+    let options = options.split_whitespace().filter(|option| *option != "cc");
     job.arguments
-        .splice(2..2, options.split_whitespace().chain(["--stay"]).map(Into::into));
+        .splice(2..2, options.chain(["--stay"]).map(Into::into));
     job
 }
 
@@ -138,21 +150,22 @@ fn expect_trips(arena: &Arena, job: (&str, &str), causes: &[&str], trips_max: u6
 }
 
 #[test]
-fn only_a_stat_waits_for_home() {
+fn unpacking_waits_once_or_twice_per_file() {
     let Some(mut arena) = arena() else { return };
     arena.prepare("git init -q; git add src; git archive -o src.zip $(git write-tree)");
-    for (command, stats) in [
-        ("tar xf src.tar -C out", 0),
-        ("cp -r src out", FILES),
-        ("unzip -q src.zip -d out", FILES),
-        ("git checkout-index -a --prefix=out/", FILES),
+    // Each creation is exclusive. The second wait is for a copy or a `stat`.
+    for (command, waits) in [
+        ("tar xf src.tar -C out", 1),
+        ("cp -r src out", 2),
+        ("unzip -q src.zip -d out", 2),
+        ("git checkout-index -a --prefix=out/", 2),
     ] {
         arena.prepare("rm -rf out; mkdir out");
         expect_trips(
             &arena,
             ("", command),
             &["change", "revalidation"],
-            stats + FILES / 2,
+            waits * FILES + FILES / 2,
         );
         arena.prepare("diff -r src out/src");
     }
@@ -162,11 +175,11 @@ fn only_a_stat_waits_for_home() {
 #[test]
 fn layers_allow_deferral_except_above_protected_paths() {
     let Some(mut arena) = arena() else { return };
-    arena.prepare("mkdir out");
-    let script = "tar xf src.tar -C out && cp -r out/src out/copy && diff -r src out/copy";
-    expect_trips(&arena, ("--read-only src", script), &["change"], FILES * 2 / 3);
+    arena.prepare("mkdir out; tar xf src.tar -C out");
+    let script = format!("for n in $(seq {FILES}); do echo $n > out/$n; done");
+    expect_trips(&arena, ("--read-only src", &script), &["change"], FILES / 4);
 
-    let script = "echo ready; read x < go; tar xf src.tar -C out";
+    let script = "echo ready; read x < go; tar --overwrite -xf src.tar -C out";
     let mut denied = arena.start(&job(&arena, "--read-only out/src/c/f9", script));
     denied.until_output("ready\n");
     arena.prepare("rm -rf out/src; echo > go");
@@ -192,85 +205,21 @@ for number in range(20):
 "#;
 
 #[test]
-fn changes_wait_only_once_the_job_cannot_run_again() {
+fn only_a_build_step_defers_changes_to_names() {
     let Some(mut arena) = arena() else { return };
     fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
-    let changes = |script: &str| trips(&arena, ("", script), &["change"]).0;
 
-    // Each `mkdir` might take a lock.
-    let predicted = changes("python3 -S temporary.py");
-    assert!((20..40).contains(&predicted), "{predicted}");
-    for effect in [
-        "echo output",
-        "echo line >> src/c/f1",
-        "exec 2>&-",
-        "flock src/c/f1 true",
-        ": > a; : > b; ipcrm -s $(ipcmk -S 1 | tr -dc 0-9) || exit",
-    ] {
-        let awaited = changes(&format!("{effect}; python3 -S temporary.py"));
-        assert!(awaited >= 7 * 20, "{effect}: {awaited}");
-    }
-    arena.expect_clean();
-}
-
-/// A second run could not undo or repeat these events, so a wrong prediction would show.
-#[test]
-fn a_job_stops_predicting_when_others_interfere() {
-    let Some(mut arena) = arena() else { return };
-    fs::write(arena.work().join("temporary.py"), TEMPORARY_FILES).unwrap();
-    let at_home = |script| arena.prepare(script);
-    let on_node = |script| arena.run(&job(&arena, "", script)).expect_exit(0);
-    let is_predicted = |change: &str, interfere: &dyn Fn()| {
-        arena.prepare("rm -rf new moved flags/*; mkdir -p flags a/b; echo text > old");
-        let script = format!(
-            "{change}; : > flags/ready; until [ -e flags/done ]; do :; done; python3 -S temporary.py"
+    // Each round has one `mkdir`, two creations, and four other changes to names.
+    for (options, waits) in [("cc", 1), ("", 5)] {
+        let (awaited, all) = trips(
+            &arena,
+            (options, "echo output; python3 -S temporary.py"),
+            &["change"],
         );
-        let running = arena.start(&job(&arena, "", &script));
-        arena.prepare("until [ -e flags/ready ]; do sleep 0.01; done");
-        interfere();
-        arena.prepare(": > flags/done");
-
-        let pid = running.pid().to_string();
-        running.wait().expect_exit(0);
-        let causes = &json(&arena, &["explain", "--json", &pid])["all"]["causes"];
-        causes["change"]["trips"].as_u64().expect("a count") < 7 * 20
-    };
-
-    assert!(is_predicted("echo a > old", &|| at_home(
-        "echo b >> src/c/f1; mv a moved"
-    )));
-    assert!(!is_predicted("echo a > old", &|| at_home("echo b >> old")));
-    assert!(!is_predicted("rm old", &|| at_home("echo b > old")));
-    assert!(!is_predicted("echo a > old", &|| on_node("echo b >> old")));
-    assert!(!is_predicted("echo a > new", &|| on_node("echo b > new")));
-    assert!(!is_predicted("echo a > a/b/new", &|| at_home("mv a moved")));
-    assert!(!is_predicted("echo a > a/b/new", &|| on_node("mv a moved")));
-
-    let child = "sleep 60 & echo $! > flags/child; : > flags/ready; wait";
-    assert!(!is_predicted(child, &|| at_home("kill $(cat flags/child)")));
-
-    let mut writer = arena.start(&job(&arena, "", "exec 3>> old; echo ready; read x < go"));
-    writer.until_output("ready\n");
-    assert!(!is_predicted("echo a > old", &|| at_home("echo > go")));
-    writer.wait().expect_exit(0);
-
-    // Any guest can use a semaphore set without a call that the node intercepts.
-    assert!(!is_predicted(":", &|| on_node("ipcmk -S 1")));
-    assert!(!is_predicted(":", &|| ()));
-    on_node("ipcrm --all=sem");
-    assert!(is_predicted(":", &|| ()));
-    arena.expect_clean();
-}
-
-/// After a lost race, a second run might print the message in other words.
-#[test]
-fn no_exclusive_creation_is_predicted_after_a_message() {
-    let Some(mut arena) = arena() else { return };
-    for (message, is_predicted) in [(":", true), ("echo unpacking >&2", false)] {
-        arena.prepare("rm -rf out; mkdir out");
-        let script = format!("{message}; tar xf src.tar -C out");
-        let (awaited, all) = trips(&arena, ("--retry 1", &script), &["change"]);
-        assert_eq!(awaited < FILES, is_predicted, "{all:#}");
+        assert!(
+            (waits * 20..(waits + 1) * 20).contains(&awaited),
+            "{options}: {all:#}"
+        );
     }
     arena.expect_clean();
 }
@@ -286,7 +235,7 @@ for number in range(20):
     os.mkdir(f"e{number}"); assert not os.listdir(f"d{number}")"#;
     fs::write(arena.work().join("spent.py"), program).unwrap();
 
-    let (_, all) = trips(&arena, ("", "python3 -S spent.py"), &[]);
+    let (_, all) = trips(&arena, ("cc", "python3 -S spent.py"), &[]);
     assert!(
         all["miss"]["operations"]["opendir"]["trips"].as_u64() < Some(20),
         "{all:#}"
@@ -298,10 +247,10 @@ for number in range(20):
 fn races_for_names_have_one_winner() {
     let Some(mut arena) = arena() else { return };
     let mut random = Random::seeded("races_for_names_have_one_winner");
-    // Predictions are wrong only while they are on their way.
+    // A deferred request can lose a race only while it is on its way.
     arena.start_delay(Duration::from_millis(1));
     arena.start_more_nodes(1);
-    fs::write(arena.work().join("race.py"), script!("predictions/race.py")).unwrap();
+    fs::write(arena.work().join("race.py"), script!("unpacking/race.py")).unwrap();
 
     for (round, options) in ["", "--retry 1"].into_iter().enumerate() {
         arena.prepare(&format!(
@@ -309,14 +258,14 @@ fn races_for_names_have_one_winner() {
             arena.bin().display(),
             random.number(),
             arena.node_address(),
-            script!("predictions/race.sh"),
+            script!("unpacking/race.sh"),
         ));
         assert_eq!(fs::read_to_string(arena.work().join("messages")).unwrap(), "");
     }
     arena.expect_clean();
 }
 
-/// The copy must wait until home has opened its source, and is then predicted.
+/// The copy must wait until home has opened its source.
 #[test]
 fn a_new_file_is_copied_at_once() {
     let Some(mut arena) = arena() else { return };
@@ -328,23 +277,15 @@ fn a_new_file_is_copied_at_once() {
     arena.expect_clean();
 }
 
-#[test]
-fn a_lost_race_gives_the_real_error() {
-    lose_race("");
-}
-
-#[test]
-fn a_lost_race_gives_the_real_error_under_a_layer() {
-    lose_race("--read-only src");
-}
-
-/// Runs `lost_race` as `job`. While the agent is stopped, runs the script `interference` at home, with the job's
-/// pid in `$JOB`, and lets the guest create a file. So the node reports success before it learns of the conflict.
+/// Runs `deferred_failure` as `job`. While the agent is stopped, runs the script `interference` at home, and lets the
+/// guest create a file. So the node reports success before it learns of the conflict.
 fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
+    arena.prepare("chmod -f u+w d || :; rm -rf d raced; mkdir d; echo datum > original");
     let running = arena.start(job);
     let pipe = |guest: &Process, number: u32| PathBuf::from(format!("/proc/{}/fd/{number}", guest.pid));
-    let is_ready =
-        |process: &Process| process.is_guest() && process.comm == "lost_race" && pipe(process, 11).exists();
+    let is_ready = |process: &Process| {
+        process.is_guest() && process.comm != "sh" && process.comm != "afield" && pipe(process, 11).exists()
+    };
     let guest = arena
         .watch()
         .until_some(Duration::from_secs(60), is_ready)
@@ -355,60 +296,77 @@ fn race(arena: &Arena, job: &Job, interference: &str) -> Outcome {
     to_guest.write_all(b".").unwrap();
     from_guest
         .read_exact(&mut [0; 2])
-        .expect("the first files are created");
+        .expect("the first file is created");
 
     agent.stop();
-    arena.prepare(&format!("JOB={}; : > raced; {interference}", running.pid()));
+    arena.prepare(&format!(": > raced; {interference}"));
     to_guest.write_all(b".").unwrap();
     from_guest
         .read_exact(&mut [0])
         .expect("the creation does not wait for home");
     agent.resume();
-    running.wait()
+
+    let outcome = running.wait();
+    assert!(
+        arena
+            .watch()
+            .until_none(Duration::from_secs(60), Process::is_guest)
+            .is_empty()
+    );
+    assert_eq!(outcome.output(), "");
+    arena.prepare("test -e original");
+    outcome
 }
 
 #[test]
-fn a_removed_working_directory_gives_the_real_error() {
+fn a_deferred_change_that_fails_stops_the_job() {
     let Some(mut arena) = arena() else { return };
-    arena.install_program("lost_race");
-    arena.prepare("mkdir gone");
-    let (bin, work) = (arena.bin(), arena.work());
-    let script = format!("exec {}/lost_race {}/raced", bin.display(), work.display());
-    let mut job = job(&arena, "", &script);
-    job.arguments.splice(..0, ["env", "-C", "gone"].map(Into::into));
+    arena.install_program("deferred_failure");
 
-    let outcome = race(&arena, &job, "rm -r gone");
-    outcome.expect_exit(2);
-    let message = outcome.message();
-    assert!(message.contains("d: Cannot create: No such file"), "{message}");
+    for (options, interference) in [
+        ("", "chmod a-w d"),
+        ("--retry 1", "mkdir d/contested"),
+        ("--read-only src", "rm -r d"),
+    ] {
+        let outcome = race(
+            &arena,
+            &job(&arena, options, "exec ../bin/deferred_failure"),
+            interference,
+        );
+        outcome.expect_exit(125);
+        let message = outcome.message();
+        assert!(
+            message.contains("cannot create") && message.contains("contested"),
+            "{message}"
+        );
+        assert_eq!(message.lines().count(), 1, "{message}");
+    }
     arena.expect_clean();
 }
 
-/// The job must end as if it had waited for home, although it has also lost a directory, received a signal and gone
-/// on to create a semaphore.
-fn lose_race(options: &str) {
+#[test]
+fn a_build_step_whose_deferred_change_fails_gets_the_real_error() {
     let Some(mut arena) = arena() else { return };
-    arena.install_program("lost_race");
+    arena.install_program("deferred_failure");
+    arena.prepare("cp ../bin/deferred_failure gcc; ln -s /bin/sh probe");
 
-    let interference = "printf mine > d/taken; rmdir d/removed; kill -USR1 $JOB";
-    let outcome = race(
-        &arena,
-        &job(&arena, options, "exec ../bin/lost_race raced"),
-        interference,
+    let afield = arena.bin().join("afield");
+    let script = format!(
+        "until ./probe -c '{} ps' | grep -q running; do :; done; ./gcc; exit",
+        afield.display()
     );
+    let mut job = arena.afield(&["run", "--spread", "sh", "-c", &script]);
+    job.environment.extend(
+        [("AFIELD_GO", "probe,gcc"), ("AFIELD_STAY", "grep")]
+            .map(|(name, value)| (name.into(), value.into())),
+    );
+
+    let outcome = race(&arena, &job, "mkdir d/contested");
     outcome.expect_exit(2);
     assert_eq!(
         outcome.message().trim_end(),
-        "d/taken: Cannot create: File exists"
+        "d/contested: Cannot create: Is a directory"
     );
-    assert_eq!(outcome.output(), "");
-
-    // The node has dropped the files that it had acknowledged in vain.
-    let check = "test ! -e after; test -e d/16; test ! -e d/17; grep -qx mine d/taken; ls d";
-    arena.prepare(&format!("{check} > list"));
-    arena
-        .run(&job(&arena, "", &format!("set -e; {check} | cmp - list")))
-        .expect_exit(0);
     arena.expect_clean();
 }
 

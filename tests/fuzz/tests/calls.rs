@@ -37,6 +37,7 @@ fn spawn() -> Spawn {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        deferral: Default::default(),
         devices: None,
         descriptors: vec![
             Descriptor {
@@ -211,10 +212,6 @@ impl Node for StubPeer {
     }
 
     fn rights_differ(&self) -> Result<(), ()> {
-        Ok(())
-    }
-
-    fn speculate(&self, _: Pid, _: bool) -> Result<(), ()> {
         Ok(())
     }
 

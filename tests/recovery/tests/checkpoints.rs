@@ -127,6 +127,8 @@ scenarios! {
     changes_through_hard_links_are_undone: "hard_links";
     an_open_writer_and_a_missing_log_are_named: "open_writer";
     a_second_writer_prevents_resuming: "second_writer";
+    a_directory_in_use_stays: "shared_directory";
+    a_full_disk_leaves_the_files_as_they_were: "full_disk";
     nothing_is_guessed_without_a_log: "no_log";
     a_killed_restore_changes_nothing: "killed_restore";
     an_emptied_log_is_continued: "requeued_log";

@@ -1,6 +1,7 @@
 //! Tests that afield reruns programs after their node is lost.
 
 mod builds;
+mod invariant;
 
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,9 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const BOUND: Duration = Duration::from_secs(120);
 
-/// Shell functions for the program under test. `pause` waits until the test has injected its fault.
-const PRELUDE: &str = "pause() { echo $$ > paused; until [ -e go ]; do sleep 0.05; done; }";
+/// Shell functions for the program under test. `pause` waits until the test has injected its fault. It keeps
+/// its file open, because a finished file would rule out a rerun.
+const PRELUDE: &str = "pause() { exec 9> paused; echo $$ >&9; until [ -e go ]; do sleep 0.05; done; }";
 
 /// The failure that a test injects so that home loses contact with a node's guests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,7 +110,7 @@ fn inject(arena: &Arena, fault: Fault, session: i32) -> Option<i32> {
     (fault == Fault::Silence).then_some(session)
 }
 
-/// Writes the script under test to the file `program`, and creates the launcher `spread`.
+/// Writes the script under test to the files `program` and `cc`, and creates the launcher `spread`.
 ///
 /// `spread COMMAND` runs the command in a `--spread` job, once a node is ready. It waits by running
 /// `./program probe` until one run is placed on a node.
@@ -119,7 +121,7 @@ fn install(arena: &Arena, program: &str) {
     std::fs::write(arena.work().join("program.in"), program).unwrap();
     std::fs::write(arena.work().join("spread.in"), spread).unwrap();
     arena
-        .prepare("cp program.in program; cp spread.in spread; chmod +x program spread; rm -f go paused done");
+        .prepare("cp program.in program; cp program.in cc; cp spread.in spread; chmod +x program cc spread; rm -f go paused done");
 }
 
 /// Waits until the test program has paused on a node. Returns the pids of the program and of the node's
@@ -155,26 +157,24 @@ fn lose(arena: &Arena, fault: Fault, program: &str, command: &str) -> Outcome {
     outcome
 }
 
-/// Rerunning a program after its node is lost does not repeat its side effects. The test program's steps are
-/// not idempotent, so any repetition would show.
+/// Rerunning a program after its node is lost does not repeat its input or output. Its unfinished file is saved,
+/// and does not keep the second run from creating it.
 fn effects_happen_once(fault: Fault, nodes: u16) {
     let mut arena = cluster(nodes);
-    arena.prepare("echo 1 > counter; echo x > edited; echo old > removed; seq 2 > file");
-    let program = "set -e; mkdir new; n=$(cat counter); echo $((n + 1)) > counter; sed s/x/xx/ edited > new/x
-        mv new/x edited; cat removed; rm removed; read first <&3; cd new; umask 77; cd ..
-        for i in $(seq 40); do read line; echo $line; done; echo warning >&2; pause; cat; echo $first";
-    let outcome = lose(
-        &arena,
-        fault,
-        program,
-        "./spread 'seq 50 | ./program 3< file' && cat counter edited",
-    );
+    arena.prepare("seq 2 > file; mkdir sub");
+    let program = "set -eC; exec 4> result; echo begun >&4; read first <&3; cd sub; umask 77; cd ..
+        for i in $(seq 40); do read line; echo $line; done; echo warning >&2; pause; cat; echo $first >&4";
+    let command = "export XDG_STATE_HOME=$PWD/state
+        ./spread 'seq 50 | ./program 3< file' && cat result state/afield/removed/*/*-result";
+    let outcome = lose(&arena, fault, program, command);
     outcome.expect_exit(0);
     let lines: String = (1..=50).map(|number| format!("{number}\n")).collect();
     let message = outcome.message();
-    assert_eq!(outcome.output(), format!("old\n{lines}1\n2\nxx\n"), "{message}");
+    assert_eq!(outcome.output(), format!("{lines}begun\n1\nbegun\n"), "{message}");
     assert!(
-        message.starts_with("warning\nafield: ") && message.contains(" again"),
+        message.starts_with("warning\nafield: ")
+            && message.contains(" saved in ")
+            && message.contains(" again"),
         "{message}"
     );
     assert_eq!(message.lines().count(), 2, "{message}");
@@ -218,7 +218,7 @@ fn an_abandoned_program_ends_when_its_node_is_back() {
 #[test]
 fn a_killed_agent_goes_unnoticed() {
     let mut arena = cluster(1);
-    let program = "set -e; mkdir new; echo one; echo two; pause; echo three";
+    let program = "set -e; echo one; echo two; pause; echo three";
     // The node keeps the killed agent's guests until it hears from the next one.
     let outcome = lose(
         &arena,
@@ -250,19 +250,60 @@ fn job_server_tokens_are_returned() {
 #[test]
 fn a_program_that_cannot_run_again_fails_with_the_reason() {
     let mut arena = cluster(1);
+    arena.prepare(": > log");
     for (program, reason) in [
         ("echo x >> log; pause", "cannot run again: it has appended to "),
         (
             "kill -WINCH $PPID; pause",
             "cannot run again: it has sent a signal",
         ),
+        ("echo x > result; pause", "cannot run again: it has written "),
         ("date +%N; pause", "its output differs"),
     ] {
         let outcome = lose(&arena, Fault::KillSession, program, "./spread './program; exit'");
         outcome.expect_exit(125);
         assert!(outcome.message().contains(reason), "{}", outcome.message());
     }
-    assert_eq!(read(&arena, "log"), "x\n");
+    assert_eq!(read(&arena, "log") + &read(&arena, "result"), "x\nx\n");
+    arena.expect_clean();
+}
+
+/// Another job's guest shows at home only as a descriptor of the agent.
+#[test]
+fn a_file_that_another_job_is_reading_stays() {
+    let mut arena = cluster(2);
+    install(&arena, "exec 3> draft; echo text >&3; pause");
+    let job = arena.start(&script(&arena, "./spread './program; exit' --on=node"));
+    let (_, session) = until_paused(&arena);
+    let reader = "exec 3< draft; echo ready; until [ -e go ]; do sleep 0.05; done";
+    let mut reader = arena.start(&arena.afield(&["run", "--stay", "--on", "node2", "sh", "-c", reader]));
+    reader.until_output("ready\n");
+
+    inject(&arena, Fault::KillSession, session);
+    let outcome = job.wait();
+    outcome.expect_exit(125);
+    assert!(outcome.message().contains(" is using "), "{}", outcome.message());
+    assert_eq!(read(&arena, "draft"), "text\n");
+    arena.prepare("touch go");
+    reader.wait().expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn a_half_written_output_is_out_of_date_if_the_second_run_fails() {
+    let mut arena = cluster(1);
+    arena.prepare("echo old > out.o; touch source");
+    let program = "if [ -e paused ]; then pause; exit 1; fi
+        : > ccAb3xYz.s; echo half > out.o; pause";
+    let outcome = lose(
+        &arena,
+        Fault::KillSession,
+        program,
+        "./spread './cc; exit' --summary",
+    );
+    outcome.expect_exit(1);
+    assert!(outcome.message().contains("; 1 rerun"), "{}", outcome.message());
+    arena.prepare("test source -nt out.o; test ! -e ccAb3xYz.s");
     arena.expect_clean();
 }
 
@@ -278,7 +319,11 @@ fn retry_accepts_repeated_effects() {
         let outcome = lose(&arena, fault, "echo once; echo x >> log; pause; exit 3", command);
         outcome.expect_exit(3);
         assert_eq!(outcome.output() + &read(&arena, "log"), "once\nx\nx\n");
-        assert!(outcome.message().contains("not undone"), "{}", outcome.message());
+        assert!(
+            outcome.message().contains("stay as they are"),
+            "{}",
+            outcome.message()
+        );
     }
     arena.expect_clean();
 }
@@ -289,12 +334,7 @@ fn a_rerun_keeps_its_view() {
     arena.prepare("echo secret > hidden");
     for fault in [Fault::KillSession, Fault::KillAgent] {
         let command = "$A run --retry 1 --on node --hide hidden ./program";
-        let outcome = lose(
-            &arena,
-            fault,
-            "mkdir d || exit; pause; rmdir d; cat hidden || echo denied",
-            command,
-        );
+        let outcome = lose(&arena, fault, "pause; cat hidden || echo denied", command);
         assert_eq!(outcome.output(), "denied\n", "{}", outcome.message());
     }
     arena.expect_clean();

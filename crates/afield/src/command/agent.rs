@@ -68,6 +68,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         grants: grants(options),
         nodes,
         profiles: settings.profiles(),
+        store: settings.store(),
         pins: settings.pins(),
         reserve_bytes: settings.scheduling.reserve_bytes.value,
     }

@@ -28,9 +28,6 @@ use crate::failure::Failure;
 /// Maximum time that `afield checkpoint --exit` waits for each saved process to exit after being killed.
 const EXIT_TIME_MAX: Duration = Duration::from_secs(10);
 
-/// The subdirectory of the state directory for bytes that restores remove.
-const STORE: &str = "removed";
-
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::internal(strip_os_error_codes(&error.to_string()))
 }
@@ -164,7 +161,7 @@ fn schedule(
         is_kept: periodic.checkpoint_file.is_some(),
         is_resumed: false,
         continues_us: None,
-        store: settings.state.join(STORE).into(),
+        store: settings.store().into(),
         node: settings
             .target()
             .ok()
@@ -257,7 +254,7 @@ pub fn restore(choice: &cli::Restore, options: &Options) -> Result<u8, Failure> 
             _ => Pids::PreferFormer,
         },
         keep_files: choice.keep_files,
-        store: settings.state.join(STORE),
+        store: settings.store(),
         runtime: settings.runtime(),
         agent_arguments: run::agent_arguments(options),
         schedule: schedule(&choice.periodic, &root_name(&checkpoint), &settings, options)?,

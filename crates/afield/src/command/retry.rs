@@ -55,7 +55,7 @@ pub fn run_again(lost: &Job, candidates: &[(Place, String)], mut why: String) {
         ..lost.clone()
     };
     let name = name_of(&job);
-    let retries = job.rerun.map_or(0, |policy| policy.retries);
+    let retries = job.rerun.as_ref().map_or(0, |policy| policy.retries);
     'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
         // An agent that this process started would inherit its confinement.
         job.agent_arguments.take_if(|_| afield_deputy::is_confined());
@@ -100,7 +100,10 @@ pub fn run_again_with_devices(
             .cloned()
             .collect(),
     };
-    let (name, retries) = (name_of(&job), job.rerun.map_or(0, |policy| policy.retries));
+    let (name, retries) = (
+        name_of(&job),
+        job.rerun.as_ref().map_or(0, |policy| policy.retries),
+    );
     'lost: for _ in 0..retries.saturating_add(FAILED_STARTS_MAX) {
         let mut nodes = candidates.clone();
         while !nodes.is_empty() {

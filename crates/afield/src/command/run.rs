@@ -126,6 +126,7 @@ pub fn run(
         rerun: (options.retry > 0 || options.has_checkpoints).then_some(Policy {
             automatic: options.has_checkpoints,
             retries: options.retry,
+            store: Some(settings.store()),
         }),
         runtime: settings.runtime(),
         agent_arguments: Some(agent_arguments),
@@ -308,6 +309,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
         jail: None,
         reporting: Reporting::default(),
         retries: 0,
+        store: settings.store(),
         verbose: settings.verbose.value,
         runtime: settings.runtime(),
         pins: settings.pins(),

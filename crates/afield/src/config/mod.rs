@@ -435,6 +435,11 @@ impl Settings {
         }
     }
 
+    /// Returns the directory for the bytes that restores and reruns remove.
+    pub fn store(&self) -> PathBuf {
+        self.state.join("removed")
+    }
+
     /// Returns the path of the file that records programs' resource usage.
     pub fn profiles(&self) -> PathBuf {
         self.asked.value.with_file_name("programs")

@@ -43,6 +43,8 @@ pub struct Options {
     pub grants: Grants,
     /// Path of the file that records programs' resource usage.
     pub profiles: PathBuf,
+    /// Directory for the files that lost programs have not finished.
+    pub store: PathBuf,
     /// Programs that the user has pinned to home or to nodes.
     pub pins: Pins,
     /// Bytes of memory that home keeps free when accepting guests evicted from a node. A node evicts guests

@@ -44,7 +44,7 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
 
 /// Kills the slow program `pid` because a speculative second copy of it has finished first.
 ///
-/// Does nothing if the program is frozen, if its side effects cannot be undone, or if `requester` is not
+/// Does nothing if the program is frozen, if it cannot run again, or if `requester` is not
 /// the pid of its job's scheduler.
 pub(crate) fn supersede(migrator: &Migrator, requester: Pid, pid: Pid) {
     let Some(supervisor) = migrator.supervisors.get(requester) else {
@@ -59,7 +59,7 @@ pub(crate) fn supersede(migrator: &Migrator, requester: Pid, pid: Pid) {
                 .as_ref()
                 .is_some_and(|own| Arc::ptr_eq(own, &supervisor))
             && migrator.frozen.job_of(pid).is_none()
-            && job.is_reversible()
+            && job.is_repeatable_step()
             && fencing::is_recoverable(&session, job)
         {
             fencing::evict_everywhere(

@@ -153,6 +153,7 @@ impl Checkpoint {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
+                deferral: Default::default(),
                 devices: Some(process.devices.clone()),
                 descriptors,
             },

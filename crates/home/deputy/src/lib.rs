@@ -139,7 +139,6 @@ pub struct Deputy {
     root: Option<RootJob>,
     closed_stderr: ClosedStderr,
     retained: rerun::initial::RetainedFiles,
-    signal_log: rerun::signals::SignalLog,
     /// The job's terminal.
     terminal: Option<Arc<Terminal>>,
     /// The runtime directory of the agent. The deputy dumps core there, so that its dump cannot overwrite the
@@ -193,7 +192,6 @@ impl Deputy {
             root: parts.root,
             closed_stderr: ClosedStderr::default(),
             retained: rerun::initial::RetainedFiles::default(),
-            signal_log: rerun::signals::SignalLog::default(),
             terminal: parts.terminal,
             dump_directory: parts.dump_directory,
         });
@@ -269,13 +267,11 @@ impl Deputy {
     /// Sends the deputy's pending signals to the agent, for delivery to the guest. The caller must hold
     /// `send_lock`.
     fn forward_signals(&self) -> Result<(), ChannelError> {
-        let due = self.signal_log.take_due();
-        if due.is_empty() && !self.signals.has_pending() {
+        if !self.signals.has_pending() {
             return Ok(());
         }
         let mut swallowed = false;
         self.with_events_in_flight(|| {
-            due.iter().try_for_each(|info| self.send_signal(info))?;
             self.signals.take(|info| {
                 if self.consume_spare_signal(info) {
                     swallowed = true;
@@ -298,17 +294,16 @@ impl Deputy {
         channel::send_control(self.channel.as_fd(), 0, &FromDeputy::EventsFlushed, None)
     }
 
-    /// Forwards one signal, unless it is a `SIGCHLD` that the deputy has already synthesized for the guest, or
-    /// is [withheld](rerun::signals). The caller must hold `send_lock`.
+    /// Forwards one signal, unless it is a `SIGCHLD` that the deputy has already synthesized for the guest. The
+    /// caller must hold `send_lock`.
     fn forward(&self, info: &[u8; 128]) -> Result<(), ChannelError> {
-        let is_admitted = || {
-            self.signal_log
-                .admit(info, self.root.is_some(), || !self.children.pids().is_empty())
-        };
-        match self.children.record_signal(info) && is_admitted() {
-            true => self.send_signal(info),
-            false => Ok(()),
+        if !self.children.record_signal(info) {
+            return Ok(());
         }
+        if let Some(journal) = rerun::journal().filter(|_| self.root.is_some()) {
+            journal.record_signal(info[0].into());
+        }
+        self.send_signal(info)
     }
 
     fn send_signal(&self, info: &[u8; 128]) -> Result<(), ChannelError> {

@@ -141,18 +141,14 @@ impl MainLoop {
             PollFd::from_borrowed_fd(watched, PollFlags::IN),
         ];
         let linger = deputy.stderr_linger_remaining();
-        let check = deputy
-            .signal_log
-            .is_withholding()
-            .then_some(rerun::signals::CHECK_PERIOD);
-        let time = check.or(linger).and_then(|time| Timespec::try_from(time).ok());
+        let time = linger.and_then(|time| Timespec::try_from(time).ok());
         match poll(&mut polls, time.as_ref()) {
             Ok(_) | Err(rustix::io::Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
         }
 
         let [channel, signal, ready] = polls.map(|poll| !poll.revents().is_empty());
-        if signal || ready || check.is_some() {
+        if signal || ready {
             let _sending = lock(&deputy.send_lock);
             deputy.forward_events()?;
         }
@@ -342,7 +338,6 @@ impl MainLoop {
             }
             ToDeputy::Begin
             | ToDeputy::Copying { .. }
-            | ToDeputy::Journal
             | ToDeputy::Accepted { .. }
             | ToDeputy::Refused(_)
             | ToDeputy::NeedsPrompt(_)

@@ -15,13 +15,13 @@ use crate::loss::Loss;
 
 impl Loss {
     /// Re-executes afield in this deputy to restore the job's last periodic checkpoint. The guest's files
-    /// stay open across the exec. Returns without restoring if there is no checkpoint, or if the user has
-    /// stopped the agent.
+    /// stay open across the exec. Returns without restoring if there is no checkpoint, or if no node is lost:
+    /// the user has stopped the agent, or a write has failed.
     pub(crate) fn resume_from_checkpoint(&self) {
         let deputy = &self.deputy;
         let runtime = RuntimeDir::at(&**deputy.dump_directory);
         let path = resume_file(&runtime, deputy.pid);
-        if self.lost.cause == LossCause::AgentStopped {
+        if matches!(self.lost.cause, LossCause::AgentStopped | LossCause::FailedWrite) {
             // The agent then leaves the checkpoint to the user.
             let _ = std::fs::remove_file(&path);
             return;

@@ -23,7 +23,7 @@ use crate::queue::{Change, QueueRequest, QueueStatus, Queued};
 use crate::reports::{Explained, Link, Moved, NodeState, Process, Progress, Status};
 
 /// Version of the protocol between the agent and its local clients.
-pub const PROTOCOL: u32 = 30;
+pub const PROTOCOL: u32 = 31;
 
 /// Why a deputy has lost its guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,8 +45,8 @@ pub enum LossCause {
     AgentStopped,
     /// The agent has closed the deputy's channel without giving a reason.
     AgentDied,
-    /// The node is healthy, but has predicted the result of a change to files wrongly.
-    Misprediction,
+    /// The node is healthy, but home cannot make a change to files whose success the node has reported.
+    FailedWrite,
 }
 
 impl LossCause {
@@ -56,7 +56,7 @@ impl LossCause {
         Self::NeedsHome,
         Self::AgentStopped,
         Self::AgentDied,
-        Self::Misprediction,
+        Self::FailedWrite,
     ];
 
     /// Adds the message for the user.
@@ -414,9 +414,6 @@ pub enum ToDeputy {
         /// Total bytes to send in order to copy the afield binary to the node.
         total: u64,
     },
-    /// Record the job's effects in the attached journal, so that its node may predict changes to files. Precedes
-    /// [`Accepted`](Self::Accepted) for a job that has brought no journal.
-    Journal,
     /// The agent has accepted the job and is about to start it on the node. The deputy must give the job's
     /// inherited open files consecutive IDs, starting at `handle_first`.
     Accepted {

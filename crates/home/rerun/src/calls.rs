@@ -3,7 +3,6 @@
 
 use afield_abi::syscalls::{self, nr};
 
-use crate::journal::Word;
 use crate::{Journal, Severity};
 
 /// System calls that a restarted program may safely repeat. They either only query state or affect only the
@@ -52,21 +51,14 @@ impl Journal {
         }
     }
 
-    /// Records a signal to one of the program's processes. Returns false for the signals that do not count: those
-    /// of job control, `SIGCHLD`, `SIGWINCH` and `SIGURG`.
-    ///
-    /// A signal to the first process is a reason against restarting the program after a loss.
-    pub fn record_signal(&self, signal: i32, is_first_process: bool) -> bool {
+    /// Records a signal to the program's first process, which a second run would not receive.
+    pub fn record_signal(&self, signal: i32) {
         let severity = match signal {
-            libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return false,
-            libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return false,
+            libc::SIGCHLD | libc::SIGWINCH | libc::SIGURG => return,
+            libc::SIGCONT | libc::SIGTSTP | libc::SIGTTIN | libc::SIGTTOU => return,
             libc::SIGINT | libc::SIGQUIT | libc::SIGTERM | libc::SIGHUP => Severity::Final,
             _ => Severity::Noticeable,
         };
-        self.set(Word::Signalled, 1);
-        if is_first_process {
-            self.add_reason(severity, &format!("it has received signal {signal}"));
-        }
-        true
+        self.rule_out(severity, &format!("it has received signal {signal}"));
     }
 }

@@ -2,16 +2,13 @@
 //! after its node is lost.
 //!
 //! The memory is a sparse memfd. It holds counters, any reasons against a restart, the data read and written
-//! on inherited descriptors, and an undo log of file changes. Everything except the undo log is mapped, so
+//! on inherited descriptors, and a list of its files. Everything except that list is mapped, so
 //! forked deputies can access it without a descriptor.
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -29,30 +26,26 @@ const AUTOMATIC_MAX: u64 = 8;
 /// Maximum length of the text that explains why a program cannot run again.
 const REASON_BYTES: usize = 1024;
 
-/// The bit of [`Word::ReasonsClaimed`] that is set by every reason except a received signal.
-const HAS_EFFECT: u64 = 1 << 2;
-
-/// Offset of the paths of the [leftover directories](Journal::leftovers), each of which ends with a NUL.
-const LEFTOVERS_START: usize = 4096;
-
 /// Offset of a program's saved input and output in the memfd that records the program's side effects.
-pub(crate) const STREAMS_START: usize = 256 << 10;
+pub(crate) const STREAMS_START: usize = 4096;
 
-/// Offset of the undo log in the memfd that records a program's side effects. Only the part before this
+/// Offset of the list of files in the memfd that records a program's side effects. Only the part before this
 /// offset is mapped into memory.
-pub(crate) const LOG_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
+pub(crate) const OUTPUTS_START: usize = STREAMS_START + STREAMS_MAX * STREAM_BYTES;
 
 /// Minimum `RLIMIT_AS` and `RLIMIT_FSIZE` for a program to be restartable. The program's side effects are
 /// recorded in a mapped memfd, which counts against both limits.
-const LIMIT_MIN: u64 = 4 * LOG_START as u64;
+const LIMIT_MIN: u64 = 4 * OUTPUTS_START as u64;
 
 /// The conditions under which a program is restarted after its node is lost.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Policy {
-    /// Whether the program is restarted automatically if all of its side effects can be undone or replayed.
+    /// Whether the program is restarted unasked if none of its side effects would be repeated.
     pub automatic: bool,
     /// Maximum number of times that the program is restarted even if that repeats side effects (`--retry`).
     pub retries: u32,
+    /// The [store](crate::files::Store) for the files that a lost run has not finished, if it is accessible.
+    pub store: Option<PathBuf>,
 }
 
 /// How strictly a side effect forbids restarting a program after its node is lost: always, or unless the user
@@ -94,18 +87,14 @@ pub(crate) enum Word {
     Diverged,
     /// Nonzero if the program has moved the offset of an inherited read-only file.
     ReadFile,
-    /// Nonzero if the program may be restarted after a loss, and not only after a wrong prediction.
-    Restartable,
-    /// Nonzero once the program's deputy records its effects here.
-    Attached,
-    /// Nonzero if the program's first run has ended with a wrong prediction.
-    Mispredicted,
-    /// Nonzero once any of the program's processes has received a signal.
-    Signalled,
-    LeftoversLength,
-    /// Number of names that the current run and the previous one have created, removed or renamed.
-    Changes,
-    FormerChanges,
+    /// Nonzero if the program may be restarted unasked ([`Policy::automatic`]).
+    Automatic,
+    /// Nonzero if the program is a [build step](afield_programs::is_build_step).
+    BuildStep,
+    /// Number of slots in the list of the program's files.
+    Outputs,
+    /// Number of changes to files that the agent has begun, but that the list does not reflect yet.
+    UnfinishedChanges,
     /// The index of the first counter that tracks I/O on the program's inherited files. Each file's input and
     /// output have separate groups of counters.
     Streams,
@@ -115,14 +104,18 @@ pub(crate) enum Word {
 /// program can run again if its node is lost.
 #[derive(Debug)]
 pub struct Journal {
-    pub(crate) file: Arc<File>,
+    pub(crate) file: File,
     pub(crate) memory: Mapping,
 }
 
 impl Journal {
     /// Creates an empty record of a program's side effects in a new memfd. `renumber` may move the memfd to
     /// another descriptor number.
-    pub fn create(policy: Policy, renumber: impl FnOnce(OwnedFd) -> OwnedFd) -> io::Result<Self> {
+    pub fn create(
+        policy: &Policy,
+        is_build_step: bool,
+        renumber: impl FnOnce(OwnedFd) -> OwnedFd,
+    ) -> io::Result<Self> {
         let limits = [libc::RLIMIT_AS, libc::RLIMIT_FSIZE].map(|resource| process::limit(resource).0);
         if limits.iter().any(|&limit| limit < LIMIT_MIN) {
             return Err(io::Error::other("its limit on memory or file size is too low"));
@@ -130,10 +123,9 @@ impl Journal {
 
         let file =
             rustix::fs::memfd_create("afield-journal", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
-        rustix::fs::ftruncate(&file, LOG_START as u64)?;
+        rustix::fs::ftruncate(&file, OUTPUTS_START as u64)?;
         rustix::fs::fcntl_add_seals(&file, SealFlags::SHRINK)?;
-        let is_restartable = policy.automatic || policy.retries > 0;
-        let journal = Self::map(renumber(file), is_restartable)?;
+        let journal = Self::open(renumber(file))?;
         journal.set(
             Word::AutomaticLeft,
             if policy.automatic { AUTOMATIC_MAX } else { 0 },
@@ -141,101 +133,27 @@ impl Journal {
 
         journal.set(Word::Retries, policy.retries.into());
         journal.set(Word::RetriesLeft, policy.retries.into());
-        journal.set(Word::Restartable, is_restartable.into());
+        journal.set(Word::Automatic, policy.automatic.into());
+        journal.set(Word::BuildStep, is_build_step.into());
         Ok(journal)
-    }
-
-    /// Creates the record of a program that runs again only if its node predicts a change to files wrongly. It
-    /// has no streams, so any input or output rules that out.
-    pub fn for_speculation() -> io::Result<Self> {
-        let policy = Policy {
-            automatic: false,
-            retries: 0,
-        };
-        Self::create(policy, |file| file)
-    }
-
-    /// Returns whether the program may be restarted after a loss, and not only after a wrong prediction.
-    pub fn is_restartable(&self) -> bool {
-        self.get(Word::Restartable) != 0
-    }
-
-    /// Declares that the program's deputy records its effects from now on.
-    pub fn attach(&self) {
-        self.set(Word::Attached, 1);
-    }
-
-    /// Returns whether the program is in its first run, and a second would go unnoticed. After output other than
-    /// messages, that would depend on the program's being deterministic.
-    pub fn can_hide_misprediction(&self) -> bool {
-        self.get(Word::Attached) != 0 && self.reruns() == 0 && self.is_undoable() && !self.has_written_data()
-    }
-
-    /// Returns whether the program's node may make further predictions. A signal ends them, since only those to
-    /// the first process can be repeated.
-    pub fn may_speculate(&self) -> bool {
-        self.can_hide_misprediction() && self.get(Word::Signalled) == 0
-    }
-
-    /// Records that the program's node has predicted wrongly, which allows one more automatic restart.
-    pub fn note_misprediction(&self) {
-        self.set(Word::Mispredicted, 1);
-        self.word(Word::AutomaticLeft).fetch_add(1, SeqCst);
-    }
-
-    /// Returns whether the program's latest restart is due to a wrong prediction.
-    pub fn was_mispredicted(&self) -> bool {
-        self.get(Word::Mispredicted) != 0 && self.reruns() == 1
-    }
-
-    /// Counts a change to a name.
-    pub(crate) fn note_change(&self) {
-        self.word(Word::Changes).fetch_add(1, SeqCst);
-    }
-
-    /// Returns whether other processes have seen a mispredicted run get further than the current one.
-    pub fn is_catching_up(&self) -> bool {
-        self.was_mispredicted()
-            && self.get(Word::Changes) < self.get(Word::FormerChanges)
-            && self.is_undoable()
-            && !self.has_written_data()
-    }
-
-    /// Returns the directories that a mispredicted run has made, and that were not removed because they hold other
-    /// processes' files. The next run does not see them until it makes them again.
-    pub fn leftovers(&self) -> Vec<PathBuf> {
-        let length = (self.get(Word::LeftoversLength) as usize).min(STREAMS_START - LEFTOVERS_START);
-        let bytes = self.memory.get(LEFTOVERS_START, length);
-        let paths = bytes.split(|byte| *byte == 0).filter(|path| !path.is_empty());
-        paths.map(|path| OsStr::from_bytes(path).into()).collect()
-    }
-
-    /// Sets the [leftover directories](Self::leftovers) for the next run.
-    pub fn set_leftovers(&self, paths: &[PathBuf]) {
-        let paths = paths.iter().map(|path| path.as_os_str().as_bytes());
-        let bytes: Vec<u8> = paths.flat_map(|path| path.iter().copied().chain([0])).collect();
-        if bytes.len() > STREAMS_START - LEFTOVERS_START {
-            return self.rule_out(
-                Severity::Noticeable,
-                "other processes use too many of its directories",
-            );
-        }
-        self.memory.put(LEFTOVERS_START, &bytes);
-        self.set(Word::LeftoversLength, bytes.len() as u64);
     }
 
     /// Maps the record of a program's side effects from a memfd that another process has created.
     pub fn open(file: OwnedFd) -> io::Result<Self> {
-        let head = Mapping::new(file.as_fd(), STREAMS_START)?;
-        Self::map(file, head.words()[Word::Restartable as usize].load(SeqCst) != 0)
+        Ok(Self {
+            memory: Mapping::new(file.as_fd(), OUTPUTS_START)?,
+            file: file.into(),
+        })
     }
 
-    /// Without streams, the mapping is too small to matter for a deputy whose guest lowers `RLIMIT_AS`.
-    fn map(file: OwnedFd, has_streams: bool) -> io::Result<Self> {
-        Ok(Self {
-            memory: Mapping::new(file.as_fd(), if has_streams { LOG_START } else { STREAMS_START })?,
-            file: Arc::new(file.into()),
-        })
+    /// Returns whether the program may ever be restarted unasked.
+    pub fn is_automatic(&self) -> bool {
+        self.get(Word::Automatic) != 0
+    }
+
+    /// Returns whether the program has the name of a [build step](afield_programs::is_build_step).
+    pub fn is_build_step(&self) -> bool {
+        self.get(Word::BuildStep) != 0
     }
 
     pub(crate) fn word(&self, word: Word) -> &AtomicU64 {
@@ -263,12 +181,6 @@ impl Journal {
     /// Records a reason not to restart the program if its node is lost. `reason` is a phrase such as "it
     /// appends to /x". Only the first reason of each severity is stored.
     pub fn rule_out(&self, severity: Severity, reason: &str) {
-        self.word(Word::ReasonsClaimed).fetch_or(HAS_EFFECT, SeqCst);
-        self.add_reason(severity, reason);
-    }
-
-    /// Like [`Self::rule_out`], but the program stays [undoable](Self::is_undoable).
-    pub(crate) fn add_reason(&self, severity: Severity, reason: &str) {
         let bit = 1 << severity as u64;
         if self.word(Word::ReasonsClaimed).fetch_or(bit, SeqCst) & bit == 0 {
             let (length, offset) = Self::reason_slot(severity);
@@ -288,23 +200,20 @@ impl Journal {
         })
     }
 
-    /// Returns true if all of the program's side effects so far can be undone or replayed, so that other
-    /// processes would not notice a restart.
-    pub fn is_reversible(&self) -> bool {
+    /// Returns true if the program has had no side effect that a restart would repeat.
+    pub fn is_repeatable(&self) -> bool {
         self.get(Word::ReasonsClaimed) == 0
     }
 
-    /// Like [`Self::is_reversible`], but disregards the signals that the program has received.
-    pub fn is_undoable(&self) -> bool {
-        self.get(Word::ReasonsClaimed) & HAS_EFFECT == 0
+    /// Returns whether the program could be restarted now without `--retry`.
+    pub fn may_rerun_unasked(&self) -> bool {
+        self.is_repeatable() && self.get(Word::AutomaticLeft) > 0
     }
 
-    /// Withdraws the reasons against a restart if all are signals. The caller must repeat those for the next run.
-    pub fn forget_signals(&self) -> bool {
-        let forget = |claimed| (claimed & HAS_EFFECT == 0).then_some(0);
-        self.word(Word::ReasonsClaimed)
-            .fetch_update(SeqCst, SeqCst, forget)
-            .is_ok()
+    /// Returns whether the program is a build step that can be restarted now. Only these ever run again although no
+    /// node is lost.
+    pub fn is_repeatable_step(&self) -> bool {
+        self.is_build_step() && self.may_rerun_unasked()
     }
 
     /// Returns why the program could not be restarted if its node were lost now, or `None` if it could.
@@ -312,7 +221,7 @@ impl Journal {
         if let Some(reason) = self.reason(Severity::Final) {
             return Some(reason);
         }
-        if self.get(Word::RetriesLeft) > 0 || self.is_reversible() && self.get(Word::AutomaticLeft) > 0 {
+        if self.get(Word::RetriesLeft) > 0 || self.may_rerun_unasked() {
             return None;
         }
         Some(
@@ -329,27 +238,24 @@ impl Journal {
         self.get(Word::Attempt)
     }
 
-    /// Prepares to restart the program: counts the attempt, empties the undo log, and rewinds the recorded
+    /// Prepares to restart the program: counts the attempt, empties the list of files, and rewinds the recorded
     /// input and output. No request from before the restart may still be executing at home.
     pub fn begin_rerun(&self) {
-        let budget = match self.is_reversible() && self.get(Word::AutomaticLeft) > 0 {
+        let budget = match self.may_rerun_unasked() {
             true => Word::AutomaticLeft,
             false => Word::RetriesLeft,
         };
         self.set(budget, self.get(budget).saturating_sub(1));
         self.word(Word::Attempt).fetch_add(1, SeqCst);
-        self.set(Word::FormerChanges, self.get(Word::Changes));
-        for word in [Word::ReasonsClaimed, Word::Closed, Word::Changes] {
+        for word in [
+            Word::ReasonsClaimed,
+            Word::Closed,
+            Word::Outputs,
+            Word::UnfinishedChanges,
+        ] {
             self.set(word, 0);
         }
         self.streams().for_each(|stream| stream.rewind());
-
-        if let Err(error) = crate::files::Log::of_journal(self).set_length(0) {
-            self.rule_out(
-                Severity::Noticeable,
-                &format!("its undo log cannot be emptied: {error}"),
-            );
-        }
     }
 
     /// Records that the program has read from an inherited regular file, whose offset must therefore be reset

@@ -5,10 +5,12 @@
 //!
 //! | side effect | handling for a rerun | module |
 //! |---|---|---|
-//! | files created, truncated, renamed or removed | undone | [`files`] |
+//! | a build step's outputs, and any program's unfinished new files | outdated or moved away | [`outputs`] |
 //! | output, and input from pipes | replayed | [`streams`] |
 //! | tokens taken from make's job server | returned | [`jobserver`] |
 //! | anything else | prevents a transparent rerun | [`calls`] |
+//!
+//! Only a return to a checkpoint takes changes to files back ([`files`]).
 //!
 //! A node that was presumed lost may reconnect. [`fence`] stops its late requests from reaching home's files.
 
@@ -17,7 +19,11 @@ pub mod fence;
 pub mod files;
 pub mod jobserver;
 mod journal;
+pub mod outputs;
 pub mod streams;
 mod sys;
+#[cfg(test)]
+mod testing;
+pub mod users;
 
 pub use journal::{Journal, Policy, Severity};

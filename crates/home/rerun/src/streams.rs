@@ -119,11 +119,6 @@ impl Journal {
         self.streams().any(|stream| stream.outstanding() > 0)
     }
 
-    pub(crate) fn has_written_data(&self) -> bool {
-        self.streams()
-            .any(|stream| stream.is(Role::Data) && stream.get(Field::Position) > 0)
-    }
-
     /// Returns whether the output of a finished rerun differs from, or is shorter than, the output that an
     /// earlier run had delivered.
     pub fn has_diverged(&self) -> bool {
@@ -190,7 +185,7 @@ impl<'a> Stream<'a> {
     pub fn record(self, data: &[u8]) {
         let position = self.field(Field::Position).fetch_add(data.len() as u64, SeqCst);
         let (offset, length) = self.stored(position, data.len());
-        if self.journal.is_undoable() || self.journal.get(Word::RetriesLeft) > 0 {
+        if self.journal.is_repeatable() || self.journal.get(Word::RetriesLeft) > 0 {
             self.journal.memory.put(offset, &data[..length]);
         }
         if length < data.len() {
@@ -331,8 +326,9 @@ mod tests {
         let policy = crate::Policy {
             automatic: true,
             retries: 0,
+            store: None,
         };
-        let journal = Arc::new(Journal::create(policy, |file| file).unwrap());
+        let journal = Arc::new(Journal::create(&policy, false, |file| file).unwrap());
         let (mut reader, writer) = std::io::pipe().unwrap();
         let id = file_id(writer.as_fd()).unwrap();
         journal.add_stream(id, Role::Data);

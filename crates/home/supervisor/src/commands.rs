@@ -49,7 +49,7 @@ pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
 /// crate metadata, for example, may be used before the compiler exits.
 fn shares_files(word: &str) -> bool {
     const FORTRAN: [&str; 8] = ["f", "for", "ftn", "fpp", "f90", "f95", "f03", "f08"];
-    // A duplicate would find the original's module files up to date, and lose them when the original is undone.
+    // A duplicate would find the original's module files up to date, and so not produce them.
     let has_modules = word.starts_with("-fmodules")
         || word
             .rsplit_once('.')

@@ -95,6 +95,8 @@ pub struct Spread {
     /// Maximum number of times that a program is restarted after losing its node, even if that repeats side
     /// effects (`run --retry`).
     pub retries: u32,
+    /// The store for the files that lost programs have not finished.
+    pub store: PathBuf,
     /// The directory that holds the socket of the agent.
     pub runtime: RuntimeDir,
     /// Programs that the user has pinned to home or to nodes.

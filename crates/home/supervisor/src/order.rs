@@ -38,6 +38,8 @@ pub struct Dispatch {
     /// Maximum number of times to restart the program after losing its node (`run --retry`). These restarts
     /// may repeat side effects.
     pub retries: u32,
+    /// The store for the files that a lost run has not finished, if the program can reach it.
+    pub store: Option<OsString>,
     /// The runtime directory through which to reach the agent.
     pub runtime: Vec<u8>,
     /// A marker for the `execve` that runs a program at home after the program has failed to start on a node.
@@ -60,6 +62,8 @@ impl Dispatch {
             place_name: name.clone(),
             verbose: spread.verbose,
             retries: spread.retries,
+            // What is written outside the granted paths of a jail does not last.
+            store: spread.jail.is_none().then(|| spread.store.clone().into()),
             runtime: spread
                 .jail
                 .as_ref()
@@ -128,6 +132,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         rerun: Some(Policy {
             automatic: true,
             retries: order.retries,
+            store: order.store.map(Into::into),
         }),
         runtime: RuntimeDir::at(OsString::from_vec(order.runtime)),
         // An agent started here would inherit the supervisor's filter, as would all its jobs.
@@ -168,6 +173,7 @@ mod tests {
             supervisor: Pid::new(7),
             verbose: true,
             retries: 2,
+            store: Some("/state".into()),
             runtime: b"/run/\xff".to_vec(),
             fallback_token: 0x0123_4567_89ab_cdef,
             copy: None,

@@ -43,9 +43,10 @@ pub(crate) enum Question {
 }
 
 impl Question {
-    /// Returns the number that identifies this question after a loss with the given cause.
-    pub(crate) fn code(self, cause: LossCause) -> u64 {
-        ((cause as u64) << 8) | self as u64
+    /// Returns the number that identifies this question after a loss with the given cause. `is_routine` is set for a
+    /// build step, whose restart needs no message of its own.
+    pub(crate) fn code(self, cause: LossCause, is_routine: bool) -> u64 {
+        (u64::from(is_routine) << 16) | ((cause as u64) << 8) | self as u64
     }
 }
 
@@ -60,13 +61,14 @@ pub(crate) fn run_again(
     token: u64,
     mut lost: Lost,
 ) -> String {
-    let ask = |question: Question, lost: &Lost| {
+    // The supervisor counts and announces a restart when it is given the reason, so it gets that once.
+    let ask = |question: Question, lost: &Lost, is_first: bool| {
         let mut answer = vec![0; ANSWER_BYTES];
-        let why = CString::new(&*lost.why).unwrap_or_default();
+        let why = CString::new(if is_first { &*lost.why } else { "" }).unwrap_or_default();
         sys::ask_supervisor(
             program,
             arguments,
-            token ^ question.code(lost.cause),
+            token ^ question.code(lost.cause, rerun::is_routine()),
             &why,
             &mut answer,
         );
@@ -79,11 +81,11 @@ pub(crate) fn run_again(
         let order = Dispatch::decode(answer)?;
         Some((order.place, order.place_name))
     };
-    let mut failure = lost.why.clone();
+    let (mut failure, mut is_new) = (lost.why.clone(), true);
     'rounds: for _ in 0..ROUNDS_MAX {
         for question in [Some(Question::Best), None, Some(Question::AnyNode)] {
             let node = match question {
-                Some(question) => ask(question, &lost),
+                Some(question) => ask(question, &lost, std::mem::take(&mut is_new)),
                 None if rerun::may_run_natively() => return failure,
                 None => Some((Place::Embedded, "embedded".to_owned())),
             };
@@ -92,7 +94,7 @@ pub(crate) fn run_again(
             match run::attempt(&job) {
                 Stopped::NotStarted(error) | Stopped::DeviceBusy(error) => failure = error,
                 Stopped::Lost(again) => {
-                    lost = again;
+                    (lost, is_new) = (again, true);
                     continue 'rounds;
                 }
             }

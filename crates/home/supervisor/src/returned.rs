@@ -47,6 +47,8 @@ pub struct SupervisorArgs {
     /// The path of the file that records programs' resource usage in past runs. The scheduler uses this
     /// history to choose machines.
     pub profiles: Vec<u8>,
+    /// The store for the files that lost programs have not finished.
+    pub store: OsString,
     /// The names of the programs whose location the user has chosen. Those in the first list run at home, and
     /// those in the second on nodes.
     pub pins: (Vec<String>, Vec<String>),
@@ -138,6 +140,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let (stay, go) = instruction.pins;
     let spread = Spread {
         retries: 0,
+        store: instruction.store.into(),
         jobs: crate::Jobs::Off,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,

@@ -4,7 +4,7 @@
 //! The second run has the same arguments, environment and paths, so it produces the same bytes. Its file
 //! changes and messages are held back. They are discarded if the second run fails or finishes last.
 //!
-//! If the second run wins, afield kills the first and undoes its effects, as for a [rerun](crate::rerun)
+//! If the second run wins, afield kills the first and removes its temporary files, as for a [rerun](crate::rerun)
 //! after a node failure. afield then applies the second run's output.
 
 use std::convert::Infallible;
@@ -313,7 +313,7 @@ pub(crate) fn run(job: Job, order: CopyOrder) -> Result<Infallible, String> {
 pub(crate) fn adopt(directory: &Path) -> io::Result<Infallible> {
     let messages = fs::read(directory.join("stderr"))?;
     let store = Store::open(&directory.join("layer"), true).map_err(io::Error::other)?;
-    // The original's changes and their undoing count as conflicts.
+    // The original's changes count as conflicts.
     let options = KeepOptions {
         force: true,
         ..KeepOptions::default()

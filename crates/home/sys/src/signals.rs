@@ -211,19 +211,13 @@ pub fn raise_parent_death_signal() -> io::Result<()> {
     let mut info = [0u8; INFO_BYTES];
     info[..4].copy_from_slice(&signal.to_le_bytes());
     info[8..12].copy_from_slice(&libc::SI_USER.to_le_bytes());
-    // SAFETY: the id getters take no arguments and cannot fail.
-    unsafe {
+    // SAFETY: the id getters take no arguments and cannot fail, and `info` has the size of the kernel's
+    // siginfo.
+    let result = unsafe {
         info[16..20].copy_from_slice(&libc::getppid().to_le_bytes());
         info[20..24].copy_from_slice(&libc::getuid().to_le_bytes());
-    }
-    raise(&info)
-}
-
-/// Sends the calling process the signal with the siginfo `info`. Only the main thread may name another sender.
-pub fn raise(info: &[u8; INFO_BYTES]) -> io::Result<()> {
-    let signal = i32::from(info[0]);
-    // SAFETY: `info` has the size of the kernel's siginfo.
-    let result = unsafe { libc::syscall(libc::SYS_rt_sigqueueinfo, libc::getpid(), signal, info.as_ptr()) };
+        libc::syscall(libc::SYS_rt_sigqueueinfo, libc::getpid(), signal, info.as_ptr())
+    };
     if result < 0 {
         return Err(io::Error::last_os_error());
     }

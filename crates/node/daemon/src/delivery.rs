@@ -190,10 +190,6 @@ fn deliver(
     frame: Frame,
 ) -> Result<Option<MemoryTask>, SessionError> {
     let (supervisor, shared) = (&server.supervisor, &server.supervisor.mount);
-    if let Kind::CallReply | Kind::HandleReply = frame.kind {
-        shared.guests.speculations.answered(frame.id);
-    }
-
     match frame.kind {
         Kind::Streams => shared
             .files

@@ -67,7 +67,6 @@ impl Node for Server {
         states: Vec<InitialState>,
         answer: Answer<Result<(), SpawnError>>,
     ) -> Result<(), SessionError> {
-        self.supervisor.mount.guests.speculations.begin(&spawn);
         self.supervisor.tracer.note_start(spawn.pid, answer);
         self.supervisor.tracer.send(Order::Expect { pid: spawn.pid });
         // The spawner lives as long as the session.
@@ -91,11 +90,6 @@ impl Node for Server {
 
     fn rights_differ(&self) -> Result<(), SessionError> {
         self.supervisor.mount.files.coherent.rights_differ();
-        Ok(())
-    }
-
-    fn speculate(&self, job: Pid, is_allowed: bool) -> Result<(), SessionError> {
-        self.supervisor.mount.guests.speculations.decide(job, is_allowed);
         Ok(())
     }
 

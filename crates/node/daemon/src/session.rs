@@ -282,10 +282,6 @@ fn serve_sandbox(
     );
     let mount = Arc::clone(&supervisor.mount);
     mount.files.mount_points.begin(&hello.mounts);
-    mount
-        .guests
-        .speculations
-        .set_ipc_tables(std::mem::take(&mut sandbox.ipc_tables));
     writer.start_maintenance()?;
     writer.start_holding()?;
     let tracer = Arc::clone(&supervisor.tracer);

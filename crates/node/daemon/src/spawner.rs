@@ -151,7 +151,6 @@ impl Spawner {
             Err(error) => Err(failure(error.to_string(), Errno::EIO)),
         };
         if let Err(error) = result {
-            self.supervisor.mount.guests.speculations.exited(spawn.pid);
             self.supervisor.tracer.send(Order::Unexpect { pid: spawn.pid });
             if !self.is_dying() {
                 self.supervisor.tracer.started(spawn.pid, Err(error));
@@ -300,12 +299,11 @@ impl Spawner {
     /// ignored, and which open files have several descriptors.
     fn note_inherited(&self, spawn: &Spawn) {
         let mut seen = HashSet::new();
-        let speculation = self.supervisor.mount.guests.speculations.of_job(spawn.pid);
         let mut register = self.supervisor.mount.guests.lock();
         let Some(process) = register.process_mut(spawn.pid) else {
             return;
         };
-        process.speculation = speculation;
+        process.deferral = (spawn.pid, spawn.deferral);
         // Where each `stat` stops anyway, home's numbers cost nothing.
         let owners = self.supervisor.mount.files.home.owners();
         let stops = owners.is_some_and(|owners| owners.needs_correction());

@@ -4,7 +4,6 @@
 //! * [`descriptors`]: descriptor information and a thread's current system call.
 //! * [`status`]: command names, arguments and resource limits.
 //! * [`quota`]: the limit on a home's guests across all its connections.
-//! * [`speculation`]: when a job's changes to files may be predicted.
 //! * [`sys`]: memory, signals, threads and other kernel interfaces that no library wraps.
 //!
 //! # Lock order
@@ -20,7 +19,6 @@ pub mod descriptors;
 pub mod pid_max;
 pub mod quota;
 mod register;
-pub mod speculation;
 pub mod status;
 pub mod sys;
 

@@ -6,13 +6,12 @@
 //! is also its leader's inner ID.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 
 use afield_linux::proc::Status;
 use afield_linux::{Pid, lock, pidfd};
 
 use crate::descriptors::Descriptor;
-use crate::speculation::{Speculation, Speculations};
 
 /// A thread of a guest.
 #[derive(Debug)]
@@ -90,8 +89,9 @@ pub struct Process {
     pub moves_for_exec: bool,
     /// Whether the process is being stopped for a move to another node.
     pub departing: bool,
-    /// The job's permission to predict changes to files. `None` for a process that has moved here.
-    pub speculation: Option<Arc<Speculation>>,
+    /// The first process of its job, and the requests that the job may defer. A process that has moved here defers
+    /// nothing.
+    pub deferral: (Pid, afield_link::deferred::Scope),
     /// True while the node is injecting system calls into the process with ptrace. Such calls execute in the
     /// node's kernel instead of being forwarded to home.
     injected: bool,
@@ -195,8 +195,6 @@ const DESCRIPTORS_MAX: usize = 65536;
 #[derive(Debug, Default)]
 pub struct Guests {
     register: Mutex<Registry>,
-    /// The jobs that may predict changes to files.
-    pub speculations: Speculations,
 }
 
 impl Guests {
@@ -402,10 +400,6 @@ impl Registry {
     pub fn set_departing(&mut self, pid: Pid, departing: bool) {
         if let Some(process) = self.process_mut(pid) {
             process.departing = departing;
-            // Its effects elsewhere would not be in order with this node's predictions.
-            if let Some(job) = process.speculation.take() {
-                job.end();
-            }
         }
     }
 
@@ -443,7 +437,7 @@ impl Registry {
                 forking_thread: None,
                 moves_for_exec: false,
                 departing: false,
-                speculation: None,
+                deferral: (Pid::NONE, Default::default()),
                 injected: false,
                 title,
                 program: 0,
@@ -456,18 +450,23 @@ impl Registry {
     /// Copies what the registry records about a parent to its forked child: the executable, which open files
     /// have several descriptors, and the `SIGCHLD` disposition.
     pub fn inherit(&mut self, parent: Pid, child: Pid) {
-        let speculation = self.process(parent).and_then(|parent| parent.speculation.clone());
         let parents = self.processes.get(&parent).map(|parent| {
             (
                 parent.duplicates.clone(),
                 parent.sigchld,
                 parent.program,
                 parent.devices.clone(),
+                parent.deferral,
             )
         });
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
-            (child.duplicates, child.sigchld, child.program, child.devices) = parents;
-            child.speculation = speculation;
+            (
+                child.duplicates,
+                child.sigchld,
+                child.program,
+                child.devices,
+                child.deferral,
+            ) = parents;
         }
     }
 

@@ -146,17 +146,13 @@ impl SupervisorState {
     ) -> Result<(), Unsent> {
         let (pid, tid) = (call.pid, call.tid);
         let id = self.forwarded.new_id();
-        self.mount.guests.note_call(pid, id, call.number);
         self.calls().insert(id, call);
         if waits && let Some(thread) = self.mount.guests.lock().thread_mut(tid) {
             thread.call = Some(id);
         }
-        send(id).map_err(|errno| {
-            self.mount.guests.speculations.answered(id);
-            Unsent {
-                errno,
-                call: self.take_call(id).map(Box::new),
-            }
+        send(id).map_err(|errno| Unsent {
+            errno,
+            call: self.take_call(id).map(Box::new),
         })?;
         if waits {
             self.cancel_if_wanted(id);

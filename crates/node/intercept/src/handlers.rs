@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use afield_abi::syscalls::{self, Class, Handler, nr};
 use afield_guests::descriptors::look_up;
-use afield_guests::speculation::Speculation;
 use afield_guests::sys::seccomp::{Answer, Notification};
 use afield_linux::{Errno, Pid};
 use afield_trace::Order;
@@ -47,20 +46,13 @@ pub(super) const EXECUTE: Verdict = Verdict::Answer(Answer::Continue);
 impl SyscallSupervisor {
     /// Dispatches an intercepted call, which is answered either immediately or later.
     pub(super) fn handle(&mut self, call: &mut InterceptedCall) -> Result<Verdict, Errno> {
-        let is_ipc = afield_abi::filter::IPC_CALLS.contains(&call.number);
-        if is_ipc && let Some(job) = self.supervisor.mount.guests.end_speculation(call.pid) {
-            return self.await_predictions(call, job);
-        }
-        if is_ipc && self.is_spread {
+        if self.is_spread && afield_abi::filter::IPC_CALLS.contains(&call.number) {
             return self.migrate_home_for(
                 call.notification,
                 call.caller(),
                 call.arguments,
                 ReplyAction::Execute,
             );
-        }
-        if matches!(call.number, nr::SEMGET | nr::MSGGET) {
-            self.supervisor.mount.guests.speculations.note_ipc_user(call.pid);
         }
 
         let row = syscalls::row(call.number);
@@ -91,17 +83,6 @@ impl SyscallSupervisor {
             Class::Both => self.forward_on(call, ReplyAction::Execute),
             _ => Ok(EXECUTE),
         }
-    }
-
-    /// Handles `call` again once home has confirmed the predictions of `job`. If one is wrong, the guest is killed
-    /// before the reply.
-    fn await_predictions(&mut self, call: &InterceptedCall, job: Arc<Speculation>) -> Result<Verdict, Errno> {
-        let again = self.postpone(call.notification);
-        let then = ReplyAction::Continue(Box::new(move |_, _, _| {
-            job.history().is_unconfirmed = false;
-            again();
-        }));
-        self.forward(call.notification, call.tid, call.pid, nr::GETPPID, [0; 6], then)
     }
 
     /// Forwards a call to home with its current arguments.

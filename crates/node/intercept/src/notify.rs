@@ -115,17 +115,10 @@ impl SyscallSupervisor {
     /// Postpones a guest's receive call until more socket data arrives. Used when home is already sending
     /// that data. The call is then handled again from the start.
     pub(super) fn park(&self, notification: &Notification, handle: u64, size: usize) {
-        let again = self.postpone(notification);
-        let streams = &self.supervisor.mount.files.handles.streams;
-        streams.park(&self.supervisor.mount, handle, size, Box::new(|_| again()));
-    }
-
-    /// Returns a function that handles a call again from the start.
-    pub(super) fn postpone(&self, notification: &Notification) -> impl FnOnce() + Send + use<> {
         let (listener, notification) = (Arc::clone(&self.listener), *notification);
         let supervisor = Arc::clone(&self.supervisor);
         let is_spread = self.is_spread;
-        move || {
+        let again = Box::new(move |_: &Arc<_>| {
             let mut syscalls = Self {
                 supervisor,
                 listener,
@@ -136,7 +129,9 @@ impl SyscallSupervisor {
             if syscalls.listener.is_waiting(notification.id) {
                 syscalls.notified(&notification);
             }
-        }
+        });
+        let streams = &self.supervisor.mount.files.handles.streams;
+        streams.park(&self.supervisor.mount, handle, size, again);
     }
 
     pub(super) fn answer(&self, id: u64, answer: Answer) {

@@ -222,7 +222,6 @@ pub fn ended(supervisor: &SupervisorState, pid: Pid, status: i32, usage: Usage) 
     // Record the exit first, because home's `SIGCHLD` may arrive immediately.
     let ended = supervisor.families.lock().ended(pid, status, usage);
     supervisor.mount.files.coherent.report_opened(&supervisor.mount);
-    supervisor.mount.guests.speculations.exited(pid);
     if let Err(error) = supervisor.mount.home.exit(pid, status, usage) {
         debug!("notifying home: {error}");
     }

@@ -35,10 +35,6 @@ pub trait Node {
     /// affect file access, so a FUSE reply cached for one guest may be wrong for another.
     #[maybe]
     fn rights_differ(&self);
-    /// Allows the job whose first process is `job` to [defer requests](crate::deferred), or forbids it for good.
-    /// Home forbids it before it replies to a request that keeps the job from running again.
-    #[maybe]
-    fn speculate(&self, job: Pid, is_allowed: bool);
     /// Forwards a signal that the deputy received. `info` is the kernel's `siginfo_t`, 128 bytes.
     #[maybe]
     fn signal(&self, pid: Pid, info: Vec<u8>);

@@ -260,6 +260,8 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent.
     pub is_spread: bool,
+    /// The requests that the program and its descendants may defer. Set by the agent.
+    pub deferral: crate::deferred::Scope,
     /// Maps home's `st_dev` values to those that `stat` reports in the guest. Unlisted values are reported
     /// unchanged. With `None`, the guest may see the node's values instead of home's.
     pub devices: Option<DeviceNumbers>,

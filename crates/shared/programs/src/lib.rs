@@ -1,6 +1,9 @@
 //! The table of well-known programs, by the role that they play.
 //!
-//! A name is only a hint, because any program can have it. It may affect speed, but never results.
+//! A name is only a hint, because any program can have it. It may affect speed, and whether a lost program is worth
+//! running again. It never justifies destroying data.
+
+pub mod files;
 
 /// Arguments of the programs that Python's pools start. A worker would come home at once to open its semaphores, and
 /// can move afterwards. A fork server or resource tracker would occupy a node without computing.
@@ -78,9 +81,94 @@ impl Role {
     }
 }
 
+/// Returns whether the program at `path` is a compiler, an assembler, a linker or their driver. make runs these again
+/// after any failure, because they only replace their outputs.
+pub fn is_build_step(path: &[u8]) -> bool {
+    const DISTINCTIVE: &str = "c++ cc cc1 cc1obj cc1objplus cc1plus clang clang++ clang-cl clippy-driver collect2 \
+        cpp f951 flang flang-new g++ gcc gccgo gdc gfortran icpx icx ifx ld.bfd ld.gold ld.lld ld.mold ldc2 llc lld \
+        lto-wrapper lto1 mold mpic++ mpicc mpicxx mpif90 mpifort nasm nvcc ptxas rustc yasm";
+    // These are common words, so a prefix must be a whole target, as in `arm-none-eabi-as`.
+    const COMMON: &str = "as asm cgo compile ld link";
+
+    let name = String::from_utf8_lossy(path.rsplit(|byte| *byte == b'/').next().unwrap_or_default());
+    let is_version = |part: &str| part.starts_with(|letter: char| letter.is_ascii_digit());
+    let name = name
+        .rsplit_once('-')
+        .filter(|(_, last)| is_version(last))
+        .map_or(&*name, |(name, _)| name);
+    let has = |tools: &str, prefix_parts_min: usize| {
+        let mut prefixes = tools.split(' ').filter_map(|tool| name.strip_suffix(tool));
+        prefixes.any(|prefix| {
+            prefix.is_empty() || prefix.ends_with('-') && prefix.matches('-').count() >= prefix_parts_min
+        })
+    };
+    has(DISTINCTIVE, 1) || has(COMMON, 3)
+}
+
+/// Like [`is_build_step`] for a program that the kernel has executed with `arguments`. For a script, such as a
+/// wrapper named `gcc`, `path` is its interpreter.
+pub fn runs_build_step(path: &[u8], arguments: &[impl AsRef<[u8]>]) -> bool {
+    let is_shell = ["/sh", "/ash", "/bash", "/dash", "/ksh", "/zsh", "/env"].map(str::as_bytes);
+    let is_shell = is_shell.iter().any(|name| path.ends_with(name));
+    // The `#!` line can put one argument before the script's path.
+    let words = arguments.iter().map(AsRef::as_ref).skip(1).take(2);
+    let script = words
+        .take_while(|word| !(word.starts_with(b"-") && word.contains(&b'c')))
+        .find(|word| word.contains(&b'/'));
+    is_build_step(path) || is_shell && script.is_some_and(is_build_step)
+}
+
 #[cfg(test)]
 mod tests {
-    use super::Role;
+    use super::{Role, is_build_step, runs_build_step};
+
+    #[test]
+    fn a_script_is_known_by_its_own_name() {
+        let runs = |line: &str| {
+            runs_build_step(
+                line.split(' ').next().unwrap().as_bytes(),
+                &Vec::from_iter(line.split(' ')),
+            )
+        };
+        assert!(
+            [
+                "/bin/sh ./cc",
+                "/bin/sh -e /opt/gcc a.c",
+                "/usr/bin/env bash /opt/mpicc"
+            ]
+            .into_iter()
+            .all(runs)
+        );
+        assert!(
+            !["/bin/sh ./run ./cc", "/bin/sh -ec ./cc", "/bin/gzip ./cc"]
+                .into_iter()
+                .any(runs)
+        );
+    }
+
+    #[test]
+    fn a_word_in_a_name_makes_no_build_step() {
+        for path in [
+            "/usr/bin/x86_64-linux-gnu-gcc-12",
+            "avr-g++",
+            "arm-none-eabi-as",
+            "ld.gold",
+            "go/compile",
+        ] {
+            assert!(is_build_step(path.as_bytes()), "{path}");
+        }
+        for path in [
+            "save-as",
+            "compile-reports",
+            "link.sh",
+            "gcc/gzip",
+            "gcc-ar-12",
+            "distcc",
+            "ar",
+        ] {
+            assert!(!is_build_step(path.as_bytes()), "{path}");
+        }
+    }
 
     #[test]
     fn only_toolchains_have_targets_and_versions() {

@@ -71,12 +71,13 @@ fn only_small_sequential_trees_leave_home_as_a_whole() {
     for (parent, children, width, stay, leaves) in [
         ("cc", &["cc1", "as"][..], 1, "", true),
         ("cc", &["cc1", "as"], 1, "as", false),
-        ("render", &["parse", "draw"], 1, "", true),
-        ("render", &["parse", "draw"], 1, "draw", false),
-        ("render", &["parse", "draw"], 2, "", false),
-        ("render", &["draw"; 9], 1, "", false),
-        ("render", &["parse", "make"], 1, "", false),
+        ("nvcc", &["parse", "draw"], 1, "", true),
+        ("nvcc", &["parse", "draw"], 1, "draw", false),
+        ("nvcc", &["parse", "draw"], 2, "", false),
+        ("nvcc", &["draw"; 9], 1, "", false),
+        ("nvcc", &["parse", "make"], 1, "", false),
         ("make", &["parse", "draw"], 1, "", false),
+        ("render", &["parse", "draw"], 1, "", false),
     ] {
         let mut planner = cluster(
             1,
@@ -103,7 +104,7 @@ fn only_small_sequential_trees_leave_home_as_a_whole() {
 /// would run on the same node.
 #[test]
 fn a_wrapper_without_history_stays_at_a_busy_home() {
-    for (name, stays) in [("jspawnhelper", true), ("env", true), ("render", false)] {
+    for (name, stays) in [("jspawnhelper", true), ("env", true), ("nvcc", false)] {
         let mut planner = cluster(1, Pins::default(), 1);
         planner.record_load(Site::Home, Load { busy: 4.0, ..IDLE }, START);
         assert_eq!(
@@ -150,7 +151,7 @@ fn train_on_node(planner: &mut Planner, name: &str, cpu_ms: u64, waits: u64, mem
 
 #[test]
 fn a_distant_node_gets_enough_programs_to_fill_its_cpus() {
-    for (name, waits, expected) in [("cc", 0, 5), ("cc", 11, 14), ("render", 0, 4), ("render", 11, 14)] {
+    for (name, waits, expected) in [("cc", 0, 5), ("cc", 11, 14), ("nvcc", 0, 4), ("nvcc", 11, 14)] {
         let mut planner = cluster(1, Pins::default(), 1);
         let node = Site::Node(planner.node("0"));
         let distant = Load {

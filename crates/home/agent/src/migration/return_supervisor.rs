@@ -67,6 +67,7 @@ impl Migrator {
                 .as_bytes()
                 .to_vec(),
             profiles: self.connections.options.profiles.as_os_str().as_bytes().to_vec(),
+            store: self.connections.options.store.clone().into(),
             pins: (pins.stay.clone(), pins.go.clone()),
             bypass_token: pass,
         };

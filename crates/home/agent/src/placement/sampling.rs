@@ -196,7 +196,7 @@ fn report_progress(supervisor: &Supervisor, node: usize, session: &Session) {
         let (job, used) = (&deputy.job_record, uses.get(&deputy.pid)?);
         let total = by_job
             .get(&deputy.pid)
-            .filter(|_| may_copy && job.is_reversible());
+            .filter(|_| may_copy && job.is_repeatable_step());
         let trips = lock(&deputy.tally).by_cause();
         Some(RemoteProgress {
             pid: deputy.pid,

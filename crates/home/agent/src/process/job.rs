@@ -6,14 +6,14 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
-use afield_export::files::UncachedDirectory;
 use afield_home_sys::thread::lock;
 use afield_link::wire::Usage;
 use afield_linux::Pid;
 use afield_proto::reports::Moved;
 use afield_proto::trips::{Count, Paths, Tally};
 use afield_rerun::Journal;
-use afield_rerun::files::{DeputyFiles, Recorder};
+use afield_rerun::files::DeputyFiles;
+use afield_rerun::outputs::Tracker;
 use afield_streams::table::Exit;
 use afield_view::ShownDenials;
 
@@ -104,32 +104,18 @@ impl Job {
         lock(&self.exited).processes
     }
 
-    /// Returns whether all of a job's side effects so far, such as file changes, are logged and can be rolled
-    /// back.
-    pub(crate) fn is_reversible(&self) -> bool {
+    /// Returns whether the job is a build step that could start again now.
+    pub(crate) fn is_repeatable_step(&self) -> bool {
         self.recovery
             .journal()
-            .is_some_and(|journal| journal.is_restartable() && journal.is_reversible())
+            .is_some_and(|journal| journal.is_repeatable_step())
     }
-}
-
-/// What a job's node has been told about predicting its changes to files.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) enum Speculation {
-    /// Nothing yet.
-    Possible,
-    Granted,
-    #[default]
-    Over,
 }
 
 /// The state needed to restart a job if its node fails.
 #[derive(Debug, Default)]
 pub struct JobRecovery {
-    pub(crate) recorder: OnceLock<Arc<Recorder>>,
-    pub(crate) speculation: Mutex<Speculation>,
-    /// The parents of the [leftover directories](Journal::leftovers), which only this job does not see.
-    pub(crate) uncached: Mutex<Vec<UncachedDirectory>>,
+    pub(crate) tracker: OnceLock<Arc<Tracker>>,
     /// `Some` if the job's changes are logged for periodic checkpoints.
     pub checkpointed: OnceLock<Option<Arc<DeputyFiles>>>,
     /// The id by which the node refers to the job's inherited standard error.
@@ -151,17 +137,22 @@ pub struct JobRecovery {
 }
 
 impl JobRecovery {
-    /// Starts logging the job's file changes, so that they can be undone before a restart. `journal` is the
+    /// Starts logging the job's file changes, which decide whether it can be restarted. `journal` is the
     /// log shared with the job's deputy; with `None`, nothing is logged.
     pub fn record_in(&self, journal: Option<Journal>) {
         if let Some(journal) = journal {
-            let _ = self.recorder.set(Arc::new(Recorder::for_rerun(journal)));
+            let _ = self.tracker.set(Arc::new(Tracker::new(journal)));
         }
     }
 
     /// Returns the log of the job's side effects, such as file changes, if one is kept. The log shows whether
     /// the job can still be restarted after a node failure.
     pub fn journal(&self) -> Option<&Arc<Journal>> {
-        self.recorder.get()?.journal()
+        self.tracker.get().map(|tracker| tracker.journal())
+    }
+
+    /// Call before home closes the files of the job's lost guests.
+    pub(crate) fn note_loss(&self) {
+        self.tracker.get().inspect(|tracker| tracker.note_loss());
     }
 }

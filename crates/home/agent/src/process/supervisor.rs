@@ -116,7 +116,7 @@ impl Supervisor {
             descendants: job.exited_count(),
             descendants_cpu: Duration::from_micros(children.user_us.saturating_add(children.system_us)),
             descendants_memory_bytes: children.resident_kib_max << 10,
-            can_rerun: job.is_reversible(),
+            can_rerun: job.is_repeatable_step(),
         };
         self.send(&ToSupervisor::Used(used));
     }

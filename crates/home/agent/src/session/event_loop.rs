@@ -21,7 +21,7 @@ use super::events::Event;
 use super::requests::changes_rights;
 use super::{
     Outstanding, Ready, Session, SessionError, dying, fencing, group_signals, lost_writes, reachability,
-    record_locks, shared, spares, speculation,
+    record_locks, shared, spares,
 };
 use crate::process::deputies::DeputyEntry;
 use crate::process::jailed::check_child;
@@ -219,7 +219,6 @@ impl Session {
                 Ok(None) => return Ok(()),
                 Err(error) => return self.drop_deputy(deputy, &error),
             };
-            speculation::review(self, deputy)?;
             match frame.kind {
                 Kind::CallReply | Kind::HandleReply => self.pass_reply(deputy, &frame)?,
                 Kind::Control => {
@@ -508,6 +507,7 @@ impl Session {
         self.serving.wait_idle(deadline);
         // Closing the files releases locks, which waiting requests must not acquire.
         self.pending.interrupt_lock_waits();
+        fencing::jobs(self).for_each(|job| job.recovery.note_loss());
         self.files.open_files.close_all();
         self.guests.dying.clear();
     }

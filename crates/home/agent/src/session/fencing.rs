@@ -17,7 +17,8 @@ use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, Lost, ToDeputy};
 use afield_rerun::Severity;
 use afield_rerun::fence::{self, Fence};
-use afield_rerun::files::{Recorder, RecordingLayer};
+use afield_rerun::files::RecordingLayer;
+use afield_rerun::outputs::{Tracker, TrackingLayer};
 use afield_streams::table::Exit;
 use afield_view::View;
 
@@ -38,20 +39,15 @@ const EXIT_TIME: Duration = Duration::from_millis(50);
 /// the node is shutting down, in which case the program should be restarted instead.
 const KILL_TIME: Duration = Duration::from_secs(1);
 
-/// Maximum time that a job waits for its node to end a mispredicted run, and the interval between its questions.
-const EVICTION_TIME_MAX: Duration = Duration::from_secs(30);
-const EVICTION_PERIOD: Duration = Duration::from_millis(20);
-
-/// Home's state for recovering from the loss of one node's guests. It is used to undo their file changes and
+/// Home's state for recovering from the loss of one node's guests. It is used to follow their file changes and
 /// to reject their late requests.
 #[derive(Debug, Default)]
 pub struct Recovery {
     pub fence: Fence,
     /// Whether the session only waits for its node to return and end the abandoned guests.
     is_retired: AtomicBool,
-    /// The undo-log writer of each guest whose file changes are recorded, by pid. Entries expire with their
-    /// job.
-    recorders: Arc<Mutex<HashMap<Pid, Weak<Recorder>>>>,
+    /// The tracker of each guest whose job may be restarted, by pid. Entries expire with their job.
+    trackers: Arc<Mutex<HashMap<Pid, Weak<Tracker>>>>,
 }
 
 impl Recovery {
@@ -60,37 +56,37 @@ impl Recovery {
         self.is_retired.load(Ordering::Relaxed)
     }
 
-    /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs let home undo
-    /// those file changes after a node fails.
+    /// Makes home's file server log guests' file changes, by adding layers to `chain`. The logs decide whether a
+    /// job can be restarted, and let it return to a checkpoint.
     pub fn record(&self, mut chain: Chain) -> Chain {
-        let recorders = Arc::clone(&self.recorders);
-        let find = move |pid: Pid| lock(&recorders).get(&pid).and_then(Weak::upgrade);
-        chain.register(Level::Journal, Arc::new(RecordingLayer(find)));
+        let trackers = Arc::clone(&self.trackers);
+        let find = move |pid: Pid| lock(&trackers).get(&pid).and_then(Weak::upgrade);
+        chain.register(Level::Journal, Arc::new(TrackingLayer(find)));
         chain.register(Level::Journal, Arc::new(RecordingLayer(undo::recorder_of)));
         chain
     }
 
     /// Allows a guest to change home's files. Called when the guest has started on this node or migrated to
-    /// it. If the guest's job is restartable, the changes are logged so that they can be undone.
+    /// it. If the guest's job is restartable, the changes are tracked.
     pub fn joined(&self, deputy: &DeputyEntry, view: &View) {
         self.fence.admit(deputy.pid, deputy.forked_by);
         undo::admit(deputy);
         let job = &deputy.job_record.recovery;
-        let mut recorders = lock(&self.recorders);
-        if recorders.len() == recorders.capacity() {
-            recorders.retain(|_, recorder| recorder.strong_count() > 0);
+        let mut trackers = lock(&self.trackers);
+        if trackers.len() == trackers.capacity() {
+            trackers.retain(|_, tracker| tracker.strong_count() > 0);
         }
 
-        match job.recorder.get().zip(job.journal()) {
-            Some((recorder, journal)) => {
-                // These layers have state besides home's files, which the undo log would not restore.
+        match job.tracker.get().zip(job.journal()) {
+            Some((tracker, journal)) => {
+                // These layers have state besides home's files, which the tracker does not see.
                 if view.scratch.is_some() || !view.encrypt.is_empty() {
                     journal.rule_out(Severity::Noticeable, "it has a scratch or encryption layer");
                 }
                 lock(&job.pids).insert(deputy.pid);
-                recorders.insert(deputy.pid, Arc::downgrade(recorder))
+                trackers.insert(deputy.pid, Arc::downgrade(tracker))
             }
-            None => recorders.remove(&deputy.pid),
+            None => trackers.remove(&deputy.pid),
         };
     }
 }
@@ -150,11 +146,11 @@ pub(crate) fn evict_everywhere(lost: &Session, job: &Arc<Job>, reason: &Lost) {
     end_everywhere(lost, job, reason);
 }
 
-/// Ends the job of guest `pid` as if its node were lost, unless the guest has been killed.
+/// Ends the job of guest `pid` because a write has failed, unless the guest has been killed.
 pub(crate) fn end_job_of(session: &Session, pid: Pid, why: &str) {
     if let Some(deputy) = session.deputy(pid).filter(|deputy| !deputy.is_dead()) {
         session.journal.record(Kind::Link, deputy.job, why.to_owned());
-        end_everywhere(session, &deputy.job_record, &LossCause::Node.with(why));
+        end_everywhere(session, &deputy.job_record, &LossCause::FailedWrite.with(why));
     }
 }
 
@@ -166,7 +162,7 @@ fn end_everywhere(lost: &Session, job: &Arc<Job>, reason: &Lost) {
         .iter()
         .map(|session| &**session)
         .filter(|session| session.number != lost.number);
-    // The deputies undo the job's changes, so they may only be notified when no node can make more.
+    // The first deputy examines the job's files, so it may only be notified when no node can change them.
     let detached: Vec<_> = others
         .chain([lost])
         .map(|session| (session, detach(session, job)))
@@ -194,6 +190,7 @@ pub(crate) fn detach(session: &Session, job: &Arc<Job>) -> Vec<Arc<DeputyEntry>>
     }
 
     session.serving.wait_idle(Instant::now() + SHUTDOWN_TIMEOUT);
+    job.recovery.note_loss();
     for pid in pids.into_iter().filter(|&pid| session.deputy(pid).is_none()) {
         session.recovery.fence.evict(pid, &session.files);
     }
@@ -326,16 +323,6 @@ pub(crate) fn may_come_home(session: &Session, deputy: &Arc<DeputyEntry>) -> boo
         files.recorder.set_partial();
     }
     is_present()
-}
-
-/// Waits until the node has ended the earlier run of a job that starts again after a wrong prediction.
-pub(super) fn await_eviction(session: &Arc<Session>, job: &Job) {
-    let deadline = Instant::now() + EVICTION_TIME_MAX;
-    let is_mispredicted = job.recovery.journal().is_some_and(|it| it.was_mispredicted());
-    while is_mispredicted && refusal(session, job.pid).is_some() && Instant::now() < deadline {
-        confirm_evictions(session);
-        std::thread::sleep(EVICTION_PERIOD);
-    }
 }
 
 /// Returns an error message if a new job cannot yet use `pid` on this node. After an outage, the node may

@@ -151,16 +151,18 @@ pub(crate) fn refuse(
     (number, errno): (u32, Errno),
 ) -> Result<(), SessionError> {
     if matches!(number, nr::EXECVE | nr::EXECVEAT) {
-        // Sending the whole program to the node was a wrong prediction, which a spread job can undo.
+        // Sending the whole program to the node was a wrong prediction. Only a build step starts again for that.
         if let Some(deputy) = session.deputy(pid)
             && let Some(supervisor) = &deputy.job_record.supervisor
             && session.confinement.view().is_plain()
-            && fencing::is_recoverable(session, &deputy.job_record)
         {
+            let job = &deputy.job_record;
             supervisor.send(&ToSupervisor::ExecutesAtHome(deputy.job));
-            let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
-            fencing::evict_everywhere(session, &deputy.job_record, &reason);
-            return Ok(());
+            if job.is_repeatable_step() && fencing::is_recoverable(session, job) {
+                let reason = LossCause::NeedsHome.with("it executes a program that can run only at home");
+                fencing::evict_everywhere(session, job, &reason);
+                return Ok(());
+            }
         }
 
         // The errno alone would suggest a wrong file mode.

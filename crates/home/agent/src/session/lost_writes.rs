@@ -3,7 +3,8 @@
 //! The user is notified at once, and the writer's next synchronous write or `fsync` of the file returns the error. If
 //! the writer closes the file or exits first, its job ends with status 125. Few programs check `close`, and their
 //! next step may be to rename the file over the last good copy. Home sees these events in order, so nothing that
-//! follows them takes effect. Lost stores to a mapping end the job at once, as `SIGBUS` would.
+//! follows them takes effect. Lost stores to a mapping end the job at once, as `SIGBUS` would, and so does a
+//! [deferred request](afield_link::deferred) that fails.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,11 +17,14 @@ use afield_abi::fuse::{
 };
 use afield_coordination::events::Kind;
 use afield_home_sys::thread::lock;
+use afield_link::deferred::Scope;
 use afield_linux::{Errno, Pid};
+use afield_proto::messages::RunRequest;
 use afield_proto::text::strip_os_error_codes;
 use zerocopy::FromBytes;
 
 use super::{Session, SessionError, fencing};
+use crate::process::job::Job;
 
 /// Maximum number of errors that wait for delivery in one session. Any further one ends its job at once.
 const UNDELIVERED_MAX: usize = 4096;
@@ -70,6 +74,23 @@ impl LostWrites {
     }
 }
 
+/// Returns which requests a job that is about to start may defer.
+pub(super) fn deferral_scope(session: &Session, job: &Job, request: &RunRequest) -> Scope {
+    // Home cannot tell whether these layers will accept a change, or stop a job before it uses a device.
+    let view = &request.view;
+    let has_other_state = view.scratch.is_some() || !view.encrypt.is_empty() || !view.devices.is_empty();
+    // A build step whose deferred request has failed must get the error itself.
+    let is_repeated_step = (job.recovery.journal()).is_some_and(|it| it.is_build_step() && it.reruns() > 0);
+
+    if !session.files.deferral.is_enabled() || has_other_state || is_repeated_step {
+        Scope::Nothing
+    } else if afield_programs::runs_build_step(&request.spawn.program, &request.spawn.arguments) {
+        Scope::OwnNames
+    } else {
+        Scope::Files
+    }
+}
+
 /// Returns whether the node has answered a FUSE request by itself, under a write-behind lease.
 pub(crate) fn is_behind(opcode: Opcode, request: &[u8]) -> bool {
     match opcode {
@@ -88,6 +109,11 @@ pub(crate) fn check_file(session: &Session, request: &[u8], reply: &[u8]) -> Res
     let Some((header, opcode, _)) = afield_rerun::fence::parse(request) else {
         return Ok(());
     };
+
+    if let Some(text) = session.files.deferral.failure(request, reply) {
+        end_job(session, header.pid, &text);
+        return Ok(());
+    }
 
     let errno = ReplyHeader::read_from_prefix(reply)
         .map_or(Errno::SUCCESS, |(reply, _)| Errno::from_raw(-reply.error));

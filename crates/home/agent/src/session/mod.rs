@@ -31,7 +31,6 @@ mod sent_pages;
 mod server;
 pub(crate) mod shared;
 pub(crate) mod spares;
-mod speculation;
 mod streams;
 pub(crate) mod table;
 
@@ -347,7 +346,6 @@ impl Session {
         event_log::placed(self, &entry, &request);
 
         let entry = Arc::new(entry);
-        fencing::await_eviction(self, &entry.job_record);
         // A program of a spread job can run at home instead.
         let is_full = self.reclaim_descriptors()
             >= match entry.job_record.supervisor {
@@ -421,7 +419,6 @@ impl Session {
             // The job learns the reason like any other, during or after its registration.
             Err(error) => self.end(&error),
         }
-        speculation::prepare(self, &entry, &request)?;
         entry.send_message(0, &ToDeputy::Accepted { handle_first }, None)?;
         if let Some(why) = self.register(&entry)? {
             self.files.names.starts.end_start(pid);
@@ -434,6 +431,7 @@ impl Session {
         request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         request.spawn.cpus = afield_image::affinity::restriction(pid);
         request.spawn.is_spread = entry.job_record.supervisor.is_some();
+        request.spawn.deferral = lost_writes::deferral_scope(self, &entry.job_record, &request);
 
         let began = self
             .node
@@ -454,10 +452,6 @@ impl Session {
                 // before the guest existed.
                 if !self.deputies.contains(&entry) {
                     self.node.kill(pid)?;
-                }
-                // A compiler's first change should not have to wait.
-                if entry.job_record.is_reversible() {
-                    speculation::grant(self, &entry)?;
                 }
                 reachability::notify_if_unreachable(self, &entry)
             }

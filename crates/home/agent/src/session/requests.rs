@@ -26,7 +26,7 @@ use super::record_locks::{self, PendingLock};
 use super::server::Server;
 use super::{
     Outstanding, Session, SessionError, admission, dying, event_log, fencing, home_calls, prefetch, shared,
-    spares, speculation,
+    spares,
 };
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::Phase;
@@ -54,10 +54,6 @@ impl Session {
         let validity = self.files.open_files.update_validity(&request.payload, validity);
         self.serving.finish();
         lost_writes::check_file(self, &request.payload, reply)?;
-        if let Some(deputy) = self.deputy(requester_pid(&request.payload)) {
-            speculation::review(self, &deputy)?;
-            speculation::grant(self, &deputy)?;
-        }
         self.count_file(&request, reply);
         self.report_uncacheable(&request.payload)?;
         prefetch::for_request(self, &request.payload, reply)?;
@@ -136,10 +132,6 @@ impl Session {
                     fencing::serve_file(self, &frame.payload, &mut reply)
                 })?;
                 self.serving.finish();
-                speculation::check(self, &frame.payload, &reply);
-                if let Some(deputy) = self.deputy(requester_pid(&frame.payload)) {
-                    speculation::review(self, &deputy)?;
-                }
                 lost_writes::check_file(self, &frame.payload, &reply)?;
                 self.count_file(&frame, &reply);
                 record_locks::finish_file(

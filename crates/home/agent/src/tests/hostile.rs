@@ -264,7 +264,7 @@ fn late_client_is_notified() {
     loop {
         match deputy.next_message().1 {
             ToDeputy::SessionEnded(_) => break,
-            ToDeputy::Journal | ToDeputy::Accepted { .. } | ToDeputy::Notice(_) => {}
+            ToDeputy::Accepted { .. } | ToDeputy::Notice(_) => {}
             other => panic!("{other:?}"),
         }
     }

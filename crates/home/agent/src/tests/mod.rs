@@ -132,7 +132,6 @@ impl Asked for RecordedCalls {
         priority(pid: Pid, nice: i8);
         ready(pid: Pid, handle: u64, events: u32, sample_number: u32);
         rights_differ();
-        speculate(job: Pid, is_allowed: bool);
         stay(pid: Pid);
         departed(pid: Pid);
         run(pid: Pid);
@@ -179,6 +178,7 @@ fn request(program: &str) -> RunRequest {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        deferral: Default::default(),
         devices: None,
         ids: [0; 6],
         descriptors: vec![Descriptor {

@@ -4,7 +4,7 @@
 //! compared, as those steps would leave them, with their saved state.
 
 use std::collections::HashSet;
-use std::fs::{self, File};
+use std::fs::File;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use afield_home_sys::object::record_lock;
 use afield_link::wire::Inherited;
 use afield_linux::Pid;
 use afield_rerun::files::{Action, Coverage, Log, LogDirectory, Piece, Plan, Status, Step, UndoError};
+use afield_rerun::users;
 use afield_text::counted;
 
 use super::Options;
@@ -474,40 +475,36 @@ impl Survey<'_> {
         Ok(())
     }
 
-    /// Objects to removing a file that another process has open for writing, whose output would be lost.
+    /// Objects to removing a file that another process has open for writing, whose output would be lost. Keeps the
+    /// directories in which others are working.
     fn check_writers(&mut self) {
-        let removals = self
+        let removed = self
             .changes
             .steps
             .iter()
-            .filter(|step| matches!(step.action, Action::Remove(Some(_))));
-        let mut removed: HashSet<_> = removals.map(|step| &step.path).collect();
+            .filter_map(|Step { path, action }| match action {
+                Action::Remove(Some(found)) => Some((&**path, found.identity)),
+                Action::RemoveDirectory => Some((&**path, Status::at(path).ok()??.identity)),
+                _ => None,
+            });
 
-        // The agent and the deputies may not have closed the job's files yet.
-        let own = fs::read_link("/proc/self/exe").unwrap_or_default();
-        let is_other =
-            |pid: Pid| fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|program| program != own);
-
-        for pid in tree::all_pids() {
-            if removed.is_empty() || !is_other(pid) {
-                continue;
-            }
-            // Processes and descriptors come and go.
-            for entry in fs::read_dir(format!("/proc/{pid}/fd"))
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
-                if entry.metadata().is_ok_and(|link| !link.permissions().readonly())
-                    && let Ok(path) = fs::read_link(entry.path())
-                    && removed.remove(&path)
-                {
-                    let name = shown(path.as_os_str().as_encoded_bytes());
-                    self.objections
-                        .push(format!("process {pid} has {name} open for writing"));
-                }
+        let (mut reported, mut kept) = (HashSet::new(), HashSet::new());
+        for user in users::find(&removed.collect::<Vec<_>>()) {
+            let (pid, name) = (user.pid, shown(user.path.as_os_str().as_encoded_bytes()));
+            // The agent and the deputies may not have closed the job's files yet.
+            if user.writes && !user.is_afield && reported.insert(user.path) {
+                self.objections
+                    .push(format!("process {pid} has {name} open for writing"));
+            } else if user.is_inside && kept.insert(user.path.to_owned()) {
+                self.changes
+                    .notices
+                    .push(format!("{name} stays, because process {pid} is working in it"));
             }
         }
+
+        self.changes
+            .steps
+            .retain(|step| !matches!(step.action, Action::RemoveDirectory) || !kept.contains(&step.path));
     }
 
     /// Objects to changing files under a running process.

@@ -39,7 +39,7 @@ pub(crate) fn irreversible(reason: &str) {
 }
 
 fn rule_out(journal: &Journal, action: &str, operation: &Operation) {
-    if journal.is_undoable() {
+    if journal.is_repeatable() {
         let name = proc::link(&format!("self/fd/{}", operation.file().as_raw_fd())).unwrap_or_default();
         irreversible(&format!("it has {action} {}", String::from_utf8_lossy(&name)));
     }

@@ -58,10 +58,7 @@ impl RetainedFiles {
         let Some(journal) = journal().filter(|_| lock(&self.inherited).contains(&handle)) else {
             return;
         };
-        if !journal.is_restartable() {
-            // Speculation alone is no reason to delay the close.
-            journal.rule_out(Severity::Noticeable, CLOSED);
-        } else if journal.obstacle().is_none() {
+        if journal.obstacle().is_none() {
             lock(&self.files).insert(handle, Arc::clone(file));
             journal.note_closed();
         }

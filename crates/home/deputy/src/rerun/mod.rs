@@ -1,17 +1,18 @@
 //! Prepares the deputy of a job's first process to restart its program after the node or the agent has
 //! failed.
 //!
-//! The deputy undoes the side effects of the failed run ([`afield_rerun`]) and restores the process state
+//! The deputy sets aside what the failed run has not finished ([`afield_rerun`]) and restores the process state
 //! with which the program started. It then returns to the caller of [`run`](crate::run::run), which chooses
 //! the next machine. The deputy's idle worker threads remain, with all signals blocked.
 
 mod agent_starter;
 pub(crate) mod effects;
 pub(crate) mod initial;
-pub(crate) mod signals;
 
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::Path;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
@@ -23,7 +24,7 @@ use afield_proto::text::strip_os_error_codes;
 pub use afield_rerun::Policy;
 use afield_rerun::jobserver::JobServer;
 use afield_rerun::streams::{Role, file_id};
-use afield_rerun::{Journal, Severity, files};
+use afield_rerun::{Journal, Severity, outputs};
 use rustix::fs::FileType;
 
 use crate::{Loss, move_to_high_fd};
@@ -41,6 +42,9 @@ static JOURNAL: OnceLock<Result<Journal, String>> = OnceLock::new();
 /// that it took are returned there.
 static JOB_SERVER: OnceLock<JobServer> = OnceLock::new();
 
+/// Whether the latest restart is that of a build step, which needs no message of its own.
+static IS_ROUTINE: AtomicBool = AtomicBool::new(false);
+
 /// Returns the log of the program's side effects at home, or `None` if none is kept. It is needed to restart
 /// the program after a node failure.
 pub(crate) fn journal() -> Option<&'static Journal> {
@@ -55,9 +59,10 @@ pub(crate) fn journal_fd() -> Option<BorrowedFd<'static>> {
 
 /// Creates the log of side effects that lets a program be restarted after a node failure, and registers the
 /// inherited `descriptors` in it. A restarted program keeps its existing log.
-pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
+pub(crate) fn prepare(policy: &Policy, is_build_step: bool, descriptors: &[Descriptor]) {
     JOURNAL.get_or_init(|| {
-        let journal = Journal::create(policy, move_to_high_fd).map_err(|error| error.to_string())?;
+        let journal =
+            Journal::create(policy, is_build_step, move_to_high_fd).map_err(|error| error.to_string())?;
         let server = JobServer::inherited().map(|server| JOB_SERVER.get_or_init(|| server).id);
         for descriptor in descriptors {
             let file = process::borrow(descriptor.number as i32);
@@ -75,20 +80,13 @@ pub(crate) fn prepare(policy: Policy, descriptors: &[Descriptor]) {
                 }
             }
         }
-        journal.attach();
         Ok(journal)
     });
 }
 
-/// Records the program's side effects in the journal `file` from the agent, so that its node may predict changes
-/// to files. If the journal cannot be mapped, the node never does.
-pub(crate) fn adopt(file: OwnedFd) {
-    if let Ok(journal) = Journal::open(move_to_high_fd(file)) {
-        JOURNAL.get_or_init(|| {
-            journal.attach();
-            Ok(journal)
-        });
-    }
+/// Returns whether the latest restart is that of a build step, which needs no message of its own.
+pub fn is_routine() -> bool {
+    IS_ROUTINE.load(Ordering::Relaxed)
 }
 
 /// Returns whether a restarted program has yet to catch up with its earlier run's I/O. Until then, it needs a
@@ -128,19 +126,22 @@ pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
 }
 
 impl Loss {
-    /// Prepares to restart a program after its node or the agent has failed. Undoes the program's file
-    /// changes and resets the deputy to `initial`.
+    /// Prepares to restart a program after its node or the agent has failed. Resets the deputy to `initial`, and
+    /// moves the files that the program has not finished to `store`.
     ///
-    /// Returns the reason for the restart. The deputy exits instead if the program may not be restarted. After a
-    /// wrong prediction, the signals for the second run stay blocked.
-    pub(crate) fn rewind(mut self, initial: &InitialState) -> Lost {
-        let is_mispredicted = self.lost.cause == LossCause::Misprediction;
-        let Some(journal) = journal().filter(|journal| is_mispredicted || journal.is_restartable()) else {
+    /// Returns the reason for the restart. The deputy exits instead if the program may not be restarted.
+    pub(crate) fn rewind(mut self, initial: &InitialState, store: Option<&Path>) -> Lost {
+        let Some(journal) = journal() else {
             if let Some(Err(reason)) = JOURNAL.get() {
                 self.consequence += &format!("; the program cannot run again: {reason}");
             }
             self.fail()
         };
+        let is_node_lost = !matches!(self.lost.cause, LossCause::FailedWrite | LossCause::NeedsHome);
+        if !is_node_lost && !journal.is_build_step() {
+            self.fail()
+        }
+
         let Self { deputy, mut lost, .. } = self;
         let name = deputy
             .root
@@ -149,10 +150,6 @@ impl Loss {
             .unwrap_or_default();
 
         deputy.end_spares();
-        let deferred = signals::deferrable(!deputy.children.pids().is_empty());
-        if is_mispredicted {
-            deputy.signal_log.repeat(journal);
-        }
         journal.check_transfers();
         if journal.obstacle().is_none() {
             for child in deputy.children.pids() {
@@ -162,35 +159,35 @@ impl Loss {
         }
 
         deputy.release_terminal();
-        if journal.obstacle().is_none() && journal.is_reversible() {
-            match files::undo(journal) {
-                Ok(leftovers) => journal.set_leftovers(if is_mispredicted { &leftovers } else { &[] }),
-                Err(error) => journal.rule_out(Severity::Noticeable, &error.to_string()),
-            }
-        }
-
         if let Err(error) = initial.restore(deputy) {
             journal.rule_out(
                 Severity::Final,
                 &format!("its initial state cannot be restored: {error}"),
             );
         }
-
         if let Some(server) = JOB_SERVER.get() {
             server.return_tokens(journal);
         }
-        set_blocked(initial.spawn.blocked | if is_mispredicted { deferred } else { 0 });
+
+        let saved = outputs::set_aside(journal, store);
+        if !is_node_lost && !journal.is_repeatable_step() {
+            let reason = journal.reason(Severity::Noticeable);
+            journal.rule_out(Severity::Final, reason.as_deref().unwrap_or("no node was lost"));
+        }
+        set_blocked(initial.spawn.blocked);
         if let Some(reason) = journal.obstacle() {
             give_up(&lost.why, &name, &reason);
         }
 
-        if let Some(reason) = journal.reason(Severity::Noticeable) {
-            // The user must hear of it, as after any other loss.
-            if is_mispredicted {
-                lost.cause = LossCause::Node;
-            }
-            lost.why += &format!("; the effects of {name} are not undone, because {reason}");
+        if let Some(directory) = saved {
+            lost.why += &format!(
+                "; the unfinished files of {name} are saved in {}",
+                directory.display()
+            );
+        } else if !journal.may_rerun_unasked() {
+            lost.why += &format!("; the files of {name} stay as they are, and its effects may be repeated");
         }
+        IS_ROUTINE.store(journal.is_repeatable_step(), Ordering::Relaxed);
         journal.begin_rerun();
         lost
     }

@@ -73,8 +73,8 @@ pub struct Job {
     /// The afield process that is this job's parent, if any. As an ancestor it may `ptrace` the job, which
     /// migrating home requires.
     pub parent: Option<Parent>,
-    /// The policy for restarting the job if its node or the agent fails. With `None`, the side effects that a
-    /// restart must undo or replay are not recorded.
+    /// The policy for restarting the job if its node or the agent fails. With `None`, the side effects that
+    /// matter for a restart are not recorded.
     pub rerun: Option<Policy>,
     /// The directory that holds the sockets of the agent.
     pub runtime: RuntimeDir,
@@ -212,31 +212,9 @@ pub fn attempt(job: &Job) -> Stopped {
     }
 }
 
-/// Starts the job and becomes its deputy. Returns only on error. After a wrong prediction, starts the job again on
-/// the same node without a word.
+/// Starts the job and becomes its deputy. Returns only on error.
 fn start_job(job: &Job) -> Result<std::convert::Infallible, RunError> {
-    let blocked = signals::blocked();
-    let result = match start_run(job, blocked) {
-        Err(RunError::Instead(AlternativeStart::Again(lost))) if lost.cause == LossCause::Misprediction => {
-            let again = Job {
-                may_start_at_home: false,
-                may_have_parent: false,
-                ..job.clone()
-            };
-            start_run(&again, blocked)
-        }
-        result => result,
-    };
-    signals::set_blocked(blocked);
-    result
-}
-
-/// Starts one run of the job, with the signal mask `blocked`.
-fn start_run(job: &Job, blocked: signals::Set) -> Result<std::convert::Infallible, RunError> {
-    let mut snapshot = Snapshot::take(blocked)?;
-    if let Some(policy) = job.rerun {
-        rerun::prepare(policy, snapshot.inventory.descriptors());
-    }
+    let mut snapshot = Snapshot::take()?;
 
     let command: Vec<Vec<u8>> = job.command.iter().map(|word| word.clone().into_vec()).collect();
     let name = command.first().cloned().unwrap_or_default();
@@ -254,6 +232,11 @@ fn start_run(job: &Job, blocked: signals::Set) -> Result<std::convert::Infallibl
             found => found?,
         },
     };
+
+    if let Some(policy) = &job.rerun {
+        let is_build_step = afield_programs::runs_build_step(&program, &command);
+        rerun::prepare(policy, is_build_step, snapshot.inventory.descriptors());
+    }
 
     let attempt = Attempt {
         job,
@@ -303,7 +286,7 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    fn take(blocked: signals::Set) -> Result<Self, RunError> {
+    fn take() -> Result<Self, RunError> {
         let inventory = Inventory::take().map_err(RunError::Descriptors)?;
         let (directory, way) = working_directory().map_err(|errno| RunError::Directory(errno.into()))?;
         Ok(Self {
@@ -312,7 +295,7 @@ impl Snapshot {
             umask: process::umask(),
             limits: (0..LIMITS).map(process::limit).collect(),
             ignored: signals::ignored(),
-            blocked,
+            blocked: signals::blocked(),
             ids: process::ids(),
             childless: process::is_childless(),
             environment: process::environment(),
@@ -349,6 +332,7 @@ impl Snapshot {
             clocks_ns: [0; 2],
             cpus: Vec::new(),
             is_spread: false,
+            deferral: Default::default(),
             devices: None,
             descriptors: self.inventory.descriptors().to_vec(),
         }
@@ -481,7 +465,6 @@ impl Attempt<'_> {
             });
             match message? {
                 ToDeputy::Confine(view) => crate::confinement::remember(*view),
-                ToDeputy::Journal => incoming.try_take_descriptor()?.map_or((), rerun::adopt),
                 ToDeputy::Copying { sent, total } => copying.show(&self.job.place_name, sent, total),
                 ToDeputy::Notice(text) => {
                     is_queued = true;
@@ -509,12 +492,10 @@ impl Attempt<'_> {
         };
 
         // After the exec, signals belong to the guest. Until then they act as they would before any `execve`.
-        let mut mask = signals::set_blocked(signals::ALL);
+        let mask = signals::set_blocked(signals::ALL);
         let outcome = loop {
             break match next_unless_killed(&channel, &mut incoming, mask) {
                 Ok(ToDeputy::Notice(text) | ToDeputy::Outage(text)) => {
-                    // The wait may be long, so a second run's signals are deferred no longer.
-                    mask = snapshot.blocked;
                     afield_proto::print_notice(text);
                     continue;
                 }
@@ -584,7 +565,10 @@ impl Attempt<'_> {
         }
         .serve()
         .map_err(RunError::Signals)?;
-        Err(RunError::Instead(AlternativeStart::Again(loss.rewind(&initial))))
+        let store = self.job.rerun.as_ref().and_then(|policy| policy.store.as_deref());
+        Err(RunError::Instead(AlternativeStart::Again(
+            loss.rewind(&initial, store),
+        )))
     }
 
     fn greet(&self, channel: &OwnedFd, incoming: &mut Incoming) -> Result<(), RunError> {

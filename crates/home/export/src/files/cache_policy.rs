@@ -6,13 +6,13 @@
 use std::ffi::CStr;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, Weak};
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
+use afield_linux::Pid;
 use afield_linux::proc::age_of;
-use afield_linux::{Pid, lock};
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use tracing::debug;
@@ -20,7 +20,7 @@ use tracing::debug;
 use super::atime::Mounts;
 use super::attributes::attributes;
 use super::devices::Class;
-use super::inodes::{DEPTH_MAX, Identity, Inode, PathDescriptor};
+use super::inodes::{DEPTH_MAX, Inode, PathDescriptor};
 use super::open::OpenFile;
 use super::{Result, Tree, cgroup, nfs};
 use crate::chain::File;
@@ -78,8 +78,6 @@ pub struct CachePolicy {
     pub(super) nfs: nfs::Poller,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
-    /// The directories whose entries differ between jobs.
-    uncached: Mutex<Vec<Weak<Identity>>>,
 }
 
 impl CachePolicy {
@@ -90,7 +88,6 @@ impl CachePolicy {
             mounts: Mounts::default(),
             nfs: nfs::Poller::new(tree, this.clone()),
             watched: AtomicU32::new(0),
-            uncached: Mutex::default(),
         })
     }
 
@@ -451,28 +448,7 @@ impl CachePolicy {
         let (Some(session), Some(mark)) = (&self.session, self.watched(directory, Some(file.as_fd()))) else {
             return false;
         };
-        directory.is_directory()
-            && !self.differs_by_guest(directory)
-            && session.is_searchable_by_all(&mark, file.as_fd())
-    }
-
-    /// Returns whether [`Self::stop_caching_entries`] applies to `directory`.
-    pub(super) fn differs_by_guest(&self, directory: &Inode) -> bool {
-        let is_it =
-            |other: &Weak<Identity>| other.upgrade().is_some_and(|other| *other == directory.identity);
-        lock(&self.uncached).iter().any(is_it)
-    }
-
-    /// Drops a directory's entries from the node's cache, and keeps them out while `directory` lives.
-    pub(super) fn stop_caching_entries(&self, directory: &Arc<Identity>) {
-        let mut uncached = lock(&self.uncached);
-        uncached.retain(|other| other.strong_count() > 0);
-        uncached.push(Arc::downgrade(directory));
-        drop(uncached);
-
-        if let Some(inode) = self.tree.inodes.find(directory) {
-            self.invalidate(inode.id);
-        }
+        directory.is_directory() && session.is_searchable_by_all(&mark, file.as_fd())
     }
 
     /// Returns true if `directory` is a cgroup, and subsequent lookups of its subdirectories may be cached.

@@ -8,7 +8,6 @@ use afield_abi::fuse::{
     SeekRequest, SyncRequest, WRITE_BEHIND_ALLOWED, WriteReply, WriteRequest, write_flag,
 };
 use afield_link::contents::{Hash, hash};
-use afield_link::deferred::{self, DEFERRED};
 use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::fs::{AtFlags, FallocateFlags, OFlags, SeekFrom, StatxFlags};
 use rustix::io::{Errno, IoSlice, ReadWriteFlags};
@@ -152,10 +151,7 @@ pub(super) fn copy_range(
     }
     let from = open_files.open_file(record.handle_in, request.header.inode)?;
     let to = open_files.open_file(record.handle_out, record.inode_out)?;
-    let count = match request.header.padding {
-        DEFERRED => copy_fully(&from, &to, record)?,
-        _ => copy_in_kernel(&from, &to, record)?,
-    };
+    let count = copy_in_kernel(&from, &to, record)?;
     if wide {
         reply.record(&CopyRange64Reply { bytes: count as u64 });
     } else {
@@ -318,35 +314,6 @@ fn copy_in_kernel(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Re
     let length = range.length.min(COPY_BYTES_MAX) as usize;
     let _change = to.handle.changing(Extent::At(offset_out, length as u64));
     rustix::fs::copy_file_range(from, Some(&mut offset_in), to, Some(&mut offset_out), length)
-}
-
-/// Copies a whole byte range between two files, stopping early only at the end of the source. Used when the
-/// node has already reported success to the guest, which can therefore neither retry nor fall back to reading
-/// and writing.
-fn copy_fully(from: &OpenFile, to: &OpenFile, range: CopyRangeRequest) -> Result<usize> {
-    if range.length > deferred::COPY_BYTES_MAX {
-        return Err(Errno::INVAL);
-    }
-    from.inode.0.check_complete()?;
-
-    let mut done = copy_in_kernel(from, to, range).unwrap_or(0);
-    while done < range.length as usize {
-        let mut data = vec![0; range.length as usize - done];
-        let [offset_in, offset_out] =
-            [range.offset_in, range.offset_out].map(|start| start.saturating_add(done as u64));
-        let count = match from.translated(false)? {
-            Some(contents) => contents.read(&mut data, offset_in)?,
-            None => rustix::io::pread(from, &mut data[..], offset_in)?,
-        };
-        if count == 0 {
-            break;
-        }
-        done += match write_at(to, &data[..count], offset_out, 0)? {
-            0 => return Err(Errno::IO),
-            written => written,
-        };
-    }
-    Ok(done)
 }
 
 fn read_translated(contents: &dyn Contents, size: usize, offset: u64) -> Result<Vec<u8>> {

@@ -3,22 +3,17 @@
 //!
 //! They pass through the same handlers and file-system layers as other requests, so a node gains no rights by
 //! deferring. This module decides in which directories failures are unlikely enough to allow deferring, gives
-//! new files the IDs that the node has chosen, and compares each result with the node's prediction.
+//! new files the IDs that the node has chosen, and finds the requests that have failed.
 
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
 use std::sync::Arc;
 
 use afield_abi::fuse::{
-    CopyRangeRequest, CreateRequest, EntryReply, MakeDirectoryRequest, Opcode, OpenReply, RenameRequest,
-    ReplyHeader, RequestHeader, open_reply_flag,
+    CreateRequest, EntryReply, Opcode, OpenReply, RenameRequest, ReplyHeader, RequestHeader, open_reply_flag,
 };
 use afield_link::deferred::{DEFERRED, assigned_id};
-use afield_link::post_op::{self, DEFERRABLE, EMPTY};
-use afield_linux::Pid;
 use rustix::fs::{OFlags, Statx};
 use rustix::io::Errno;
 use zerocopy::FromBytes;
@@ -31,12 +26,6 @@ use super::{CachePolicy, Result, Tree, sys, write_behind};
 /// node reports success to the guest before home has created the file. A node has at most 1,024 such
 /// creations outstanding.
 const FREE_INODES_MIN: u64 = 1 << 15;
-
-/// Keeps the node from caching the entries of one directory until it is dropped.
-#[derive(Debug)]
-pub struct UncachedDirectory {
-    _identity: Arc<Identity>,
-}
 
 /// Allows a node to defer requests, and checks their results.
 #[derive(Debug)]
@@ -58,18 +47,6 @@ impl Deferral {
     /// Returns whether the node can defer any requests.
     pub fn is_enabled(&self) -> bool {
         self.is_enabled
-    }
-
-    /// Makes the node look up each entry of the directory at `path` anew, so that the result can depend on the
-    /// guest. Returns `None` if there is no such directory.
-    pub fn stop_caching(&self, path: &Path) -> Option<UncachedDirectory> {
-        let directory = self
-            .tree
-            .resolve(Pid::NONE, path.as_os_str().as_bytes(), true)
-            .ok()?;
-        let identity = Arc::new(Identity::of(&self.tree.layers().stat(&directory).ok()?));
-        self.cache.stop_caching_entries(&identity);
-        Some(UncachedDirectory { _identity: identity })
     }
 
     /// Returns whether a directory's file system has enough free space for asynchronous writes and creations.
@@ -113,55 +90,37 @@ impl Deferral {
         )
     }
 
-    /// Checks that the node correctly predicted home's `reply` to a FUSE request. To save a round trip, the
-    /// node may give the guest a result before home replies. On a mismatch, this invalidates the node's cache
-    /// of the affected inodes, and returns a description for the user.
+    /// Examines home's `reply` to a FUSE request. If the request was deferred and has failed, this invalidates the
+    /// node's cache of the affected inodes, and returns a description for the user.
     ///
     /// The request must have been executed [in arrival order](super::FileService::is_in_order). Call before sending the
     /// reply or reading the node's next frame.
-    pub fn check_prediction(&self, request: &[u8], reply: &[u8]) -> Option<String> {
+    pub fn failure(&self, request: &[u8], reply: &[u8]) -> Option<String> {
         let mut request = Request::new(request).ok()?;
         let header = request.header;
-        let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
+        let (status, _) = ReplyHeader::read_from_prefix(reply).ok()?;
         let opcode = Opcode::from_wire(header.opcode).filter(|_| header.padding == DEFERRED)?;
 
-        let (action, inode) = match opcode {
-            Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink => {
-                return self.check_creation(opcode, request, reply);
+        let errno = afield_linux::Errno::from_raw(-status.error);
+
+        match opcode {
+            Opcode::Create => self.check_creation(request, reply),
+            _ if status.error == 0 => None,
+            Opcode::Unlink | Opcode::RemoveDirectory => {
+                Some(self.fail("remove", header.inode, request.name().ok(), errno))
             }
-            Opcode::Unlink | Opcode::RemoveDirectory | Opcode::Rename if status.error != 0 => {
-                let mut action = "remove";
-                if opcode == Opcode::Rename {
-                    action = "rename";
-                    self.cache
-                        .invalidate(request.record::<RenameRequest>().ok()?.new_directory);
-                }
-                let errno = afield_linux::Errno::from_raw(-status.error);
-                return Some(self.fail(action, header.inode, request.name().ok(), errno));
+            Opcode::Rename => {
+                self.cache
+                    .invalidate(request.record::<RenameRequest>().ok()?.new_directory);
+                Some(self.fail("rename", header.inode, request.name().ok(), errno))
             }
-            Opcode::SetAttributes => ("set the attributes of", header.inode),
-            Opcode::CopyRange | Opcode::CopyRange64 => {
-                let copy: CopyRangeRequest = request.record().ok()?;
-                if u32::read_from_prefix(body).is_ok_and(|(count, _)| u64::from(count) != copy.length) {
-                    self.cache.invalidate(copy.inode_out);
-                    let source = self.tree.shown_path(header.inode, None);
-                    return Some(format!("{source:?} shrank while it was being copied"));
-                }
-                ("write", copy.inode_out)
-            }
-            _ => return None,
-        };
-        (status.error != 0)
-            .then(|| self.fail(action, inode, None, afield_linux::Errno::from_raw(-status.error)))
+            _ => Some(self.fail("change", header.inode, None, errno)),
+        }
     }
 
-    fn check_creation(&self, opcode: Opcode, mut request: Request<'_>, reply: &[u8]) -> Option<String> {
+    fn check_creation(&self, mut request: Request<'_>, reply: &[u8]) -> Option<String> {
         let (parent, inode) = (request.header.inode, assigned_id(&request.header));
-        match opcode {
-            Opcode::Create => _ = request.record::<CreateRequest>(),
-            Opcode::MakeDirectory => _ = request.record::<MakeDirectoryRequest>(),
-            _ => {}
-        }
+        request.record::<CreateRequest>().ok()?;
         let name = request.name().ok()?;
         let (status, body) = ReplyHeader::read_from_prefix(reply).ok()?;
 
@@ -169,15 +128,8 @@ impl Deferral {
         self.cache.forget_inode(inode, 1);
         match EntryReply::read_from_prefix(body) {
             Ok((entry, rest)) if entry.inode == inode => {
-                let is_cacheable = match opcode {
-                    Opcode::Create => OpenReply::read_from_prefix(rest)
-                        .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0),
-                    Opcode::MakeDirectory => post_op::decode(rest).is_ok_and(|all| {
-                        all.iter()
-                            .any(|after| after.flags & (EMPTY | DEFERRABLE) == EMPTY | DEFERRABLE)
-                    }),
-                    _ => true,
-                };
+                let is_cacheable = OpenReply::read_from_prefix(rest)
+                    .is_ok_and(|(open, _)| open.open_flags & open_reply_flag::KEEP_CACHE != 0);
                 if entry.entry_valid == 0 {
                     self.cache.invalidate(parent);
                 }

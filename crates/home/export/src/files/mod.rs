@@ -90,7 +90,7 @@ pub use cache_policy::{CachePolicy, Validity};
 pub use callers::Callers;
 use changes::Changes;
 use decode::{Reply, Request};
-pub use deferred::{Deferral, UncachedDirectory};
+pub use deferred::Deferral;
 pub use descriptor_budget::DescriptorUsage;
 pub use inodes::PathDescriptor;
 pub use locks::{LOCK_OFD, LockKind, LockWait, get_lock_reply, is_record_lock, status_reply};

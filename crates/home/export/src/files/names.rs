@@ -373,9 +373,6 @@ impl Names {
         self.tree
             .layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Symlink(target))?;
-        deferred::assign_inode(&self.tree, &request.header, || {
-            self.tree.layers().stat_entry(&directory.entry(name))
-        });
         self.reply_created(parent, &directory, name, libc::S_IFLNK, reply)
     }
 
@@ -406,9 +403,6 @@ impl Names {
         self.tree
             .layers_for(request.header.pid)
             .make(&directory.entry(name), NewFile::Directory(mode))?;
-        deferred::assign_inode(&self.tree, &request.header, || {
-            self.tree.layers().stat_entry(&directory.entry(name))
-        });
         self.reply_created(parent, &directory, name, libc::S_IFDIR, reply)
     }
 

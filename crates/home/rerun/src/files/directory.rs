@@ -62,7 +62,7 @@ impl LogDirectory {
 
         // A log without a header would spoil the earlier ones.
         let (temporary, path) = (directory.join("new"), directory.join("log"));
-        let mut log = Log::new(Arc::new(File::create_new(&temporary)?), 0, Some(directory));
+        let mut log = Log::new(Arc::new(File::create_new(&temporary)?), directory);
         log.initialize()?;
         fs::rename(temporary, path)?;
         Ok(log)
@@ -78,7 +78,7 @@ impl LogDirectory {
         {
             match File::open(directory.join("log")) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                file => logs.push(Log::new(Arc::new(file?), 0, Some(directory))),
+                file => logs.push(Log::new(Arc::new(file?), directory)),
             }
         }
         Ok(logs)
@@ -95,7 +95,7 @@ impl LogDirectory {
 
     /// Removes logs whose changes have been undone.
     pub fn remove(&self, logs: &[Log]) -> io::Result<()> {
-        self.remove_each(logs.iter().filter_map(|log| log.directory.clone()))
+        self.remove_each(logs.iter().map(|log| log.directory.clone()))
     }
 
     fn remove_each(&self, mut directories: impl Iterator<Item = PathBuf>) -> io::Result<()> {

@@ -1,24 +1,18 @@
 //! Logs the changes that guests make through the file service.
 
-use std::ffi::{CStr, OsStr, OsString};
+use std::ffi::{CStr, OsString};
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use afield_export::chain::{
-    Attribute, Entry, Extent, File, Handle, Intent, Layer, Listed, NewFile, Next, Result,
-};
-use afield_home_sys::thread::lock;
+use afield_export::chain::{Attribute, Entry, Extent, File, Handle, Intent, Layer, NewFile, Next, Result};
 use afield_linux::Pid;
-use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, Statx, XattrFlags};
+use rustix::fs::{AtFlags, Mode, OFlags, RenameFlags, XattrFlags};
 use rustix::io::Errno;
 
 use super::log::Record;
-use super::record::{State, Writer, is_setting};
-use super::{Recorder, Status, is_used_early};
-use crate::Severity;
+use super::record::{State, Writer};
+use super::{Recorder, Status};
 
 impl Writer {
     /// Logs the file at `entry`, whose name is about to change, and returns the path.
@@ -40,28 +34,6 @@ impl Writer {
 }
 
 impl Recorder {
-    /// Rules out a rerun unless `is_harmless`. A rerun starts unasked, so it avoids files that other programs
-    /// are likely to use as well.
-    fn restrict(
-        &self,
-        next: Next<'_>,
-        file: &File,
-        action: &str,
-        is_harmless: impl FnOnce(&Writer, &Status) -> bool,
-    ) {
-        let Some(journal) = self.journal() else { return };
-        self.write(&mut self.lock(), |writer| {
-            let path = next.path(file)?;
-            if is_setting(&path) || !is_harmless(writer, &Status::of(file)?) {
-                journal.rule_out(
-                    Severity::Noticeable,
-                    &format!("it has {action} {}", path.display()),
-                );
-            }
-            Ok(())
-        });
-    }
-
     /// Logs the record that `describe` returns, runs `change`, and withdraws the record if that fails.
     fn announce<T>(
         &self,
@@ -78,13 +50,7 @@ impl Recorder {
             (Err(_), Some(length)) => writer.log.set_length(length),
             _ => writer.append(&Record::Done, &[]).map(drop),
         });
-        result.inspect(|_| self.note_change())
-    }
-
-    fn note_change(&self) {
-        if let Some(journal) = self.journal() {
-            journal.note_change();
-        }
+        result
     }
 
     /// Runs `create`, which adds `entry` for a new file or for the existing file `linked`.
@@ -116,7 +82,6 @@ impl Recorder {
 
         self.write(&mut state, |writer| {
             let (path, status) = (path?, Status::new(next.stat_entry(entry)?));
-            writer.has_new_metadata |= path.extension().is_some_and(|extension| extension == "rmeta");
             writer.observe(status, linked.is_none())?;
             writer.append(&Record::Created(path.into(), status.identity), &[])
         });
@@ -165,77 +130,31 @@ impl<F> fmt::Debug for RecordingLayer<F> {
 
 impl<F: Fn(Pid) -> Option<Arc<Recorder>>> RecordingLayer<F> {
     fn recorder(&self, next: Next<'_>) -> Option<Arc<Recorder>> {
-        self.0(next.pid()).filter(|recorder| !recorder.is_obsolete())
+        self.0(next.pid())
     }
 
-    /// Returns whether `entry` is a [leftover directory](crate::Journal::leftovers) that the guest must not see
-    /// yet. With `is_made`, it sees it from now on.
-    fn is_leftover(&self, next: Next<'_>, entry: &Entry<'_>, is_made: bool) -> bool {
-        let Some(recorder) = self.0(next.pid()) else {
-            return false;
-        };
-        let mut leftovers = lock(&recorder.leftovers);
-        let is_it = |path: &PathBuf| {
-            path.file_name().map(OsStr::as_bytes) == Some(entry.name.to_bytes())
-                && next.entry_path(entry).is_ok_and(|own| own == *path)
-        };
-        match is_made {
-            true => leftovers.extract_if(.., |path| is_it(path)).count() > 0,
-            false => leftovers.iter().any(is_it),
-        }
-    }
-
-    /// Runs a change of owner or extended attributes. Only its effect on the mode is certain to be undone.
+    /// Runs a change of extended attributes. Only its effect on the mode is certain to be undone.
     fn change_lastingly(
         &self,
         next: Next<'_>,
         file: &File,
         change: impl FnOnce() -> Result<()>,
     ) -> Result<()> {
-        let _change = self.recorder(next).map(|recorder| {
-            recorder.restrict(next, file, "changed the attributes of", Writer::is_new);
-            recorder.changing(file, Extent::Attributes)
-        });
+        let _change = self
+            .recorder(next)
+            .map(|recorder| recorder.changing(file, Extent::Attributes));
         change()
     }
 }
 
 impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer<F> {
-    fn stat_entry(&self, next: Next<'_>, entry: &Entry<'_>) -> Result<Statx> {
-        match self.is_leftover(next, entry, false) {
-            true => Err(Errno::NOENT),
-            false => next.stat_entry(entry),
-        }
-    }
-
-    fn list(&self, next: Next<'_>, directory: &File) -> Result<Option<Vec<Listed>>> {
-        let leftovers = self.0(next.pid()).map(|recorder| lock(&recorder.leftovers).clone());
-        let mut hidden = leftovers.unwrap_or_default();
-        hidden.retain(|path| next.path(directory).is_ok_and(|own| path.parent() == Some(&own)));
-        if hidden.is_empty() {
-            return next.list(directory);
-        }
-
-        let mut entries = next.entries(directory)?;
-        for name in hidden.iter().filter_map(|path| path.file_name()) {
-            entries.retain(|entry| entry.name.to_bytes() != name.as_bytes());
-        }
-        Ok(Some(entries))
-    }
-
     fn open(&self, next: Next<'_>, file: &File, flags: OFlags) -> Result<Box<dyn Handle>> {
         let recorder = (Intent::of_open(flags) == Intent::Change).then(|| self.recorder(next));
         let Some(recorder) = recorder.flatten() else {
             return next.open(file, flags);
         };
 
-        let (appends, truncates) = (flags.contains(OFlags::APPEND), flags.contains(OFlags::TRUNC));
-        let action = if appends { "appended to" } else { "modified" };
-        recorder.restrict(next, file, action, |writer, status| {
-            writer.is_new(status) || writer.is_modified(status) || !appends && (truncates || status.size == 0)
-        });
-
-        let is_cut = truncates && next.access(file, rustix::fs::Access::WRITE_OK).is_ok();
+        let is_cut = flags.contains(OFlags::TRUNC) && next.access(file, rustix::fs::Access::WRITE_OK).is_ok();
         let _change = is_cut.then(|| recorder.changing(file, Extent::From(0)));
         Ok(recorder.wrap(next.open(file, flags)?))
     }
@@ -251,9 +170,6 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
             return next.create(entry, flags, mode);
         };
         let (file, handle) = recorder.add(next, entry, None, || next.create(entry, flags, mode))?;
-        if flags.contains(OFlags::APPEND) {
-            recorder.restrict(next, &file, "appended to", |_, _| false);
-        }
         Ok((file, recorder.wrap(handle)))
     }
 
@@ -272,12 +188,6 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
     }
 
     fn make(&self, next: Next<'_>, entry: &Entry<'_>, new: NewFile<'_>) -> Result<()> {
-        let was_hidden = self.is_leftover(next, entry, true);
-        if was_hidden && matches!(new, NewFile::Directory(_)) && next.stat_entry(entry).is_ok() {
-            self.recorder(next).inspect(|recorder| recorder.note_change());
-            return Ok(());
-        }
-
         match self.recorder(next) {
             Some(recorder) => recorder.add(next, entry, None, || next.make(entry, new)),
             None => next.make(entry, new),
@@ -297,15 +207,6 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
         };
         let mut state = recorder.lock();
         let file = next.lookup(entry)?;
-
-        // rustc unlinks the old file just before it renames the new one, which readers could notice.
-        if let (Some((_, 1..)), Some(writer)) = (&recorder.rerun, &state.writer)
-            && writer.has_new_metadata
-            && is_used_early(&next.entry_path(entry)?)
-            && !writer.is_new(&Status::new(next.stat(&file)?))
-        {
-            return Err(Errno::BUSY);
-        }
 
         let describe = |writer: &mut Writer| {
             writer
@@ -360,16 +261,14 @@ impl<F: Fn(Pid) -> Option<Arc<Recorder>> + Send + Sync> Layer for RecordingLayer
     }
 
     fn set_attribute(&self, next: Next<'_>, file: &File, attribute: Attribute<'_>) -> Result<()> {
-        let set = || next.set_attribute(file, attribute);
         let extent = match attribute {
-            Attribute::Owner(..) => return self.change_lastingly(next, file, set),
             Attribute::Size(size) => Extent::From(size),
-            Attribute::Mode(_) | Attribute::Times(_) => Extent::Attributes,
+            Attribute::Owner(..) | Attribute::Mode(_) | Attribute::Times(_) => Extent::Attributes,
         };
         let _change = self
             .recorder(next)
             .map(|recorder| recorder.changing(file, extent));
-        set()
+        next.set_attribute(file, attribute)
     }
 
     fn set_xattr(

@@ -42,7 +42,7 @@ pub(super) fn with_access<T>(file: impl AsFd, work: impl Fn() -> rustix::io::Res
 }
 
 /// Sets a file's mode and, where permitted, its owner and modification time.
-pub(super) fn set_attributes(file: impl AsFd, status: &Status) -> io::Result<()> {
+pub(crate) fn set_attributes(file: impl AsFd, status: &Status) -> io::Result<()> {
     let (mut mode, (user, group)) = (status.mode, status.owner);
     let (user, group) = (Uid::from_raw_unchecked(user), Gid::from_raw_unchecked(group));
     if Status::of(&file)?.owner != status.owner
@@ -102,7 +102,7 @@ pub(super) fn write_xattrs(file: impl AsFd, xattrs: &Xattrs) -> io::Result<()> {
 
 /// A directory and a name. The path is resolved without following symbolic links: logged paths contain none,
 /// and a node could plant one to redirect the rollback.
-pub(super) struct Location<'a> {
+pub(crate) struct Location<'a> {
     pub directory: OwnedFd,
     pub name: &'a OsStr,
 }

@@ -15,8 +15,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Status};
-use crate::Journal;
-use crate::journal::LOG_START;
 
 const MAGIC: [u8; 8] = *b"AFIELDU1";
 
@@ -152,31 +150,24 @@ fn boot_id() -> io::Result<String> {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id")
 }
 
-/// The changes of one run of a program, or of one interval between checkpoints.
+/// The changes of one interval between checkpoints.
 #[derive(Debug)]
 pub struct Log {
     file: Arc<File>,
-    /// The position of the header in `file`.
-    start: u64,
-    /// The place for hard links to removed files. A rerun has none.
-    pub(super) directory: Option<PathBuf>,
+    /// The place for hard links to removed files.
+    pub(super) directory: PathBuf,
     /// The writer's copy.
     header: Header,
 }
 
 impl Log {
-    pub(crate) fn of_journal(journal: &Journal) -> Self {
-        Self::new(Arc::clone(&journal.file), LOG_START as u64, None)
-    }
-
-    pub(super) fn new(file: Arc<File>, start: u64, directory: Option<PathBuf>) -> Self {
+    pub(super) fn new(file: Arc<File>, directory: PathBuf) -> Self {
         let header = Header {
             magic: MAGIC,
             ..Header::default()
         };
         Self {
             file,
-            start,
             directory,
             header,
         }
@@ -193,21 +184,21 @@ impl Log {
     }
 
     /// Publishes or withdraws entries.
-    pub(crate) fn set_length(&mut self, length: u64) -> io::Result<()> {
+    pub(super) fn set_length(&mut self, length: u64) -> io::Result<()> {
         (self.header.length, self.header.is_flushed) = (length, false);
-        self.rewrite(self.start, &self.header)
+        self.rewrite(0, &self.header)
     }
 
     pub(super) fn degrade(&mut self, coverage: Coverage) -> io::Result<()> {
         self.header.coverage = self.header.coverage.max(coverage);
-        self.rewrite(self.start, &self.header)
+        self.rewrite(0, &self.header)
     }
 
     /// Makes the log usable after a reboot, or on another machine with the same files.
     pub(super) fn flush(&mut self) -> io::Result<()> {
         self.file.sync_data()?;
         self.header.is_flushed = true;
-        self.rewrite(self.start, &self.header)?;
+        self.rewrite(0, &self.header)?;
         self.file.sync_data()
     }
 
@@ -221,7 +212,7 @@ impl Log {
         let lengths = [encoded.len() as u64, data.len() as u64].map(u64::to_le_bytes);
         let entry = [lengths.as_flattened(), &encoded, data].concat();
 
-        let position = self.start + SLOT_BYTES as u64 + self.length();
+        let position = SLOT_BYTES as u64 + self.length();
         self.file.write_all_at(&entry, position)?;
         self.set_length(self.length() + entry.len() as u64)?;
         Ok(position + (entry.len() - data.len()) as u64)
@@ -238,10 +229,10 @@ impl Log {
 
     fn read_header(&self) -> io::Result<Header> {
         // The writer has not begun, so the job has changed nothing.
-        if self.file.metadata()?.len() == self.start {
+        if self.file.metadata()?.len() == 0 {
             return Ok(Header::default());
         }
-        let header: Header = self.piece(self.start, SLOT_BYTES as u64).decode()?;
+        let header: Header = self.piece(0, SLOT_BYTES as u64).decode()?;
         (header.magic == MAGIC).then_some(header).ok_or_else(damaged)
     }
 
@@ -255,7 +246,7 @@ impl Log {
 
     /// Returns the records and their data, oldest first.
     pub(super) fn read(&self) -> io::Result<Vec<(Record, Piece)>> {
-        let (mut position, mut entries) = (self.start + SLOT_BYTES as u64, Vec::new());
+        let (mut position, mut entries) = (SLOT_BYTES as u64, Vec::new());
         let end = position.saturating_add(self.read_header()?.length);
         let limit = end.min(self.file.metadata()?.len());
 

@@ -1,9 +1,8 @@
-//! The undo log of a job's changes to home's files, for reruns and for checkpoints.
+//! The undo log of a job's changes to home's files since a checkpoint, in a [`LogDirectory`].
 //!
-//! The agent logs each change before making it ([`Recorder`]). After a loss, the log is compared with the file
-//! system, which yields a [`Plan`] or a conflict. A [`Transaction`] executes the plan, and can revert it.
-//!
-//! A rerun's log is part of its [`Journal`](crate::Journal). A checkpoint's is a [`LogDirectory`].
+//! The agent logs each change before making it ([`Recorder`]). For a restore, the log is compared with the file
+//! system, which yields a [`Plan`] or a conflict. A [`Transaction`] executes the plan, and can revert it. Whatever it
+//! removes goes to a [`Store`].
 
 mod directory;
 mod handles;
@@ -12,6 +11,7 @@ mod location;
 mod log;
 mod plan;
 mod record;
+mod steps;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -28,6 +28,7 @@ use serde::{Deserialize, Serialize};
 pub use directory::LogDirectory;
 pub use handles::DeputyFiles;
 pub use layer::RecordingLayer;
+pub(crate) use location::{Location, set_attributes};
 pub use log::{Coverage, Log, Piece};
 pub use plan::Plan;
 pub use record::Recorder;
@@ -45,21 +46,19 @@ pub enum UndoError {
     File { path: PathBuf, source: io::Error },
 }
 
-fn shown(path: &Path) -> String {
+pub(crate) fn shown(path: &Path) -> String {
     presentable(&path.to_string_lossy())
 }
 
-/// Undoes a lost program's changes to files. Changes nothing if another process has changed one of them.
-///
-/// Returns the program's new directories that remain, because they hold other files.
-pub fn undo(journal: &crate::Journal) -> Result<Vec<PathBuf>, UndoError> {
-    let plan = Plan::for_rerun(&Log::of_journal(journal))?;
-    Transaction::new(None).apply(&plan.steps)?;
+/// Returns what `path` is called after `from` has been renamed to `to`, if that affects it.
+pub(crate) fn moved(path: &Path, from: &Path, to: &Path) -> Option<PathBuf> {
+    path.starts_with(from)
+        .then(|| to.iter().chain(path.iter().skip(from.iter().count())).collect())
+}
 
-    let steps = plan.steps.into_iter();
-    let removals = steps.filter(|step| matches!(step.action, Action::RemoveDirectory));
-    let remains = |path: &PathBuf| path.read_dir().is_ok_and(|mut entries| entries.next().is_some());
-    Ok(removals.map(|step| step.path).filter(remains).collect())
+/// Returns whether `path` is a setting of the kernel rather than data.
+pub(crate) fn is_setting(path: &Path) -> bool {
+    path.starts_with("/proc") || path.starts_with("/sys")
 }
 
 /// Identifies a file. The birth time is included because inode numbers are reused.
@@ -91,7 +90,7 @@ pub struct Status {
 }
 
 impl Status {
-    fn new(stat: Statx) -> Self {
+    pub(crate) fn new(stat: Statx) -> Self {
         Self {
             identity: Identity {
                 device: rustix::fs::makedev(stat.stx_dev_major, stat.stx_dev_minor),
@@ -142,17 +141,8 @@ impl Status {
     /// Returns whether nothing has changed between two states of a file. Only a regular file's size and
     /// time count: those of a directory or FIFO change with any use. The mode does not count, because
     /// deputies set ACLs without the file service.
-    fn is_same_version(&self, other: &Self) -> bool {
+    pub(crate) fn is_same_version(&self, other: &Self) -> bool {
         self.kind() == other.kind()
             && (!self.kind().is_file() || (self.size, self.modified) == (other.size, other.modified))
     }
-}
-
-/// Returns true if `path` is a Rust crate's metadata file (`lib*.rmeta`). A rerun must leave it in place,
-/// because cargo may already be compiling dependent crates that read it.
-fn is_used_early(path: &Path) -> bool {
-    path.extension().is_some_and(|extension| extension == "rmeta")
-        && path
-            .file_name()
-            .is_some_and(|name| name.as_encoded_bytes().starts_with(b"lib") && name != "lib.rmeta")
 }

@@ -4,17 +4,18 @@
 //! from the model's final state, another process has interfered, and nothing is undone: a database is
 //! several files.
 //!
-//! Contents are put back first, under the current names. Then the job's new files are removed, and the other
-//! changes to names are reversed, newest first. Temporary files take no step at all.
+//! The changes to names are reversed, newest first. The job's new files are removed as late as possible
+//! ([`Sequence`]). Temporary files take no step at all.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 
 use super::location::Xattrs;
 use super::log::{Latest, Record, damaged};
-use super::{Action, Identity, Log, Piece, Status, Step, UndoError, is_used_early};
+use super::steps::Sequence;
+use super::{Action, Identity, Log, Piece, Status, Step, UndoError, moved};
 
 /// If the agent or a deputy died during a change, a modification time this soon after is that change's.
 const CHANGE_SECONDS_MAX: i64 = 2;
@@ -93,7 +94,6 @@ pub struct Plan {
     events: Vec<(PathBuf, Event)>,
     /// The first name that another process took or replaced between two of the job's changes.
     contested: Option<PathBuf>,
-    is_rerun: bool,
 }
 
 fn find(path: &Path) -> Result<Option<Status>, UndoError> {
@@ -103,24 +103,10 @@ fn find(path: &Path) -> Result<Option<Status>, UndoError> {
     })
 }
 
-/// Returns what `path` is called after `from` has been renamed to `to`, if that affects it.
-fn moved(path: &Path, from: &Path, to: &Path) -> Option<PathBuf> {
-    path.starts_with(from)
-        .then(|| to.iter().chain(path.iter().skip(from.iter().count())).collect())
-}
-
 impl Plan {
     /// Plans the return to a checkpoint. `messages` are files to which others may have printed as well.
     pub fn for_checkpoint(logs: &[Log], messages: &[&Path]) -> Result<Self, UndoError> {
         Self::default().build(logs, messages)
-    }
-
-    pub(super) fn for_rerun(log: &Log) -> Result<Self, UndoError> {
-        Self {
-            is_rerun: true,
-            ..Self::default()
-        }
-        .build(std::slice::from_ref(log), &[])
     }
 
     /// Returns the status that the file which was at `path` will have after the steps, and where its
@@ -167,6 +153,7 @@ impl Plan {
             }
         }
 
+        self.skip_recreated()?;
         let present = self.check()?;
         self.add_steps(present);
         Ok(self)
@@ -193,8 +180,8 @@ impl Plan {
                     self.inodes[index].pieces.push(Piece { offset, ..data });
                 }
                 Record::Retained(file, number) => {
-                    let (index, directory) = (self.index(file)?, log.directory.as_ref().ok_or_else(damaged)?);
-                    self.inodes[index].retained = Some(directory.join(number.to_string()));
+                    let index = self.index(file)?;
+                    self.inodes[index].retained = Some(log.directory.join(number.to_string()));
                 }
                 Record::Xattr(file, name, value) => {
                     let index = self.index(file)?;
@@ -362,6 +349,36 @@ impl Plan {
         Ok(())
     }
 
+    /// Drops the removals that an interrupted restore has taken back already.
+    fn skip_recreated(&mut self) -> Result<(), UndoError> {
+        // A renamed directory changes the meaning of paths, so only those that no rename concerns are compared.
+        let renames = self.events.iter().filter_map(|(from, event)| match event {
+            Event::RenamedTo(to) => Some([from.clone(), to.clone()]),
+            _ => None,
+        });
+        let renamed: HashSet<PathBuf> = renames.flatten().collect();
+
+        let (mut seen, mut recreated) = (HashSet::new(), HashSet::new());
+        for (path, event) in &self.events {
+            if seen.insert(path)
+                && let Event::Removed(index) = event
+                && !path.ancestors().any(|above| renamed.contains(above))
+                && let Some(found) = find(path)?
+                && self.inodes[*index].former.is_same_version(&found)
+                && self.inodes[*index].former.mode == found.mode
+                && self
+                    .link(path)
+                    .is_none_or(|link| !self.inodes[link.inode].is(&found))
+            {
+                recreated.insert(path.clone());
+            }
+        }
+
+        self.events.retain(|(path, _)| !recreated.contains(path));
+        self.names.retain(|path, _| !recreated.contains(path));
+        Ok(())
+    }
+
     /// Compares the model with the file system, and returns the entries that exist.
     fn check(&self) -> Result<Vec<(PathBuf, Link, Status)>, UndoError> {
         let conflict = |path: &Path| Err(UndoError::Conflict(path.into()));
@@ -386,23 +403,11 @@ impl Plan {
             ) {
                 (Some((_, inode)), _) if !is_changed(inode) => {}
                 (Some((link, inode)), Some(found)) if inode.is(&found) => {
-                    // The programs of a build share their output directories.
-                    if inode.is_new && found.kind().is_dir() && !self.is_rerun {
+                    if inode.is_new && found.kind().is_dir() {
                         self.check_entries(path)?;
                     }
                     present.push((path.clone(), link, found));
                 }
-
-                // They may also race to install the same file in a cache.
-                (Some((link, inode)), Some(found))
-                    if self.is_rerun
-                        && link.is_disposable
-                        && !name.is_needed
-                        && found.identity != inode.former.identity => {}
-
-                // Another process has done what the rollback would do.
-                (Some((_, inode)), None) if self.is_rerun && inode.is_new && !name.is_needed => {}
-
                 (
                     None
                     | Some((
@@ -457,7 +462,7 @@ impl Plan {
     }
 
     fn add_steps(&mut self, present: Vec<(PathBuf, Link, Status)>) {
-        let (mut originals, mut removals, mut kept) = (HashMap::new(), Vec::new(), Vec::new());
+        let (mut originals, mut sequence) = (HashMap::new(), Sequence::default());
         for (path, link, found) in present {
             let inode = &self.inodes[link.inode];
             if originals.insert(link.inode, path.clone()).is_none() && !inode.is_new && inode.is_modified() {
@@ -470,32 +475,34 @@ impl Plan {
                     status,
                     pieces: inode.contents(),
                 };
-                self.steps.push(action.at(&path));
+                // A retained file is not in the tree, and a directory's mode may be in the way of other steps.
+                match found.kind().is_file() && inode.retained.as_ref() != Some(&path) {
+                    true => sequence.postpone(action.at(&path)),
+                    false => sequence.push(action.at(&path)),
+                }
             }
-            match link.is_disposable {
-                true if self.is_rerun && is_used_early(&path) => kept.push(path),
-                true => removals.push(Action::Remove(inode.is_new.then_some(found)).at(&path)),
-                false => {}
+            if link.is_disposable {
+                sequence.postpone(Action::Remove(inode.is_new.then_some(found)).at(&path));
             }
         }
-        self.steps.append(&mut removals);
 
-        for (path, event) in self.events.iter().rev().filter(|(path, _)| !kept.contains(path)) {
-            self.steps.push(match event {
-                Event::MadeDirectory => Action::RemoveDirectory.at(path),
-                Event::RenamedTo(target) => Action::Rename(path.clone()).at(target),
+        for (path, event) in self.events.iter().rev() {
+            match event {
+                Event::MadeDirectory => sequence.postpone(Action::RemoveDirectory.at(path)),
+                Event::RenamedTo(target) => sequence.push(Action::Rename(path.clone()).at(target)),
                 Event::Removed(index) => {
                     let (inode, original) = (&self.inodes[*index], originals.get(index).cloned());
-                    Action::Create {
+                    let action = Action::Create {
                         status: inode.former,
                         pieces: inode.contents(),
                         original,
                         xattrs: inode.xattrs.clone(),
                         is_retained: inode.retained.is_some(),
-                    }
-                    .at(path)
+                    };
+                    sequence.push(action.at(path));
                 }
-            });
+            }
         }
+        self.steps = sequence.finish();
     }
 }

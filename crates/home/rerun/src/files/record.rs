@@ -5,7 +5,6 @@ use std::io;
 use std::ops::Range;
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use afield_export::chain::Extent;
@@ -15,17 +14,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::location::{link, proc_path, read_xattrs, reopen};
 use super::log::{Latest, Record, slot};
-use super::{Coverage, Identity, Log, Status};
-use crate::{Journal, Severity};
+use super::{Coverage, Identity, Log, Status, is_setting};
 
-/// The limit of a rerun's log, which is in memory.
-const MEMORY_BYTES_MAX: u64 = 512 << 20;
-
-/// The most former contents that are saved for a job that runs again only after a wrong prediction. Copying more
-/// would cost more than predictions save.
-const SPECULATION_BYTES_MAX: u64 = 4 << 20;
-
-/// The limits of a checkpoint's log. At a quarter of either, it asks for an early checkpoint.
+/// The limits of a log. At a quarter of either, it asks for an early checkpoint.
 const DISK_BYTES_MAX: u64 = 4 << 30;
 const ENTRIES_MAX: u64 = 4 << 20;
 
@@ -39,10 +30,6 @@ const COPY_BYTES_MAX: u64 = 1 << 20;
 /// Logs the changes of all of a job's processes, on any node.
 #[derive(Debug, Default)]
 pub struct Recorder {
-    /// For a rerun: the journal, and the attempt that is recorded.
-    pub(super) rerun: Option<(Arc<Journal>, u64)>,
-    /// The [leftover directories](Journal::leftovers) that this run has not made again yet.
-    pub(super) leftovers: Mutex<Vec<PathBuf>>,
     /// Locked during each change to names, so that those are logged in order.
     state: Mutex<State>,
 }
@@ -62,10 +49,6 @@ pub(super) struct Writer {
     files: HashMap<Identity, Tracked>,
     entries: u64,
     retained_bytes: u64,
-    /// How many more bytes of former contents may be saved, apart from the limit of the whole log.
-    savable_bytes: u64,
-    /// Whether the program has created an `.rmeta` file.
-    pub has_new_metadata: bool,
 }
 
 #[derive(Debug)]
@@ -90,31 +73,24 @@ impl Writer {
             files: HashMap::new(),
             entries: 0,
             retained_bytes: 0,
-            savable_bytes: u64::MAX,
-            has_new_metadata: false,
         }
     }
 
-    pub fn is_new(&self, file: &Status) -> bool {
+    fn is_new(&self, file: &Status) -> bool {
         file.links == 0 || self.files.get(&file.identity).is_some_and(|file| file.is_new)
     }
 
-    pub fn is_modified(&self, file: &Status) -> bool {
+    fn is_modified(&self, file: &Status) -> bool {
         self.files
             .get(&file.identity)
             .is_some_and(|file| file.latest.is_modified)
     }
 
     fn check_space(&self, bytes: u64) -> io::Result<()> {
-        let limit = if self.log.directory.is_some() {
-            DISK_BYTES_MAX
-        } else {
-            MEMORY_BYTES_MAX
-        };
-        if self.log.length().saturating_add(bytes) > limit {
+        if self.log.length().saturating_add(bytes) > DISK_BYTES_MAX {
             return Err(io::Error::other(format!(
                 "it has replaced more than {} MiB",
-                limit >> 20
+                DISK_BYTES_MAX >> 20
             )));
         }
 
@@ -209,10 +185,6 @@ impl Writer {
         }
         let bytes = (end - range.start).saturating_sub(saved_bytes);
         self.check_space(bytes)?;
-        self.savable_bytes = self
-            .savable_bytes
-            .checked_sub(bytes)
-            .ok_or_else(|| io::Error::other("it has replaced too much data"))?;
 
         let saved = &mut self.tracked(status)?.saved_blocks;
         let blocks = range.start / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES);
@@ -238,10 +210,9 @@ impl Writer {
             || status.size > COPY_BYTES_MAX
             || status.links > 1
             || !status.kind().is_file();
-        if let Some(directory) = &self.log.directory
-            && needs_inode
+        if needs_inode
             && !status.kind().is_dir()
-            && link(file, &directory.join(self.entries.to_string())).is_ok()
+            && link(file, &self.log.directory.join(self.entries.to_string())).is_ok()
         {
             self.tracked(status)?.is_retained = true;
             self.retained_bytes = self.retained_bytes.saturating_add(status.size);
@@ -261,7 +232,7 @@ impl Writer {
                 self.append(&Record::Data(status.identity, 0), target.as_bytes())
                     .map(drop)
             }
-            FileType::Fifo | FileType::Socket if self.log.directory.is_some() => Ok(()),
+            FileType::Fifo | FileType::Socket => Ok(()),
             _ => Err(io::Error::other("it has removed a special file")),
         }
     }
@@ -336,34 +307,7 @@ impl Writer {
     }
 }
 
-pub(super) fn is_setting(path: &Path) -> bool {
-    path.starts_with("/proc") || path.starts_with("/sys")
-}
-
 impl Recorder {
-    /// Creates the recorder for one run of a program.
-    pub fn for_rerun(journal: Journal) -> Self {
-        let (log, attempt) = (Log::of_journal(&journal), journal.reruns());
-        let mut writer = Writer::new(log);
-        if !journal.is_restartable() {
-            writer.savable_bytes = SPECULATION_BYTES_MAX;
-        }
-        // Such a job does not predict in its second run, so it has no third.
-        let is_needed = journal.is_restartable() || attempt == 0;
-        Self {
-            leftovers: Mutex::new(journal.leftovers()),
-            rerun: Some((Arc::new(journal), attempt)),
-            state: Mutex::new(State {
-                writer: is_needed.then_some(writer),
-                ..State::default()
-            }),
-        }
-    }
-
-    pub fn journal(&self) -> Option<&Arc<Journal>> {
-        self.rerun.as_ref().map(|(journal, _)| journal)
-    }
-
     /// Continues in another log, or stops recording. The job must be stopped.
     pub fn switch_to(&self, log: Option<Log>) {
         let mut state = lock(&self.state);
@@ -394,16 +338,8 @@ impl Recorder {
         state.is_broken || state.writer.as_ref().is_some_and(is_large)
     }
 
-    pub(super) fn is_obsolete(&self) -> bool {
-        self.rerun
-            .as_ref()
-            .is_some_and(|(journal, attempt)| !journal.is_undoable() || journal.reruns() != *attempt)
-    }
-
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.state);
-        state.writer.take_if(|_| self.is_obsolete());
-        state
+        lock(&self.state)
     }
 
     /// Runs `step` if there is a log. An error ends that log.
@@ -417,18 +353,10 @@ impl Recorder {
             Err(error) => error,
         };
 
-        let (mut log, reason) = (
-            state.writer.take()?.log,
-            format!("its changes to files cannot be undone: {error}"),
-        );
+        let mut log = state.writer.take()?.log;
         state.is_broken = true;
-        match self.journal() {
-            Some(journal) => journal.rule_out(Severity::Noticeable, &reason),
-            None => {
-                let marked = log.degrade(Coverage::Broken);
-                tracing::warn!(?log.directory, ?marked, "{reason}");
-            }
-        }
+        let marked = log.degrade(Coverage::Broken);
+        tracing::warn!(?log.directory, ?marked, "its changes to files cannot be undone: {error}");
         None
     }
 

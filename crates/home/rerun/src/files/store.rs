@@ -1,4 +1,4 @@
-//! The store of the bytes that restores have removed: a directory per restore, with ordinary files.
+//! The store of the bytes that restores and reruns have removed: a directory for each, with ordinary files.
 //!
 //! `N-NAME` is a removed file, and `N-NAME.from-OFFSET` holds a file's replaced parts from that offset on,
 //! with holes between them. `index` lists the original paths.
@@ -15,11 +15,14 @@ use rustix::fs::{FlockOperation, flock};
 
 use super::{Piece, shown};
 
-/// The limits for earlier restores' directories. The newest one stays whatever its size.
+/// The limits for earlier directories.
 const BYTES_MAX: u64 = 1 << 30;
 const AGE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// One restore's part of the store. Its directory is created on first use.
+/// A directory stays this long whatever its size. One lost node can produce many at once.
+const AGE_MIN: Duration = Duration::from_secs(24 * 3600);
+
+/// One restore's or rerun's part of the store. Its directory is created on first use.
 #[derive(Debug)]
 pub struct Store {
     root: PathBuf,
@@ -44,9 +47,14 @@ impl Store {
 
     fn create(&self) -> io::Result<(PathBuf, File)> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.root)?;
-        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let directory = self.root.canonicalize()?.join(now.as_micros().to_string());
-        DirBuilder::new().mode(0o700).create(&directory)?;
+        let mut time_us = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros();
+        let directory = loop {
+            let directory = self.root.canonicalize()?.join(time_us.to_string());
+            match DirBuilder::new().mode(0o700).create(&directory) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => time_us += 1,
+                result => break result.map(|()| directory)?,
+            }
+        };
 
         let index = File::create_new(directory.join("index"))?;
         if let Err(errno) = flock(&index, FlockOperation::NonBlockingLockExclusive) {
@@ -154,7 +162,8 @@ impl Store {
             let is_locked = |index| {
                 flock(index, FlockOperation::NonBlockingLockShared) == Err(rustix::io::Errno::WOULDBLOCK)
             };
-            if (bytes > BYTES_MAX || now.saturating_sub(*time) > AGE_MAX)
+            let age = now.saturating_sub(*time);
+            if (bytes > BYTES_MAX && age > AGE_MIN || age > AGE_MAX)
                 && !File::open(directory.join("index")).is_ok_and(is_locked)
             {
                 fs::remove_dir_all(directory)?;

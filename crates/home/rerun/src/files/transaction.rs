@@ -17,7 +17,7 @@ use rustix::fs::{self, CWD, FileType, Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
 
 use super::location::{
-    Location, Xattrs, link, read_xattrs, reopen, set_attributes, with_access, write_xattrs,
+    Location, Xattrs, link, proc_path, read_xattrs, reopen, set_attributes, with_access, write_xattrs,
 };
 use super::{Identity, Piece, Status, Store, UndoError, shown};
 
@@ -101,6 +101,35 @@ pub struct Transaction {
     opposites: Vec<Step>,
     /// The files that may need further names, by their logged identity.
     linkable: HashMap<Identity, OwnedFd>,
+}
+
+impl Step {
+    /// Writes the file that this step creates, without giving it a name. Returns `None` if the step links a file or
+    /// makes no regular one, or if the file system has no unnamed files.
+    fn stage(&self, linkable: &HashMap<Identity, OwnedFd>) -> io::Result<Option<OwnedFd>> {
+        let Action::Create {
+            status,
+            pieces,
+            is_retained: false,
+            ..
+        } = &self.action
+        else {
+            return Ok(None);
+        };
+        if !status.kind().is_file() || linkable.contains_key(&status.identity) {
+            return Ok(None);
+        }
+
+        let directory = Location::of(&self.path)?.directory;
+        let (flags, mode) = (
+            OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC,
+            Mode::RUSR | Mode::WUSR,
+        );
+        match with_access(&directory, || fs::openat(&directory, c".", flags, mode)) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::OPNOTSUPP) => Ok(None),
+            file => file.and_then(|file| complete(&file, status, pieces).map(|()| Some(file))),
+        }
+    }
 }
 
 fn expect(found: &Status, expected: &Status) -> io::Result<()> {
@@ -192,17 +221,29 @@ impl Transaction {
             }
         }
 
-        steps.iter().try_for_each(|step| match self.execute(step) {
-            // Another process has just removed the file, and nothing of it was to be saved.
-            Err(error)
-                if error.kind() == io::ErrorKind::NotFound
-                    && matches!(step.action, Action::Remove(_))
-                    && self.store.is_none() =>
-            {
-                Ok(())
+        let mut staged = None;
+        for (index, step) in steps.iter().enumerate() {
+            // A file is complete before it gets its name, and before the one that it replaces is removed.
+            let next = steps.get(index + 1).filter(|next| next.path == step.path);
+            let creation = next
+                .filter(|_| matches!(step.action, Action::Remove(_)))
+                .unwrap_or(step);
+            if staged.is_none() {
+                staged = creation
+                    .stage(&self.linkable)
+                    .map_err(|error| failed(step, error))?;
             }
-            result => result.map_err(|error| failed(step, error)),
-        })
+
+            match self.execute(step, &mut staged) {
+                // Another process has just removed the file, and nothing of it was to be saved.
+                Err(error)
+                    if error.kind() == io::ErrorKind::NotFound
+                        && matches!(step.action, Action::Remove(_))
+                        && self.store.is_none() => {}
+                result => result.map_err(|error| failed(step, error))?,
+            }
+        }
+        Ok(())
     }
 
     /// Reverts all steps, and returns the failures. Files that have changed again are left alone, except for
@@ -222,7 +263,7 @@ impl Transaction {
         errors
     }
 
-    fn execute(&mut self, Step { path, action }: &Step) -> io::Result<()> {
+    fn execute(&mut self, Step { path, action }: &Step, staged: &mut Option<OwnedFd>) -> io::Result<()> {
         if matches!(action, Action::RemoveDirectory) && Status::at(path)?.is_none() {
             return Ok(());
         }
@@ -259,7 +300,17 @@ impl Transaction {
             } => {
                 let retained = original.as_ref().filter(|_| *is_retained);
                 let retained = retained.map(|path| Location::of(path)?.pin()).transpose()?;
-                self.create(path, &location, status, pieces, retained)?;
+                let staged = staged.take();
+                self.create(
+                    path,
+                    &location,
+                    status,
+                    pieces,
+                    staged.as_ref().or(retained.as_ref()),
+                )?;
+                if let Some(file) = staged.filter(|_| status.links > 1) {
+                    self.linkable.insert(status.identity, file);
+                }
                 write_xattrs(location.pin()?, xattrs)?;
             }
             Action::Rename(to) => {
@@ -322,6 +373,7 @@ impl Transaction {
             xattrs = read_xattrs(&file)?;
             make(&copy, status.kind(), &pieces)?;
             complete(&copy.pin()?, &status, &pieces)?;
+            File::open(proc_path(&copy.directory))?.sync_all()?;
             if status.links > 1 {
                 self.linkable.insert(status.identity, file);
             }
@@ -348,12 +400,12 @@ impl Transaction {
         location: &Location<'_>,
         status: &Status,
         pieces: &[Piece],
-        retained: Option<OwnedFd>,
+        source: Option<&OwnedFd>,
     ) -> io::Result<()> {
-        let mut originals = retained.iter().chain(self.linkable.get(&status.identity));
+        let mut originals = source.into_iter().chain(self.linkable.get(&status.identity));
         let mut result = Ok(());
         if !originals.any(|file| location.edit(|path| link(file, path)).is_ok()) {
-            let copied = retained.as_ref().map(contents).transpose()?;
+            let copied = source.map(contents).transpose()?;
             let pieces = copied.as_deref().unwrap_or(pieces);
             make(location, status.kind(), pieces)?;
 

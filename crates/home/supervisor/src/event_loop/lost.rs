@@ -18,11 +18,14 @@ impl Supervisor {
     /// Decodes `call` as a deputy's request for a machine to replace its lost node. The deputy sends this
     /// request as a dummy `execve` with a magic number as the fourth argument. Returns `None` for a real
     /// `execve`.
-    pub(super) fn question_in(&self, call: &Notification) -> Option<(Question, LossCause)> {
+    pub(super) fn question_in(&self, call: &Notification) -> Option<(Question, LossCause, bool)> {
         LossCause::ALL
             .into_iter()
             .flat_map(|cause| [(Question::Best, cause), (Question::AnyNode, cause)])
-            .find(|&(question, cause)| call.arguments[3] == !self.bypass_token ^ question.code(cause))
+            .flat_map(|(question, cause)| [(question, cause, false), (question, cause, true)])
+            .find(|&(question, cause, is_routine)| {
+                call.arguments[3] == !self.bypass_token ^ question.code(cause, is_routine)
+            })
     }
 
     /// Chooses where to restart a program whose node was lost.
@@ -33,7 +36,7 @@ impl Supervisor {
     pub(super) fn place_again(
         &mut self,
         call: &Notification,
-        (question, cause): (Question, LossCause),
+        (question, cause, is_routine): (Question, LossCause, bool),
         program: Program,
         pidfd: OwnedFd,
     ) {
@@ -46,6 +49,14 @@ impl Supervisor {
         self.discard_copy(call.tid);
         let lost = self.running.get(call.tid).and_then(|running| running.node);
         let why = caller::read_string(call.tid, call.arguments[4]).unwrap_or_default();
+        let why = String::from_utf8_lossy(&why);
+        if !why.is_empty() {
+            self.report.count_rerun();
+            if !is_routine {
+                self.print(&format!("{why}; running process {} again", call.tid));
+            }
+        }
+
         if cause == LossCause::AgentDied {
             // The kernel closes a killed process's sockets one by one, so the deputy may have noticed first.
             if lost.is_some()
@@ -58,29 +69,31 @@ impl Supervisor {
                 self.without_agent("the agent died");
             }
         } else if let (Some(node), Some(_)) = (lost, &self.agent)
-            && cause != LossCause::NeedsHome
+            && !matches!(cause, LossCause::NeedsHome | LossCause::FailedWrite)
         {
             self.placing.refused(node);
-            if self
-                .nodes
-                .get_mut(node)
-                .is_some_and(|node| !std::mem::replace(&mut node.warned, true))
+            if let Some(node) = self.nodes.get_mut(node)
+                && !std::mem::replace(&mut node.warned, true)
+                && is_routine
             {
-                self.print(&format!(
-                    "{}; running its programs again elsewhere",
-                    String::from_utf8_lossy(&why)
-                ));
+                self.print(&format!("{why}; running its build steps again elsewhere"));
             }
         }
+
         if let Some(running) = self.running.take(call.tid) {
             self.placing.forget(running.ticket);
         }
         let (ticket, mut node, _) = self.placing.place(program, None);
+        // At home, the step gets the error itself.
+        if cause == LossCause::FailedWrite && node.take().is_some() {
+            self.placing.stayed(ticket);
+        }
         if question == Question::AnyNode && node.is_none() {
             node = self.placing.send_anywhere(ticket);
         }
         let reason = match cause {
             LossCause::NeedsHome => Reason::ExecutesAtHome,
+            LossCause::FailedWrite => Reason::FailedWrite,
             _ => Reason::Rerun,
         };
         self.report.runs_again(call.tid, node, reason);

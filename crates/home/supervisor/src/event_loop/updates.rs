@@ -65,7 +65,7 @@ impl Supervisor {
         }
         if !self.nodes.is_empty() && !std::mem::replace(&mut self.warned_no_agent, true) {
             self.print(&match self.running.any_remote() {
-                true => "the agent is gone; running the programs that were on nodes again".to_owned(),
+                true => "the agent is gone; the programs that were on nodes run again if they can".to_owned(),
                 false => format!("agent: {why}; programs run here meanwhile"),
             });
         }

@@ -105,6 +105,8 @@ pub struct Ledger {
     /// The records of the programs that have ended or migrated. Kept only if a timeline was requested.
     pub finished: Option<Vec<Run>>,
     pub moves: u64,
+    /// Number of times that a program has started again.
+    pub reruns: u64,
     /// The byte counters of each connection to a node, by connection ID. Each pair holds the first and the
     /// latest reading; the difference is reported as the job's traffic.
     links: HashMap<u64, (Traffic, Traffic)>,

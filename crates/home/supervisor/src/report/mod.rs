@@ -214,6 +214,11 @@ impl Reporter {
         }
     }
 
+    /// Counts a program's restart for the summary.
+    pub fn count_rerun(&mut self) {
+        self.ledger.reruns += 1;
+    }
+
     /// Records that a program starts again on another node, or at home if `node` is `None`.
     pub fn runs_again(&mut self, pid: Pid, node: Option<usize>, reason: Reason) {
         if let Some(command) = self.ledger.lost(pid) {

@@ -49,6 +49,10 @@ pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
         0 => String::new(),
         moves => format!("; {moves} moved while running"),
     };
+    let reruns = match ledger.reruns {
+        0 => String::new(),
+        reruns => format!("; {}", counted(reruns, "rerun", "reruns")),
+    };
     let seconds = |cpu: Duration| format!("{:.2} s", cpu.as_secs_f64());
     let nodes = nodes.filter(|machine| !ledger.cpu(*machine).is_zero());
     let shares = match nodes.clone().count() {
@@ -64,7 +68,7 @@ pub fn lines(ledger: &Ledger, now: Duration) -> Vec<String> {
     };
     let mut lines = vec![
         format!(
-            "{}: {counts}{moved}",
+            "{}: {counts}{moved}{reruns}",
             counted(programs(ledger), "program", "programs")
         ),
         format!(

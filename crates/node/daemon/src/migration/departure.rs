@@ -208,6 +208,7 @@ impl DepartingGuest {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
+                deferral: Default::default(),
                 devices: Some(self.devices.clone()),
                 descriptors: open.descriptors,
             },

@@ -1,12 +1,10 @@
 //! The sandbox's init process: creates the mounts, forks each job's first guest and reaps guests.
 
-use std::fs::File;
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 
 use afield_devices::{Loan, Sources};
-use afield_guests::speculation::IPC_TABLES;
 use afield_guests::sys::process;
 use afield_guests::sys::{namespaces, signals, sockets};
 use afield_image::Clocks;
@@ -153,7 +151,6 @@ fn run_init(
     let numbers = segments::open();
     let clocks = ChildClocks::open().step("timens_offsets")?;
     let queues = queue_access::open_directory();
-    let [semaphores, messages] = IPC_TABLES.map(|path| File::open(path).map(OwnedFd::from));
     let sources = Sources::open(loan)?;
     become_home_user(hello, ids, loan.has_groups())?;
     mounts::prepare(
@@ -165,7 +162,7 @@ fn run_init(
         sockets::send_with(channel, b"I", serving.as_fd()).step("handshake with the session")?;
         sockets::send_with(channel, b"N", mounted.as_fd()).step("handshake with the session")?;
     }
-    for optional in [numbers, queues, semaphores, messages] {
+    for optional in [numbers, queues] {
         match optional {
             Ok(descriptor) => sockets::send_with(channel, b"S", descriptor.as_fd()),
             Err(_) => channel.write_all(b"S"),

@@ -115,8 +115,6 @@ pub struct Sandbox {
     pub segments: Option<Segments>,
     /// The directory that lists the sandbox's POSIX message queues.
     pub queues: Option<OwnedFd>,
-    /// The [lists of its System V objects](afield_guests::speculation::IPC_TABLES).
-    pub ipc_tables: Vec<OwnedFd>,
     /// The write end of a pipe, held open for as long as the sandbox is in use. When the pipe closes, a
     /// helper process cleans up the sandbox.
     _life: OwnedFd,
@@ -222,16 +220,11 @@ impl Sandbox {
         };
         let segments = Segments::new(receive_optional()?);
         let queues = receive_optional()?;
-        let ipc_tables = receive_optional()?
-            .into_iter()
-            .chain(receive_optional()?)
-            .collect();
         Ok(Self {
             devices,
             notices: Some(notices),
             segments: Some(segments),
             queues,
-            ipc_tables,
             _life: life,
             revalidator: Some(theirs),
             commands,

@@ -145,6 +145,7 @@ pub fn spawn() -> Spawn {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        deferral: Default::default(),
         devices: None,
         descriptors: vec![],
     }

@@ -292,11 +292,6 @@ impl WriteBehind {
             .is_some_and(|inode| inode.mappable > 0)
     }
 
-    /// Returns whether a guest has `inode` open for writing.
-    pub fn has_writer(&self, inode: u64) -> bool {
-        lock(&self.state).inodes.contains_key(&inode)
-    }
-
     /// Returns whether `handle` is a writable open file of `inode`.
     pub fn knows(&self, handle: u64, inode: u64) -> bool {
         let state = lock(&self.state);

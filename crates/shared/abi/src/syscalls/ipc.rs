@@ -1,29 +1,43 @@
 //! Specifies how afield handles the system calls for System V IPC and POSIX message queues. These IPC objects
-//! are visible only to the guests in one sandbox on a node. A rerun would not undo changes to them, so the calls
-//! that find or control an object are intercepted, and end the job's predictions.
+//! are visible only to the guests in one sandbox on a node.
 
 use super::Class::{Event, Node};
 use super::Interception::Notify;
 use super::Restart::{Fails, NoHandler, Restart};
-use super::{Handler, Row, call, nr};
+use super::Test::{Equal, MaskSet};
+use super::{Handler, Row, call, nr, rule};
 
 const SHARED: &str = "shared among the guests of one sandbox";
 
 pub(super) const ROWS: &[Row] = &[
-    call(nr::SHMGET, Event(Notify))
+    call(nr::SHMGET, Node)
         .handler(Handler::Segment)
+        .rules(&[
+            rule(
+                0,
+                Equal(libc::IPC_PRIVATE as u32),
+                Event(Notify),
+                "key is IPC_PRIVATE",
+            ),
+            rule(
+                2,
+                MaskSet(libc::IPC_CREAT as u32),
+                Event(Notify),
+                "flags have IPC_CREAT",
+            ),
+        ])
         .note("shared among the guests of one sandbox; ids do not collide with home's segments"),
-    call(nr::SHMAT, Event(Notify)).note(SHARED),
-    call(nr::SHMCTL, Event(Notify)).note(SHARED),
+    call(nr::SHMAT, Node).note(SHARED),
+    call(nr::SHMCTL, Node).note(SHARED),
     call(nr::SHMDT, Node).note(SHARED),
-    call(nr::SEMGET, Event(Notify)).note(SHARED),
+    call(nr::SEMGET, Node).note(SHARED),
     call(nr::SEMOP, Node).interrupted(Fails).note(SHARED),
-    call(nr::SEMCTL, Event(Notify)).note(SHARED),
+    call(nr::SEMCTL, Node).note(SHARED),
     call(nr::SEMTIMEDOP, Node).interrupted(Fails).note(SHARED),
-    call(nr::MSGGET, Event(Notify)).note(SHARED),
+    call(nr::MSGGET, Node).note(SHARED),
     call(nr::MSGSND, Node).interrupted(NoHandler).note(SHARED),
     call(nr::MSGRCV, Node).interrupted(NoHandler).note(SHARED),
-    call(nr::MSGCTL, Event(Notify)).note(SHARED),
+    call(nr::MSGCTL, Node).note(SHARED),
     call(nr::MQ_OPEN, Event(Notify))
         .handler(Handler::QueueAccess)
         .note(SHARED),

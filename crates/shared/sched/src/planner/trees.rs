@@ -145,7 +145,8 @@ impl Planner {
         } else if !program.is_driver
             && family.children >= 2
             && whole.cpu >= LONG
-            && !is_general_launcher(program.name())
+            // Any other driver could not run again if its node were lost.
+            && afield_programs::is_build_step(program.name().as_bytes())
             && self.drivers.runs.len() < ENTRIES_MAX
         {
             let runs = self.drivers.runs.entry(program.kind()).or_default();

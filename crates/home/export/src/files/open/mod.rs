@@ -492,8 +492,7 @@ impl OpenFiles {
         let cached = self
             .cache
             .cacheability(&inode, Some(reached.as_fd()))
-            .is_cacheable()
-            && !self.cache.differs_by_guest(&inode);
+            .is_cacheable();
         let directory = OpenDirectory::new(descriptor, pin, cached);
         reply.record(&OpenReply {
             handle: self.handles.insert(Open::Directory(Arc::new(directory))),

@@ -27,7 +27,7 @@
 //! | `file_handles` | translation of node-local file handles into home's |
 //! | `replies` | handling of home's replies and invalidations |
 //! | `async_setattr` | attribute changes that are certain to succeed |
-//! | `creations` | predicted changes to a job's own files |
+//! | `creations` | deferred changes to a job's own files |
 //! | `notifier` | FUSE invalidation notifications |
 //! | [`revalidate`] | forced refresh of the kernel's attributes |
 //! | [`barrier`] | ordering of frame delivery after invalidations |
@@ -314,7 +314,7 @@ impl Coherence {
                 let touched = Modifications::by(request, &means, &state.kernel_cache);
                 back = state.touch(&touched);
                 let state = &mut *state;
-                state.creations.sent(request, &touched, &state.kernel_cache);
+                state.creations.sent(request, &touched);
                 let opcode = match request.opcode {
                     // A directory lock; see `serve`.
                     Opcode::Ioctl if request.header.opcode != Opcode::Ioctl as u32 => Opcode::SetLockWait,

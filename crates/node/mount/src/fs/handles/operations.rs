@@ -68,7 +68,6 @@ impl Operation<'_> {
             flags: self.flags.into(),
         };
 
-        shared.guests.note_operation(pid, id, self.op, self.handle);
         let send = || {
             let parts = [header.as_bytes(), self.data];
             shared

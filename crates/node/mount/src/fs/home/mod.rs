@@ -805,11 +805,7 @@ fn sees_close_result(shared: &Shared, inner: Pid) -> bool {
 /// Lets a new job's initial `chdir` succeed without waiting for home. The deputy is already in the requested
 /// directory. Home is notified but does not reply.
 fn initial_chdir(shared: &Shared, pid: Pid, request: &mut Request<'_>) -> Result<Outcome, Errno> {
-    let RequestHeader { unique, inode, .. } = request.header;
-    if let Some(job) = shared.guests.speculations.of_job(pid) {
-        shared.files.coherent.note_first_directory(&job, inode);
-    }
-
+    let unique = request.header.unique;
     if let Ok((header, body)) = RequestHeader::mut_from_prefix(request.bytes)
         && let Ok((access, _)) = AccessRequest::mut_from_prefix(body)
     {

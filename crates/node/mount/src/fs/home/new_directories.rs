@@ -1,4 +1,4 @@
-//! Answers a speculating job's changes to files, and lookups of its new files, without waiting for home.
+//! Answers a job's changes to files, and lookups of its new files, without waiting for home.
 
 use std::sync::Arc;
 
@@ -37,23 +37,11 @@ pub(super) fn answer(
         return Some(data_reply(unique, &[entry.as_bytes()]));
     }
 
-    // A directory's lock arrives as an `ioctl`, whose header has been rewritten.
-    let locks = matches!(
-        Opcode::from_wire(request.header.opcode),
-        Some(Opcode::SetLock | Opcode::SetLockWait)
-    );
-    if !locks && !Coherence::concerns_speculation(request) {
+    if !Coherence::is_deferrable(request.opcode) {
         return None;
     }
-    let job = shared.guests.speculation_of(pid)?;
-    if locks {
-        // The lock's next holder may build on the job's changes.
-        job.end();
-        return None;
-    }
-
-    let mut history = job.history();
-    let body = files.coherent.defer(shared, request, (pid, &job), &mut history)?;
+    let job = shared.guests.lock().process(pid)?.deferral;
+    let body = files.coherent.defer(shared, request, pid, job)?;
 
     let mut reply = data_reply(unique, &[&body]);
     let id = header_of(request.bytes)?.unique | FILE_ID;

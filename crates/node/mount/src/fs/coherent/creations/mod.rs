@@ -1,39 +1,30 @@
-//! Predicts a job's changes to files, so that it need not wait for home ([`afield_link::deferred`]).
-//!
-//! A wrong prediction makes the job run again, so [`afield_guests::speculation`] must allow each one. A rerun
-//! cannot take back what other processes have seen, so the node predicts only what they are not expected to
-//! compete for:
+//! Defers a job's changes to files, so that it need not wait for home ([`afield_link::deferred`]).
 //!
 //! | request | condition |
 //! |---|---|
 //! | create with `O_TRUNC` | Home has leased the directory. If another process creates the file first, both succeed. |
-//! | `mkdir`, `symlink`, create with `O_EXCL` | The job has made the directory, the name is new, and the job has printed, removed and overwritten nothing. |
-//! | `mkstemp` in a directory such as `/tmp` | It is the job's first change, so there is nothing to take back. |
-//! | `unlink`, `rmdir`, `rename` to a free name, attribute changes, small copies | The job has created the file. |
+//! | attribute changes | The job has created the file. |
+//! | `unlink`, `rmdir`, `rename` to a free name | A build step has created the file, and it stays on its mount. |
 //!
-//! A job that has removed nothing has released no lock, so no process that respects locks has used its files. A
-//! job stops predicting as soon as another process changes one of them ([`claims`]).
+//! An exclusive creation always waits, because only home can tell who has won the name.
 //!
 //! Only home's kernel can choose inode numbers and timestamps. The node's replies contain uncacheable
 //! placeholders, so `stat` waits for the real values. A new file's dentry is not cached either. Otherwise a
 //! guest could open and map the file without a lookup, and `/proc` would show the placeholder inode number.
 
-mod claims;
 mod requests;
 mod tree;
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Instant;
 
 use afield_abi::fuse::{Attributes, EntryReply, Opcode, SetAttributesRequest, set_flag};
-use afield_guests::speculation::Speculation;
 use afield_link::deferred::ASSIGNED;
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
 use afield_link::post_op::{DEFERRABLE, EMPTY, ENTRIES_WATCHED, PostOpAttributes};
 use afield_link::sharing::ALIAS_PREFIX;
+use afield_linux::Pid;
 
-use self::claims::Claims;
 use self::tree::NewTree;
 use super::Coherence;
 use super::effects::note_entry;
@@ -63,11 +54,10 @@ struct Unconfirmed {
 #[derive(Debug, Default)]
 pub(super) struct Creations {
     tree: NewTree,
-    claims: Claims,
-    /// The changes for which a speculating job waits, by request ID. Home may end the speculation before it
-    /// replies. Requests that the node has answered by itself are removed lazily.
-    awaited: HashMap<u64, Arc<Speculation>>,
-    /// Whether the last reply has overtaken other frames, which may include the end of a speculation.
+    /// The job of each creation that waits for home, by request ID. Requests that the node has answered by itself
+    /// are removed lazily.
+    creators: HashMap<u64, Pid>,
+    /// Whether the last reply has overtaken other frames, which may include the end of a lease.
     is_out_of_order: bool,
     /// The inodes of confirmed changes to names, about which older prefetched replies may still be queued.
     confirmed: Vec<u64>,
@@ -80,12 +70,7 @@ impl Creations {
     /// Invalidates the cached state of any newly created files that a FUSE request may change. Called when
     /// `request` is sent to home, before its outcome is known. `touched` lists the affected directory entries
     /// and inodes.
-    pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications, cache: &KernelCache) {
-        if Coherence::concerns_speculation(request) {
-            self.claims
-                .note(touched, self.awaited.get(&request.header.unique), cache);
-        }
-
+    pub(super) fn sent(&mut self, request: &Request<'_>, touched: &Modifications) {
         if touched.is_all() {
             self.tree = NewTree::default();
         }
@@ -113,20 +98,12 @@ impl Creations {
         all: &[PostOpAttributes],
         fresh: &[&PostOpAttributes],
     ) {
-        let job = self.awaited.remove(&unique);
+        let job = self.creators.remove(&unique);
         if !matches!(
             sent.opcode,
             Opcode::Create | Opcode::MakeDirectory | Opcode::SymbolicLink
         ) {
             return;
-        }
-
-        if let Some((new, job)) = all
-            .iter()
-            .find(|after| after.inode != sent.inode)
-            .zip(job.as_ref())
-        {
-            self.claims.created(new.inode, job);
         }
 
         let now = Instant::now();
@@ -135,9 +112,10 @@ impl Creations {
         }
         if let Some(new) = fresh.iter().find(|after| after.inode != sent.inode)
             && (sent.opcode == Opcode::Create || new.flags & (EMPTY | DEFERRABLE) == EMPTY | DEFERRABLE)
-            && job.as_ref().is_some_and(|job| job.may_predict())
+            && let Some(job) = job
         {
-            self.tree.insert(new.inode, job.as_ref(), new.attributes, now);
+            self.tree
+                .insert_new((sent.inode, new.inode), job, new.attributes, now);
             self.tree.lease(new.inode, new.attributes, now);
         }
     }
@@ -154,9 +132,14 @@ impl Creations {
 
     /// Removes the inodes affected by `change` from the table of files and directories that guests have just
     /// created. Another process has changed these inodes, so the node can no longer answer FUSE requests
-    /// about them without asking home.
+    /// about them without asking home. Call before `cache` reflects the change.
     pub(super) fn changed(&mut self, change: &Change<'_>, cache: &KernelCache) {
-        self.claims.changed(change, cache);
+        // Home reports a directory's removal only as a change to its name.
+        if let Change::Name { directory, name } = *change
+            && let Some(inode) = cache.cached_entry(directory, name)
+        {
+            self.tree.remove(inode);
+        }
         self.tree.changed(change);
     }
 

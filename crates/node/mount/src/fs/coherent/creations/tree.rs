@@ -1,13 +1,12 @@
-//! Tracks the files and directories that speculating jobs have created, and the other directories in which home
+//! Tracks the files and directories that jobs have created, and the other directories in which home
 //! expects a creation to succeed. Does no I/O.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use afield_abi::fuse::Attributes;
-use afield_guests::speculation::Speculation;
 use afield_link::invalidation::Change;
+use afield_linux::Pid;
 
 /// Duration of a lease to create files in a directory without waiting for home. Each creation there renews it,
 /// as long as home reports ample free space.
@@ -24,7 +23,10 @@ const NAMES_MAX: usize = 30_000;
 #[derive(Debug)]
 pub(super) struct Record {
     /// The job that has created the inode. `None` for a directory that anyone may be using.
-    pub(super) creator: Option<Arc<Speculation>>,
+    pub(super) creator: Option<Pid>,
+    /// The nearest directory at or above the inode that no job has created. Inodes with the same one are on the
+    /// same mount. Equal device numbers would not show that, because of bind mounts.
+    pub(super) origin: u64,
     /// Predicted, so the kernel must not cache them.
     pub(super) attributes: Attributes,
     /// The time until which guests may create entries in this directory without waiting for home.
@@ -34,10 +36,6 @@ pub(super) struct Record {
 }
 
 impl Record {
-    pub(super) fn is_created_by(&self, job: &Arc<Speculation>) -> bool {
-        self.creator.as_ref().is_some_and(|own| Arc::ptr_eq(own, job))
-    }
-
     /// Returns whether this directory is known to have no entry `name`.
     pub(super) fn lacks(&self, name: &[u8]) -> bool {
         self.creator.is_some() && self.names.get(name) != Some(&true)
@@ -61,22 +59,35 @@ impl NewTree {
     }
 
     /// Returns the record of `inode` if `job` has created it.
-    pub(super) fn own(&mut self, inode: u64, job: &Arc<Speculation>, now: Instant) -> Option<&mut Record> {
-        self.recent(inode, now).filter(|record| record.is_created_by(job))
+    pub(super) fn own(&mut self, inode: u64, job: Pid, now: Instant) -> Option<&mut Record> {
+        self.recent(inode, now)
+            .filter(|record| record.creator == Some(job))
     }
 
-    /// Adds a record. A directory with a `creator` must still be empty.
-    pub(super) fn insert(
+    /// Adds the record of an inode that `job` has created in `parent`. A directory must still be empty.
+    pub(super) fn insert_new(
+        &mut self,
+        (parent, inode): (u64, u64),
+        job: Pid,
+        attributes: Attributes,
+        lease_until: Instant,
+    ) {
+        let origin = self.inodes.get(&parent).map_or(parent, |record| record.origin);
+        self.insert(inode, (Some(job), origin), attributes, lease_until);
+    }
+
+    fn insert(
         &mut self,
         inode: u64,
-        creator: Option<&Arc<Speculation>>,
+        (creator, origin): (Option<Pid>, u64),
         attributes: Attributes,
         lease_until: Instant,
     ) {
         self.remove(inode);
         self.limit();
         let record = Record {
-            creator: creator.cloned(),
+            creator,
+            origin,
             attributes: Attributes {
                 flags: 0,
                 ..attributes
@@ -104,7 +115,7 @@ impl NewTree {
     pub(super) fn lease(&mut self, inode: u64, attributes: Attributes, now: Instant) {
         match self.recent(inode, now) {
             Some(record) => record.lease_until = now + LEASE_DURATION,
-            None => self.insert(inode, None, attributes, now + LEASE_DURATION),
+            None => self.insert(inode, (None, inode), attributes, now + LEASE_DURATION),
         }
     }
 
@@ -114,8 +125,7 @@ impl NewTree {
         Some(record)
     }
 
-    /// Applies another process's change. If it concerns a job's new file or directory, that job stops
-    /// predicting: its changes may no longer be undone unnoticed.
+    /// Applies another process's change.
     pub(super) fn changed(&mut self, change: &Change<'_>) {
         let inode = match *change {
             Change::Everything => return *self = Self::default(),
@@ -129,9 +139,7 @@ impl NewTree {
             | Change::Attributes { inode }
             | Change::Contents { inode } => inode,
         };
-        if let Some(job) = self.remove(inode).and_then(|record| record.creator) {
-            job.end();
-        }
+        self.remove(inode);
     }
 
     fn limit(&mut self) {

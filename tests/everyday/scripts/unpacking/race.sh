@@ -1,4 +1,4 @@
-# Races a job that predicts its changes against home and a second node. Usage: race.sh ROUND SEED OPTION...
+# Races a job that defers its changes against home and a second node. Usage: race.sh ROUND SEED OPTION...
 round=d$1 seed=$2
 shift 2
 worker="python3 -S race.py $round $seed"
@@ -7,7 +7,7 @@ home=$!
 afield run --stay --on node2 $worker second > $round.won.second &
 second=$!
 until [ -e $round.home -a -e $round.second ]; do sleep 0.01; done
-(echo $BASHPID > $round.maker; exec afield run --stay "$@" $worker maker) > $round.won.maker
+afield run --stay "$@" $worker maker > $round.won.maker
 wait $home
 wait $second
 

@@ -1,12 +1,10 @@
 """One of several processes that compete for the names in a directory. Prints the names that it has won.
 
-Usage: race.py DIRECTORY SEED ROLE. The process with the role `maker` creates the directory, and `home` sends it a
-signal during the race.
+Usage: race.py DIRECTORY SEED ROLE. The process with the role `maker` creates the directory.
 """
 
 import os
 import random
-import signal
 import sys
 import time
 from collections.abc import Callable
@@ -45,7 +43,6 @@ random.Random(seed + role).shuffle(names)
 if role == "maker":
     assert not os.path.exists(directory) and directory not in os.listdir()
     os.mkdir(directory)
-    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
     for number in range(8):
         write(f"{directory}/first.{number}", os.O_EXCL, role)
 else:
@@ -53,13 +50,7 @@ else:
     while not os.path.exists(f"{directory}/first.7"):
         time.sleep(0.001)
 
-signalled = common.choice(names)
-won = []
-for name, claim in names:
-    if wins(claim, name):
-        won.append(name)
-    if role == "home" and (name, claim) == signalled:
-        os.kill(int(open(f"{directory}.maker").read()), signal.SIGUSR1)
+won = [name for name, claim in names if wins(claim, name)]
 
 for _ in range(TURNS):
     while not wins(os.mkdir, f"{directory}/turn"):
@@ -73,10 +64,5 @@ for number in range(8):
     write(f"{directory}/same.{number}", os.O_TRUNC, "same")
     write(f"{directory}/{role}.new", os.O_TRUNC, "moved")
     os.rename(f"{directory}/{role}.new", f"{directory}/moved.{number}")
-
-if role == "maker":
-    # A second run that wins fewer names catches up only with an effect that the first cannot have had.
-    write(f"{directory}.maker", os.O_APPEND, "")
-    signal.sigwait([signal.SIGUSR1])
 
 print(*won, sep="\n", end="\n" if won else "")

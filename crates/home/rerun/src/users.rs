@@ -1,0 +1,90 @@
+//! Finds the processes at home that are using files. Other users' processes are not visible.
+
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use afield_linux::Pid;
+use afield_linux::proc::{self, Maps};
+use rustix::fs::{AtFlags, CWD, StatxFlags, makedev};
+
+use crate::files::Identity;
+
+/// A process that has a file open or mapped, or a directory open or as its working directory.
+#[derive(Debug)]
+pub struct User<'a> {
+    pub pid: Pid,
+    pub path: &'a Path,
+    /// Whether it has the file open for writing.
+    pub writes: bool,
+    /// Whether the file is its working directory.
+    pub is_inside: bool,
+    /// Whether it runs the same executable as the caller, as the agent and the deputies do.
+    pub is_afield: bool,
+}
+
+fn entries(directory: PathBuf) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+/// Returns the uses of `files` by processes other than the caller.
+pub fn find<'a>(files: &[(&'a Path, Identity)]) -> Vec<User<'a>> {
+    let by_inode = files
+        .iter()
+        .map(|(path, file)| ((file.device, file.inode), *path));
+    let by_inode: HashMap<_, _> = by_inode.collect();
+    let names: HashSet<&OsStr> = files.iter().filter_map(|(path, _)| path.file_name()).collect();
+
+    // Other files may be on a file system that hangs, so only those with a wanted name are examined.
+    let target = |link: &Path| {
+        names.get(fs::read_link(link).ok()?.file_name()?)?;
+        let stat = rustix::fs::statx(CWD, link, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
+        by_inode.get(&(makedev(stat.stx_dev_major, stat.stx_dev_minor), stat.stx_ino))
+    };
+
+    let own_program = proc::link("self/exe").unwrap_or_default();
+    let pids = if files.is_empty() {
+        Vec::new()
+    } else {
+        proc::processes().unwrap_or_default()
+    };
+    let mut users = Vec::new();
+    for pid in pids.into_iter().filter(|pid| *pid != Pid::current()) {
+        // Processes and descriptors come and go. One that is exiting has no executable.
+        let Ok(program) = proc::link(&format!("{pid}/exe")) else {
+            continue;
+        };
+        let is_afield = program == own_program;
+        let mut add = |path: Option<&&'a Path>, writes, is_inside| {
+            users.extend(path.map(|path| User {
+                pid,
+                path,
+                writes,
+                is_inside,
+                is_afield,
+            }));
+        };
+
+        add(target(format!("/proc/{pid}/cwd").as_ref()), false, true);
+        // The agent's first thread has a descriptor table of its own.
+        let threads = entries(format!("/proc/{pid}/task").into()).take(2);
+        for entry in threads.flat_map(|thread| entries(thread.path().join("fd"))) {
+            // The link's mode is the descriptor's access mode. It is 0 for `O_PATH`.
+            if let Some(path) = target(&entry.path())
+                && let Ok(link) = rustix::fs::lstat(entry.path())
+                && link.st_mode & 0o600 != 0
+            {
+                add(Some(path), link.st_mode & 0o200 != 0, false);
+            }
+        }
+        for mapping in Maps::of(pid).iter().flat_map(Maps::iter) {
+            add(
+                by_inode.get(&(makedev(mapping.device.0, mapping.device.1), mapping.inode)),
+                false,
+                false,
+            );
+        }
+    }
+    users
+}

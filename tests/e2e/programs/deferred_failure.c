@@ -1,0 +1,45 @@
+// Writes files in the directory d, and lets the test make one creation fail after the node has reported its success.
+//
+// The test steps the program through two pipes of the node's kernel, which work while home is stopped. It opens
+// them as descriptors 10 and 11 in /proc. The file "raced" exists in a second run.
+#include "check.h"
+
+static bool is_rerun;
+
+static void step(void) {
+    char byte = 0;
+    if (is_rerun) return;
+    MUST(write(11, &byte, 1));
+    MUST(read(10, &byte, 1));
+}
+
+static int create(const char *name) {
+    int file = open(name, O_WRONLY | O_CREAT | O_TRUNC, 0644);
+    if (file != -1) return file;
+    fprintf(stderr, "%s: Cannot create: %s\n", name, strerror(errno));
+    exit(2);
+}
+
+int main(void) {
+    int in[2], out[2];
+    is_rerun = access("raced", F_OK) == 0;
+    // A page fault would wait for home.
+    MUST(mlockall(MCL_CURRENT));
+    MUST(pipe(in) | pipe(out));
+    MUST(dup2(in[0], 10));
+    MUST(dup2(out[1], 11));
+    step();
+
+    // The node learns that the name is free, and gets a lease for the directory.
+    access("d/contested", F_OK);
+    MUST(close(create("d/first")));
+    // Only home knows the inode number, so this waits until it has created the file.
+    MUST(stat("d/first", &(struct stat){0}));
+    step();
+
+    int file = create("d/contested");
+    MUST(write(11, "", 1));
+    MUST(write(file, "result", 6));
+    MUST(unlink("original"));
+    puts("done");
+}
