@@ -203,6 +203,9 @@ pub struct Run {
     /// If the node is lost, run the job again elsewhere, at most N times
     #[arg(long, value_name = "N")]
     pub retry: Option<u32>,
+    /// Let the job exit with status 0 although it has lost a process with a node
+    #[arg(long, hide_short_help = true)]
+    pub allow_lost_workers: bool,
     /// Keep common libraries to the CPU features that all machines have
     #[arg(long)]
     pub portable: bool,

@@ -38,6 +38,11 @@ scenarios! {
     r_workers_use_three_nodes: "Rscript";
     drained_workers_send_a_common_heap_once: "python3";
     workers_of_a_lost_node_are_reported: "bash";
+    a_spread_job_fails_without_a_program: "bash";
+    a_spread_job_fails_without_the_agent: "bash";
+    a_worker_that_is_killed_with_its_node_is_lost: "bash";
+    a_job_on_a_node_fails_without_a_moved_child: "bash";
+    a_job_that_came_home_fails_without_its_child: "bash";
     a_pool_returns_when_its_tasks_become_short: "python3";
     #[ignore = "long run"]
     a_spawned_pool_uses_three_nodes: "python3";

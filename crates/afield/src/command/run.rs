@@ -99,7 +99,7 @@ pub fn run(
         Target::Home if reports.summary => {
             let supervised = Spread {
                 reporting,
-                ..supervised(Vec::new(), &settings)
+                ..supervised(Vec::new(), &settings, options)
             };
             let Err(error) = afield_supervisor::supervise(supervised, |_| execute(&command));
             return Err(Failure::internal(error));
@@ -120,6 +120,7 @@ pub fn run(
         instances,
         verbose: settings.verbose.value,
         stay,
+        allows_lost_workers: options.allows_lost_workers,
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
@@ -139,7 +140,7 @@ pub fn run(
     let supervised = Spread {
         reporting,
         verbose: false,
-        ..supervised(nodes, &settings)
+        ..supervised(nodes, &settings, options)
     };
     let Err(error) = afield_supervisor::supervise(supervised, |parent| {
         let may_come_home = !stay && job.view.is_plain() && settings.grant(&job.place).is_none();
@@ -207,7 +208,7 @@ fn start(
                     home_start: Some(begun_here),
                     retries: options.retry,
                     agent_arguments: agent_arguments(options),
-                    ..supervised(nodes, settings)
+                    ..supervised(nodes, settings, options)
                 };
                 let _ = afield_supervisor::run(supervised, || execute(&job.command));
                 job.may_start_at_home = false;
@@ -218,7 +219,7 @@ fn start(
                 let nodes = vec![(job.place.clone(), job.place_name.clone())];
                 let supervised = Spread {
                     verbose: false,
-                    ..supervised(nodes, settings)
+                    ..supervised(nodes, settings, options)
                 };
                 let _ = afield_supervisor::supervise(supervised, |parent| {
                     let job = Job {
@@ -247,7 +248,7 @@ fn spread(
         agent_arguments: agent_arguments(options),
         reporting,
         retries: options.retry,
-        ..supervised(settings.spread_nodes()?, settings)
+        ..supervised(settings.spread_nodes()?, settings, options)
     };
     view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
     supervised.jail = view::jail(settings, &supervised.nodes, command)?;
@@ -300,7 +301,7 @@ fn spread(
 
 /// Returns the settings for a job's supervisor process. Whenever the job executes a program, the supervisor
 /// decides whether the program runs at home or on one of `nodes`.
-fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
+fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Options) -> Spread {
     Spread {
         nodes,
         home_start: None,
@@ -308,6 +309,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
         jail: None,
         reporting: Reporting::default(),
         retries: 0,
+        allows_lost_workers: options.allows_lost_workers,
         verbose: settings.verbose.value,
         runtime: settings.runtime(),
         pins: settings.pins(),

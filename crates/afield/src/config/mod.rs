@@ -149,6 +149,7 @@ pub struct Options {
     pub jobs: Option<afield_supervisor::Jobs>,
     pub portable: bool,
     pub retry: u32,
+    pub allows_lost_workers: bool,
     /// Whether `--checkpoint-every` is given. If so, a node failure before the first checkpoint restarts the
     /// job from the beginning.
     pub has_checkpoints: bool,

@@ -55,8 +55,11 @@ fn handle(migrator: &Arc<Migrator>, session: &Arc<Session>, event: Event) -> Res
         Event::Interrupted(pid) => migrator.frozen.interrupt(pid),
         Event::Evicts { pid, bytes, answer } => pressure::evict(migrator, session, pid, bytes, answer),
         Event::Drains(answer) => vacate::begin(migrator, session, answer),
-        Event::Silent(silence) => recovery::node_is_silent(session, silence)?,
-        Event::Ended { is_stopped } => recovery::session_ended(session, is_stopped),
+        Event::Silent(silence) => recovery::node_is_silent(migrator, session, silence)?,
+        Event::Ended { is_stopped } => {
+            recovery::session_ended(session, is_stopped);
+            migrator.lose_workers(session, &session.all_deputies());
+        }
     }
     Ok(())
 }

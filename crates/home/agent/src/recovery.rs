@@ -19,13 +19,15 @@ use crate::session::{Session, SessionError, fencing};
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Restarts the jobs of an unreachable node, and fails the programs of spread jobs that have waited too long.
-pub(crate) fn node_is_silent(session: &Session, silence: Duration) -> Result<(), SessionError> {
+pub(crate) fn node_is_silent(migrator: &Migrator, session: &Session, silence: Duration) -> Result<(), SessionError> {
     let why = LossCause::Node.with(session.gone(&format!("no contact for {} s", silence.as_secs())));
     for job in fencing::jobs(session) {
         if fencing::is_recoverable(session, &job) {
             fencing::evict_everywhere(session, &job, &why);
         } else if job.supervisor.is_some() && silence >= SPREAD_SILENCE_MAX {
-            fencing::dismiss(session, &fencing::detach(session, &job), &why)?;
+            let deputies = fencing::detach(session, &job);
+            migrator.lose_workers(session, &deputies);
+            fencing::dismiss(session, &deputies, &why)?;
         }
     }
     Ok(())

@@ -168,6 +168,7 @@ pub struct DeputyConfig {
 impl Deputy {
     /// Creates a deputy. The process must be single-threaded and have all signals blocked.
     pub fn new(parts: DeputyConfig) -> std::io::Result<Arc<Self>> {
+        loss::FIRST_PROCESS.get_or_init(Pid::current);
         Self::build(parts, Dispositions::default(), false)
     }
 

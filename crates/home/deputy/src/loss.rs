@@ -1,9 +1,11 @@
 //! The state of a deputy that has lost its guest. This happens when the node or the agent is gone.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use afield_home_sys::semaphore;
+use afield_linux::{Pid, proc};
 use afield_proto::messages::Lost;
 use rustix::net::Shutdown;
 
@@ -11,6 +13,16 @@ use crate::Deputy;
 
 /// Maximum time to wait for the lost guest's interrupted calls to return.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The pid of the job's first deputy. Forked deputies inherit it.
+pub(crate) static FIRST_PROCESS: OnceLock<Pid> = OnceLock::new();
+
+/// Exits with status 125 for a guest whose work is lost for good. The supervisor of a spread job learns of it first,
+/// because the parent may ignore the status.
+pub(crate) fn exit_lost() -> ! {
+    semaphore::report_loss();
+    process::exit(EXIT_OWN_FAILURE.into())
+}
 
 /// The deputy of a job's first process, after the node or the agent has failed. The deputy still has its pid,
 /// parent and open files, so the job can be restarted in the same process. All signals are blocked.
@@ -45,6 +57,14 @@ impl Loss {
     pub fn fail(self) -> ! {
         self.deputy.abandon_locks();
         self.deputy.report_fatal(&(self.lost.why + &self.consequence));
-        process::exit(EXIT_OWN_FAILURE.into())
+
+        // If the whole program may run again, its first deputy reports the outcome.
+        let may_run_again = self.deputy.root.is_none()
+            && crate::rerun::journal().is_some_and(|journal| journal.obstacle().is_none())
+            && FIRST_PROCESS.get().is_some_and(|&first| proc::may_run(first));
+        match may_run_again {
+            true => process::exit(EXIT_OWN_FAILURE.into()),
+            false => exit_lost(),
+        }
     }
 }

@@ -232,6 +232,8 @@ pub struct RunRequest {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
+    /// The job may exit with status 0 although it has lost a process with its node.
+    pub allows_lost_workers: bool,
     /// Whether the agent may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,

@@ -41,3 +41,11 @@ pub fn bytes(count: u64) -> String {
         _ => format!("{value:.1} {unit}"),
     }
 }
+
+/// Explains the status of a job whose first process has ignored the loss of others with `node`.
+pub fn lost_workers(node: &str) -> String {
+    format!(
+        "the job has lost a process with {node}, so its results may be incomplete; run it again, or use \
+         `--allow-lost-workers` if it repeats lost work by itself"
+    )
+}

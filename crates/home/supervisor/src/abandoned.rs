@@ -59,7 +59,7 @@ pub(crate) struct Abandoned {
     waiters: BTreeSet<Pid>,
     job_cpu: Duration,
     is_terminating: bool,
-    has_terminated: bool,
+    pub(crate) has_terminated: bool,
     pub(crate) next_check: Option<Instant>,
 }
 
@@ -77,14 +77,6 @@ impl Abandoned {
 
         self.next_check.get_or_insert_with(Instant::now);
         Ok(())
-    }
-
-    /// Returns the wait status to report for a job. Its first process may have ignored the terminated ones.
-    pub(crate) fn correct(&self, status: i32) -> i32 {
-        match self.has_terminated && status == 0 {
-            true => libc::W_EXITCODE(process::EXIT_OWN_FAILURE.into(), 0),
-            false => status,
-        }
     }
 
     /// Terminates the users of the objects if they are stuck. Returns a message if it starts to.

@@ -95,6 +95,8 @@ pub struct Spread {
     /// Maximum number of times that a program is restarted after losing its node, even if that repeats side
     /// effects (`run --retry`).
     pub retries: u32,
+    /// The job may exit with status 0 although it has lost a process with its node.
+    pub allows_lost_workers: bool,
     /// The directory that holds the socket of the agent.
     pub runtime: RuntimeDir,
     /// Programs that the user has pinned to home or to nodes.

@@ -122,6 +122,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         view: Default::default(),
         verbose: order.verbose,
         stay: false,
+        allows_lost_workers: false,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

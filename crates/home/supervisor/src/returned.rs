@@ -138,6 +138,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let (stay, go) = instruction.pins;
     let spread = Spread {
         retries: 0,
+        allows_lost_workers: false,
         jobs: crate::Jobs::Off,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,

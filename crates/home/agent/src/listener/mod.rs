@@ -532,6 +532,9 @@ impl Listener {
                 let supervisor = jailer
                     .clone()
                     .or_else(|| self.migrator.supervisors.get(request.supervisor?));
+                if request.supervisor.is_none() {
+                    self.migrator.firsts.insert(pid, request.allows_lost_workers);
+                }
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
                 let sent = (!request.stay && !self.migrator.schedules.covers(pid) && request.view.is_plain())

@@ -18,6 +18,7 @@ mod guest;
 mod home;
 pub(crate) mod home_calls;
 pub(crate) mod in_progress;
+mod lost_workers;
 pub(crate) mod memory;
 pub(crate) mod native;
 mod node;
@@ -53,6 +54,7 @@ use self::driver::Driver;
 use self::guest::Guests;
 use self::home::{Home, RecordedFiles};
 use self::in_progress::ActiveMigrations;
+use self::lost_workers::FirstProcesses;
 use self::native::Natives;
 use self::native::process::refuse_foreign;
 use self::node::Node;
@@ -158,6 +160,7 @@ pub(crate) struct Migrator {
     pub sessions: Arc<Sessions>,
     pub supervisors: Supervisors,
     pub returned: Returned,
+    pub firsts: FirstProcesses,
     pub schedules: Schedules,
     movers: ActiveMigrations,
     faults: Faults,
@@ -172,6 +175,7 @@ impl Migrator {
             sessions: Arc::clone(&connections.sessions),
             supervisors: Supervisors::default(),
             returned: Returned::default(),
+            firsts: FirstProcesses::default(),
             schedules: Schedules::default(),
             movers: ActiveMigrations::default(),
             faults: Faults::default(),

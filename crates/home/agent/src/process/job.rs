@@ -37,6 +37,8 @@ pub struct Job {
     executes: AtomicBool,
     /// The thread that monitors the job's activity on its node.
     pub(crate) monitor: OnceLock<Thread>,
+    /// The node with which a descendant of the first process was lost, unless the job may succeed without it.
+    pub(crate) lost_with: OnceLock<String>,
 }
 
 /// Accumulated statistics of a job's exited processes.
@@ -66,6 +68,7 @@ impl Job {
             denials: ShownDenials::default(),
             executes: AtomicBool::new(false),
             monitor: OnceLock::new(),
+            lost_with: OnceLock::new(),
         })
     }
 

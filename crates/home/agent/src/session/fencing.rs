@@ -282,7 +282,8 @@ pub(crate) fn defers_exit(session: &Session, exit: Exit) -> bool {
         .deputy(exit.pid)
         .filter(|deputy| exit.status == libc::SIGKILL && deputy.job == exit.pid);
     first.is_some_and(|first| {
-        is_recoverable(session, &first.job_record)
+        // The parent of a spread job's worker may ignore `SIGKILL`, so a loss must not pass for that.
+        (first.job_record.supervisor.is_some() || is_recoverable(session, &first.job_record))
             && lock(&first.job_record.recovery.killed)
                 .replace((exit, Instant::now() + KILL_TIME))
                 .is_none()

@@ -664,6 +664,15 @@ impl Session {
         // The deputy may have been killed just now.
         dying::exited(self, pid);
         deputy.open_exit_gate();
+
+        if let Some(node) = deputy.job_record.lost_with.get()
+            && (pid, status) == (deputy.job, 0)
+        {
+            let text = afield_proto::text::lost_workers(&format!("node {node}"));
+            let status = libc::W_EXITCODE(afield_home_sys::process::EXIT_OWN_FAILURE.into(), 0);
+            self.tell(&deputy, &ToDeputy::Notice(text))?;
+            return self.tell(&deputy, &ToDeputy::Exit { status });
+        }
         self.tell(&deputy, &ToDeputy::Exit { status })
     }
 

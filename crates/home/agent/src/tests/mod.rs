@@ -204,6 +204,7 @@ fn request(program: &str) -> RunRequest {
         supervisor: None,
         verbose: true,
         stay: false,
+        allows_lost_workers: false,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

@@ -4,7 +4,6 @@
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use afield_home_sys::proc;
-use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
 use afield_link::wire::HandleOp;
 use afield_linux::Errno;
 use afield_proto::messages::FromDeputy;
@@ -166,7 +165,7 @@ impl Deputy {
             self.report_fatal(&format!(
                 "{name} ({pid}) ran again after its node was lost, but its output differs from what it had already written"
             ));
-            process::exit(EXIT_OWN_FAILURE.into());
+            crate::loss::exit_lost();
         }
     }
 }

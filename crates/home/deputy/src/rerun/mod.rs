@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use afield_home_sys::process::{self, EXIT_OWN_FAILURE};
+use afield_home_sys::process;
 use afield_home_sys::signals::set_blocked;
 use afield_link::wire::{Descriptor, Inherited};
 use afield_linux::Pid;
@@ -124,7 +124,7 @@ pub fn give_up(why: &str, name: &str, reason: &str) -> ! {
         strip_os_error_codes(reason)
     );
     let _ = rustix::io::write(rustix::stdio::stderr(), line.as_bytes());
-    process::exit(EXIT_OWN_FAILURE.into())
+    crate::loss::exit_lost()
 }
 
 impl Loss {

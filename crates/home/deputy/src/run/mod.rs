@@ -64,6 +64,8 @@ pub struct Job {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
+    /// The job may exit with status 0 although it has lost a process with its node.
+    pub allows_lost_workers: bool,
     /// Allows [`run`] to return `AlternativeStart::AtHome` if the job would run better at home.
     pub may_start_at_home: bool,
     /// Allows `run` to return `AlternativeStart::Supervised`, which asks the caller to start the job as the
@@ -447,6 +449,7 @@ impl Attempt<'_> {
             supervisor: self.job.supervisor,
             verbose: self.job.verbose,
             stay: self.job.stay,
+            allows_lost_workers: self.job.allows_lost_workers,
             may_start_at_home: self.job.may_start_at_home,
             may_have_parent: self.job.may_have_parent,
             parent: self.job.parent.as_ref().map(|parent| parent.supervisor),

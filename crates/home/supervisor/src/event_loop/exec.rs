@@ -61,6 +61,10 @@ impl Supervisor {
     }
 
     fn handle_mapping(&mut self, call: &Notification) {
+        if call.arguments[4] as i32 == -1 {
+            self.has_lost_worker |= self.context.runs_own_program(call.tid) == Some(true);
+            return;
+        }
         // The processes of a jailed job keep their semaphores with them.
         if self.spread.jail.is_some() {
             return;

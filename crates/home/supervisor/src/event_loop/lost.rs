@@ -1,8 +1,9 @@
-//! Chooses new machines for the programs of a lost node ([`crate::rerun`]).
+//! Chooses new machines for the programs of a lost node ([`crate::rerun`]), or else makes the job fail.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
+use afield_home_sys::process::EXIT_OWN_FAILURE;
 use afield_linux::seccomp::Notification;
 use afield_linux::{Pid, memory, pidfd};
 use afield_proto::messages::LossCause;
@@ -15,6 +16,19 @@ use crate::report::Reason;
 use crate::rerun::{ANSWER_BYTES, Question};
 
 impl Supervisor {
+    /// Returns the wait status to report for the job. Its first process may have ignored lost or terminated ones.
+    pub(super) fn correct(&self, status: i32) -> i32 {
+        let is_incomplete = self.has_lost_worker && !self.spread.allows_lost_workers;
+        if status != 0 || !is_incomplete && !self.abandoned.has_terminated {
+            return status;
+        }
+
+        if is_incomplete {
+            self.print(&afield_proto::text::lost_workers("a node"));
+        }
+        libc::W_EXITCODE(EXIT_OWN_FAILURE.into(), 0)
+    }
+
     /// Decodes `call` as a deputy's request for a machine to replace its lost node. The deputy sends this
     /// request as a dummy `execve` with a magic number as the fourth argument. Returns `None` for a real
     /// `execve`.

@@ -157,6 +157,8 @@ pub struct Supervisor {
     pub(crate) cpus_shown: u32,
     semaphores: Semaphores,
     abandoned: Abandoned,
+    /// Whether a deputy has reported that its guest is lost and does not run again.
+    has_lost_worker: bool,
     throttle: throttle::Throttle,
     /// Names of the build tools, such as Gradle, that this job has already run. On a tool's first run, afield
     /// warns if the compilers started by its background server cannot be sent to nodes.
@@ -238,6 +240,7 @@ impl Supervisor {
             cpus_shown: 0,
             semaphores: Semaphores::default(),
             abandoned: Abandoned::default(),
+            has_lost_worker: false,
             throttle: throttle::Throttle::default(),
             checked_tools: Vec::new(),
             bypass_token: pass,
@@ -384,7 +387,7 @@ impl Supervisor {
             .map(|(jail, child)| jail.watch(child));
         let status = loop {
             if let Some(status) = self.step()? {
-                break self.abandoned.correct(status);
+                break self.correct(status);
             }
             if self.child.is_none() && self.listeners.is_empty() && self.returning.is_none() {
                 break 0;

@@ -255,6 +255,12 @@ impl Target for Home<'_, '_> {
             explained.moves.1.push(moved.clone());
             self.migrator.returned.add(explained);
         }
+
+        if let Some(node) = self.named.job_record.lost_with.get()
+            && pid == self.named.job
+        {
+            self.migrator.fail_at_exit(pid, node);
+        }
     }
 
     /// Handles the failure of a migration home. If the guest was migrating to make a system call that only
