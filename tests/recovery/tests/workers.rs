@@ -63,6 +63,8 @@ scenarios! {
     tools_count_the_cpus_of_all_machines: "ninja";
     workers_can_be_pinned_to_any_counted_cpu: "taskset";
     python_counts_them_only_for_processes: "python3";
+    the_environment_is_the_users: "python3";
+    a_failed_job_hears_of_the_count: "python3";
     #[ignore = "long run"]
     joblib_and_pytest_count_them: "pytest-3";
     parallel_counts_them_unless_it_has_a_number: "parallel";

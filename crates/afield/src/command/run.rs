@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
@@ -260,7 +261,9 @@ fn spread(
         .jobs
         .unwrap_or(if adds_cpus { Jobs::Auto } else { Jobs::Off });
     // The workers of a jailed job cannot leave home.
-    let sizes_pools = supervised.jobs != Jobs::Off && supervised.jail.is_none();
+    if supervised.jobs != Jobs::Off && supervised.jail.is_none() {
+        supervised.python_module = python_module(settings);
+    }
 
     let jail = supervised.jail.clone();
     let lacks_nodes = supervised.nodes.is_empty() && settings.on.value != "home";
@@ -270,19 +273,6 @@ fn spread(
                 sys::process::set_variable(name, value);
             }
             sys::process::set_variable(afield_view::CONFINED_VARIABLE, "1");
-        }
-        if sizes_pools {
-            let directory = settings.profiles().with_file_name("python");
-            match afield_supervisor::python_path(&directory) {
-                Ok(path) => sys::process::set_variable("PYTHONPATH", path),
-                // A job without a writable cache usually runs no Python.
-                Err(_) if !settings.verbose.value && !io::stderr().is_terminal() => {}
-                Err(error) => afield_proto::print_notice(format!(
-                    "{}: {}; Python's pools keep the size of this machine",
-                    directory.display(),
-                    error_text(&error)
-                )),
-            }
         }
         if lacks_nodes {
             let _ = writeln!(
@@ -299,6 +289,24 @@ fn spread(
     }
 }
 
+/// Installs the module that sizes Python's pools, and returns its directory.
+fn python_module(settings: &Settings) -> Option<PathBuf> {
+    let directory = super::absolute(settings.profiles().with_file_name("python"));
+    let Err(error) = afield_supervisor::install_python_module(&directory) else {
+        return Some(directory);
+    };
+
+    // A job without a writable cache usually runs no Python.
+    if settings.verbose.value || io::stderr().is_terminal() {
+        afield_proto::print_notice(format!(
+            "{}: {}; Python's pools keep the size of this machine",
+            directory.display(),
+            error_text(&error)
+        ));
+    }
+    None
+}
+
 /// Returns the settings for a job's supervisor process. Whenever the job executes a program, the supervisor
 /// decides whether the program runs at home or on one of `nodes`.
 fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Options) -> Spread {
@@ -306,6 +314,7 @@ fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Option
         nodes,
         home_start: None,
         jobs: Jobs::Off,
+        python_module: None,
         jail: None,
         reporting: Reporting::default(),
         retries: 0,

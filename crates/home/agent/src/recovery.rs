@@ -19,7 +19,11 @@ use crate::session::{Session, SessionError, fencing};
 const SPREAD_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// Restarts the jobs of an unreachable node, and fails the programs of spread jobs that have waited too long.
-pub(crate) fn node_is_silent(migrator: &Migrator, session: &Session, silence: Duration) -> Result<(), SessionError> {
+pub(crate) fn node_is_silent(
+    migrator: &Migrator,
+    session: &Session,
+    silence: Duration,
+) -> Result<(), SessionError> {
     let why = LossCause::Node.with(session.gone(&format!("no contact for {} s", silence.as_secs())));
     for job in fencing::jobs(session) {
         if fencing::is_recoverable(session, &job) {

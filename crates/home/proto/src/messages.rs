@@ -132,6 +132,8 @@ pub enum Request {
         jail: Option<(Box<View>, std::ffi::OsString)>,
         /// Whether the job was started with `--verbose`.
         verbose: bool,
+        /// The directory of the module that the job's Python interpreters load.
+        python_module: Option<Vec<u8>>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {

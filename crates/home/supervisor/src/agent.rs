@@ -52,6 +52,10 @@ impl Connection {
         let request = Request::Spread {
             nodes: spread.nodes.clone(),
             verbose: spread.verbose,
+            python_module: spread
+                .python_module
+                .clone()
+                .map(|path| path.into_os_string().into_encoded_bytes()),
             jail: spread
                 .jail
                 .clone()

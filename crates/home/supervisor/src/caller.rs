@@ -125,7 +125,7 @@ pub fn read_string(thread: Pid, address: u64) -> Option<Vec<u8>> {
 
 /// Converts the `dirfd` and `path` arguments of a system call by `thread` into a path that other processes
 /// can use. A relative path is resolved through `/proc/TID`.
-fn path_from_here(thread: Pid, directory: i32, path: &[u8]) -> PathBuf {
+pub fn path_from_here(thread: Pid, directory: i32, path: &[u8]) -> PathBuf {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     if path.is_absolute() {
         return path.to_owned();

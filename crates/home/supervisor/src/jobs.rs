@@ -4,17 +4,16 @@
 //! | tool | mechanism |
 //! |---|---|
 //! | [`Role::CpuCounter`] | the supervisor answers `sched_getaffinity` |
-//! | Python | `jobs/sitecustomize.py` calls `sched_getaffinity` for [`CLUSTER`] |
+//! | Python | a start-up module ([`python`]) calls `sched_getaffinity` for [`CLUSTER`] |
 //! | GNU parallel | an added argument ([`parallel`]) |
 //!
 //! The count is computed on demand, so only a job that needs it waits for its nodes to connect.
 
 pub mod parallel;
+pub mod python;
 
-use std::ffi::OsString;
-use std::path::Path;
+use std::io;
 use std::str::FromStr;
-use std::{fs, io};
 
 use afield_linux::seccomp::{Answer, Notification};
 use afield_linux::{Pid, memory, proc};
@@ -61,22 +60,6 @@ impl FromStr for Jobs {
             _ => Err(ParseJobsError),
         }
     }
-}
-
-/// Installs Python's start-up module in `directory`, and returns the job's `PYTHONPATH`.
-pub fn python_path(directory: &Path) -> io::Result<OsString> {
-    const MODULE: &[u8] = include_bytes!("jobs/sitecustomize.py");
-    let file = directory.join("sitecustomize.py");
-    if !fs::read(&file).is_ok_and(|old| old == MODULE) {
-        fs::create_dir_all(directory)?;
-        crate::placing::replace(&file, MODULE)?;
-    }
-
-    let mut path = std::env::join_paths([directory]).map_err(io::Error::other)?;
-    if let Some(old) = std::env::var_os("PYTHONPATH").filter(|old| !old.is_empty()) {
-        path.extend([":".into(), old]);
-    }
-    Ok(path)
 }
 
 impl Supervisor {

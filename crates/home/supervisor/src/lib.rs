@@ -71,7 +71,8 @@ use thiserror::Error;
 pub use caller::parent;
 use event_loop::{Supervised, Supervisor};
 pub use filter::job_filter;
-pub use jobs::{Jobs, ParseJobsError, python_path};
+pub use jobs::python::install_python_module;
+pub use jobs::{Jobs, ParseJobsError};
 pub use report::{Reporting, Verbosity};
 use returned::ReturnChannel;
 
@@ -92,6 +93,8 @@ pub struct Spread {
     pub reporting: Reporting,
     /// The CPU count that the job's tools see.
     pub jobs: Jobs,
+    /// The directory of the module that gives that count to Python; see [`install_python_module`].
+    pub python_module: Option<PathBuf>,
     /// Maximum number of times that a program is restarted after losing its node, even if that repeats side
     /// effects (`run --retry`).
     pub retries: u32,

@@ -140,6 +140,7 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         retries: 0,
         allows_lost_workers: false,
         jobs: crate::Jobs::Off,
+        python_module: None,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,
         reporting: crate::Reporting::default(),

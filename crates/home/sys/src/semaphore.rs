@@ -19,7 +19,16 @@ type Words = [AtomicU64; BYTES as usize / size_of::<u64>()];
 /// reports an `mmap` with the arguments of `sem_open`, here for descriptor -1.
 pub fn report_loss() {
     // SAFETY: the call fails with `EBADF`, and so maps nothing.
-    unsafe { libc::mmap(ptr::null_mut(), BYTES as usize, libc::PROT_NONE, libc::MAP_SHARED, -1, 0) };
+    unsafe {
+        libc::mmap(
+            ptr::null_mut(),
+            BYTES as usize,
+            libc::PROT_NONE,
+            libc::MAP_SHARED,
+            -1,
+            0,
+        )
+    };
 }
 
 /// A shared mapping of a semaphore's file. If the file is truncated, an access raises `SIGBUS`, as it would in

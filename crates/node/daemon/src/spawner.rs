@@ -310,6 +310,7 @@ impl Spawner {
         let owners = self.supervisor.mount.files.home.owners();
         let stops = owners.is_some_and(|owners| owners.needs_correction());
         process.devices = spawn.devices.clone().or_else(|| stops.then(Vec::new));
+        process.python_module.clone_from(&spawn.python_module);
         process.sigchld.ignored = spawn.ignored & 1 << (libc::SIGCHLD - 1) != 0;
         let here = spawn.childless && process.sigchld.keeps_zombies();
         self.supervisor

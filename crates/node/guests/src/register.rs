@@ -68,6 +68,8 @@ pub struct Process {
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
+    /// The directory of the module that a Python interpreter is to load if the process executes one.
+    pub python_module: Option<Vec<u8>>,
     /// Tracks the open files for which the guest may have several descriptors, as after `dup`. Covers only
     /// the files that the deputy holds at home.
     pub duplicates: Duplicates,
@@ -448,6 +450,7 @@ impl Registry {
                 title,
                 program: 0,
                 devices: None,
+                python_module: None,
             },
         );
         self.threads.insert(leader, Thread::new(pid));
@@ -457,6 +460,9 @@ impl Registry {
     /// have several descriptors, and the `SIGCHLD` disposition.
     pub fn inherit(&mut self, parent: Pid, child: Pid) {
         let speculation = self.process(parent).and_then(|parent| parent.speculation.clone());
+        let python_module = self
+            .process(parent)
+            .and_then(|parent| parent.python_module.clone());
         let parents = self.processes.get(&parent).map(|parent| {
             (
                 parent.duplicates.clone(),
@@ -468,6 +474,7 @@ impl Registry {
         if let (Some(parents), Some(child)) = (parents, self.processes.get_mut(&child)) {
             (child.duplicates, child.sigchld, child.program, child.devices) = parents;
             child.speculation = speculation;
+            child.python_module = python_module;
         }
     }
 

@@ -35,6 +35,22 @@ pub(crate) fn repeat_at_home(mount: &Shared, tid: Pid, mut registers: Registers)
     ptrace::set_registers(tid, &registers)
 }
 
+/// Gives a spread job's module to a guest that has executed Python.
+pub(crate) fn add_python_module(mount: &Shared, tid: Pid, pid: Pid) {
+    let module = mount
+        .guests
+        .lock()
+        .process(pid)
+        .and_then(|process| process.python_module.clone());
+    if let Some(directory) = module {
+        ptrace::log_failure(
+            tid,
+            "adding Python's module",
+            afield_image::python::add_module(tid, &directory),
+        );
+    }
+}
+
 /// Records a guest's new program and reports it to home. Returns its command line.
 pub(crate) fn report_program(mount: &Shared, tid: Pid, pid: Pid) -> Vec<u8> {
     let program = CString::new(format!("/proc/{tid}/exe")).unwrap_or_default();

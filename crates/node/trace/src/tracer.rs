@@ -571,6 +571,7 @@ impl Tracer {
             self.handle.started(pid, Ok(()));
         }
         let arguments = exec::report_program(&self.mount, tid, pid);
+        exec::add_python_module(&self.mount, tid, pid);
         self.signals.deliver_buffered(&mut self.tracees, pid);
         self.cpu_requests
             .start_program(&mut self.tracees, tid, pid, &arguments);

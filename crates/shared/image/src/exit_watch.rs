@@ -78,8 +78,9 @@ impl ExitWatch {
     fn correct_call(&self, tid: Pid, code: u8, announce: impl Fn()) -> io::Result<()> {
         let registers = ptrace::registers(tid)?;
         let mut arguments = registers.arguments();
-        let succeeds =
-            registers.is_native() && registers.system_call() == Some(nr::EXIT_GROUP) && arguments[0] as u8 == 0;
+        let succeeds = registers.is_native()
+            && registers.system_call() == Some(nr::EXIT_GROUP)
+            && arguments[0] as u8 == 0;
         // `clone` can also create a process.
         if !succeeds || !proc::threads(self.0)?.contains(&tid) {
             return Ok(());

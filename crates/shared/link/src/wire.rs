@@ -260,6 +260,9 @@ pub struct Spawn {
     /// The program belongs to an `afield run --spread` job, whose other processes may be on any machine. Set
     /// by the agent.
     pub is_spread: bool,
+    /// The directory of the module that the Python interpreters among the process and its descendants are to load. Set by
+    /// the agent.
+    pub python_module: Option<Vec<u8>>,
     /// Maps home's `st_dev` values to those that `stat` reports in the guest. Unlisted values are reported
     /// unchanged. With `None`, the guest may see the node's values instead of home's.
     pub devices: Option<DeviceNumbers>,

@@ -25,6 +25,8 @@ pub enum Role {
     CpuCounter,
     /// Derives a number of processes from files in `/proc` and `/sys`, and takes GNU parallel's options.
     GnuParallel,
+    /// Is a Python interpreter, and loads `sitecustomize`.
+    Python,
     /// Only executes another program, as `jspawnhelper` does for every child of a JVM.
     Wrapper,
     /// May execute anything, so that past runs do not predict its children.
@@ -51,6 +53,7 @@ impl Role {
             Self::BuildTool => "make gmake bmake ninja samu cmake ctest meson scons cargo go xargs parallel",
             Self::CpuCounter => "nproc ninja ninja-build cargo cargo-nextest go sccache",
             Self::GnuParallel => "parallel",
+            Self::Python => "python pypy platform-python",
             Self::Wrapper => "env nice ionice nohup setsid stdbuf time timeout jspawnhelper process-wrapper",
             Self::Interpreter => "sh ash bash dash ksh zsh busybox npm node perl python ruby find",
             Self::FullScreen => {
@@ -73,6 +76,11 @@ impl Role {
                 .find(|part| !part.starts_with(|letter: char| letter.is_ascii_digit()))
                 .is_some_and(is_listed),
             Self::BuildStep => name.split(['-', '.']).any(is_listed),
+            // A version may end in the letters of an ABI, as in `python3.13t`.
+            Self::Python => is_listed(
+                name.trim_end_matches(['d', 'm', 't'])
+                    .trim_end_matches(|letter: char| letter.is_ascii_digit() || letter == '.'),
+            ),
             _ => is_listed(name),
         }
     }
@@ -88,6 +96,7 @@ mod tests {
         assert!(!Role::CompilerDriver.includes("gcc-ar-12"));
         assert!(Role::BuildStep.includes("x86_64-linux-gnu-ld.gold"));
         assert!(Role::Wrapper.includes("process-wrapper"));
+        assert!(Role::Python.includes("python3.13t") && !Role::Python.includes("python3-config"));
         assert!(!Role::BuildTool.includes("cargo-clippy"));
     }
 }

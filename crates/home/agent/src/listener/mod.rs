@@ -257,12 +257,20 @@ impl Listener {
                 environment,
                 jail,
                 verbose,
+                python_module,
             } => {
                 let jail = jail.map(|(view, directory)| Jail {
                     view: *view,
                     directory: directory.into(),
                 });
-                self.spread(pid, (socket, incoming), &nodes, &environment, jail, verbose);
+                self.spread(
+                    pid,
+                    (socket, incoming),
+                    &nodes,
+                    &environment,
+                    jail,
+                    (verbose, python_module),
+                );
                 Ok(())
             }
             Request::Nodes {

@@ -32,7 +32,7 @@ impl Listener {
         nodes: &[(Place, String)],
         environment: &[Vec<u8>],
         jail: Option<Jail>,
-        verbose: bool,
+        options: (bool, Option<Vec<u8>>),
     ) {
         let view = jail.as_ref().map(|jail| jail.view.clone()).unwrap_or_default();
         let jailed = jail.map(|jail| JailedJob {
@@ -61,7 +61,7 @@ impl Listener {
         };
 
         let views = nodes.iter().map(|(place, _)| view_on(place)).collect();
-        let supervisor = Arc::new(Supervisor::new(socket, views, jailed, verbose));
+        let supervisor = Arc::new(Supervisor::new(socket, views, jailed, options));
         let _busy = self.connections.activity.begin();
         self.migrator.supervisors.insert(pid, &supervisor);
 

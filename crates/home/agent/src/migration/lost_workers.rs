@@ -86,7 +86,10 @@ impl Migrator {
     /// Makes the native process `first` fail if it would succeed. Returns once it cannot exit unnoticed.
     pub(super) fn fail_at_exit(&self, first: Pid, node: &str) {
         self.firsts.insert(first, true);
-        let (connections, text) = (Arc::clone(&self.connections), lost_workers(&format!("node {node}")));
+        let (connections, text) = (
+            Arc::clone(&self.connections),
+            lost_workers(&format!("node {node}")),
+        );
         let (attached, is_attached) = mpsc::channel::<()>();
 
         let started = spawn("exit watch", move || {
@@ -97,7 +100,10 @@ impl Migrator {
             match watch.map(|watch| watch.replace_success(EXIT_OWN_FAILURE, || print_for(first, &text))) {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => tracing::warn!(%first, "waiting for its exit: {error}"),
-                Err(error) => print_for(first, &format!("{text}; its exit status cannot show this: {error}")),
+                Err(error) => print_for(
+                    first,
+                    &format!("{text}; its exit status cannot show this: {error}"),
+                ),
             }
         });
         match started {
@@ -111,7 +117,8 @@ impl Migrator {
 /// Writes a message to the standard error of a native process.
 fn print_for(pid: Pid, text: &str) {
     let line = format!("afield: {text}\n");
-    let written = pidfd::descriptor_of(pid, 2).and_then(|file| std::fs::File::from(file).write_all(line.as_bytes()));
+    let written =
+        pidfd::descriptor_of(pid, 2).and_then(|file| std::fs::File::from(file).write_all(line.as_bytes()));
     if let Err(error) = written {
         tracing::warn!(%pid, "{text} (its standard error: {error})");
     }

@@ -307,9 +307,11 @@ impl Migrator {
             )
             .map_err(|error| error.to_string())?;
         let mut target = Node::new(&session);
-        if purpose == Purpose::Balancing || self.supervisors.above(pid).is_some() {
+        let supervisor = self.supervisors.above(pid);
+        if purpose == Purpose::Balancing || supervisor.is_some() {
             target.store_pages()?;
         }
+        target.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
         match found {
             Some((_, source)) if Arc::ptr_eq(&source, &session) => {

@@ -28,6 +28,8 @@ pub(super) struct Node<'a> {
     /// resumed.
     copies: Vec<Pid>,
     store_bytes: Option<u64>,
+    /// The Python module of the processes' spread job.
+    pub(super) python_module: Option<Vec<u8>>,
 }
 
 impl<'a> Node<'a> {
@@ -36,6 +38,7 @@ impl<'a> Node<'a> {
             session,
             copies: Vec::new(),
             store_bytes: None,
+            python_module: None,
         }
     }
 
@@ -68,6 +71,7 @@ impl<'a> Node<'a> {
         guest.spawn.directory = strip_deleted_suffix(path.into_os_string().into_vec());
         guest.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         guest.spawn.cpus = afield_image::affinity::restriction(pid);
+        guest.spawn.python_module.clone_from(&self.python_module);
         Ok((!there).then_some(directory))
     }
 }

@@ -40,6 +40,8 @@ pub struct Supervisor {
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
     pub(crate) verbose: bool,
+    /// The directory of the module that the job's Python interpreters load on nodes.
+    pub(crate) python_module: Option<Vec<u8>>,
     pub(crate) sharers: Mutex<Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
@@ -52,9 +54,11 @@ impl Supervisor {
         socket: UnixStream,
         views: HashMap<Place, View>,
         jailed: Option<JailedJob>,
-        verbose: bool,
+        (verbose, python_module): (bool, Option<Vec<u8>>),
     ) -> Self {
         Self {
+            // Only the module restores `PYTHONPATH`, and a layer may hide it.
+            python_module: python_module.filter(|_| views.values().all(View::is_plain)),
             socket,
             outgoing: Mutex::default(),
             views,

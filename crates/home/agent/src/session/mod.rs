@@ -434,6 +434,8 @@ impl Session {
         request.spawn.clocks_ns = afield_image::Clocks::of(pid).0;
         request.spawn.cpus = afield_image::affinity::restriction(pid);
         request.spawn.is_spread = entry.job_record.supervisor.is_some();
+        let supervisor = entry.job_record.supervisor.as_ref();
+        request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
         let began = self
             .node

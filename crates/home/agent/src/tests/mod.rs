@@ -179,6 +179,7 @@ fn request(program: &str) -> RunRequest {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        python_module: None,
         devices: None,
         ids: [0; 6],
         descriptors: vec![Descriptor {

@@ -351,6 +351,7 @@ impl Snapshot {
             clocks_ns: [0; 2],
             cpus: Vec::new(),
             is_spread: false,
+            python_module: None,
             devices: None,
             descriptors: self.inventory.descriptors().to_vec(),
         }

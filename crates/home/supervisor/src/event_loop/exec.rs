@@ -126,12 +126,19 @@ impl Supervisor {
             return self.place_again(call, question, program, end);
         }
         let came_back = call.number as u32 == nr::EXECVE && call.arguments[3] == !self.bypass_token;
-        if came_back {
-            self.handle_fallback(process, call);
+        if !came_back && self.is_coming_home(process) {
             return;
         }
-        if self.is_coming_home(process) {
-            return;
+
+        // The thread may still be traced from an earlier `execve` that failed.
+        if let Some(traced) = self.traced.get_mut(&call.tid) {
+            traced.step = Step::Detaching;
+        }
+        if self.may_need_module(call.tid, &path) {
+            self.trace(call.tid, Step::Staying);
+        }
+        if came_back {
+            return self.handle_fallback(process, call);
         }
 
         self.finish_unsampled();
@@ -177,10 +184,6 @@ impl Supervisor {
             self.placing.stayed(ticket);
         }
         let Some(node) = node.filter(|_| !stays) else {
-            // The thread may still be traced from an earlier `execve` that failed.
-            if let Some(traced) = self.traced.get_mut(&thread) {
-                traced.step = Step::Detaching;
-            }
             if let Some(count) = count {
                 self.trace(thread, Step::Sizing { path, count });
             }
@@ -243,7 +246,7 @@ impl Supervisor {
     /// If the process has just executed a program that should run on a node, it is made to execute afield
     /// instead. afield then starts the program on that node.
     pub(super) fn handle_ptrace_stop(&mut self, pid: Pid, status: i32) {
-        let Some(traced) = self.traced.get_mut(&pid) else {
+        let Some(traced) = self.traced.get(&pid) else {
             return;
         };
         let signal = libc::WSTOPSIG(status);
@@ -270,8 +273,9 @@ impl Supervisor {
                 let (given, is_compiler, node) = (path.clone(), *is_compiler, *node);
                 self.redirect(pid, &given, is_compiler, node)
             }
-            (libc::PTRACE_EVENT_EXEC, Step::Detaching) => {
+            (libc::PTRACE_EVENT_EXEC, Step::Staying | Step::Detaching) => {
                 self.traced.remove(&pid);
+                self.give_module(pid);
                 // The `execve` took too long to be redirected.
                 if self
                     .running
@@ -288,7 +292,10 @@ impl Supervisor {
                 ptrace::detach(pid, 0)
             }
             (0, Step::Redirected(undo)) if signal == libc::SIGTRAP => {
-                let outcome = redirect::restore(pid, undo).and_then(|()| ptrace::detach(pid, 0));
+                let outcome = redirect::restore(pid, undo).and_then(|()| {
+                    self.give_module(pid);
+                    ptrace::detach(pid, 0)
+                });
                 self.traced.remove(&pid);
                 self.mark_at_home(pid);
                 outcome
@@ -335,6 +342,7 @@ impl Supervisor {
         }
         self.traced.remove(&pid);
         self.mark_at_home(pid);
+        self.give_module(pid);
         ptrace::detach(pid, 0)
     }
 }

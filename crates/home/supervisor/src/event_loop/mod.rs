@@ -112,6 +112,8 @@ enum Step {
     },
     /// The process has called `execve` on GNU parallel, which is to get `count` as its default number of jobs.
     Sizing { path: Vec<u8>, count: u32 },
+    /// The process has called `execve` on a program that stays at home, and may be Python.
+    Staying,
     /// afield will detach from the traced process at the next ptrace stop.
     Detaching,
     /// The traced process has been made to `execve` afield, which will run the original program on a node.
@@ -403,6 +405,13 @@ impl Supervisor {
         // The job's exit may be seen before those of its last programs, which should be profiled too.
         let _ = self.take_events();
         self.finish_unsampled();
+        // A signal or a loss explains a failure by itself.
+        if self.cpus_shown > 0 && libc::WIFEXITED(status) && status != 0 && !self.has_lost_worker {
+            self.report.advise(format!(
+                "the job was given a count of {} CPUs; if it failed because of that, use `--jobs off`",
+                self.cpus_shown
+            ));
+        }
         self.report
             .finish(status, &self.spread, self.child, self.agent.as_mut());
         for notice in jail.into_iter().flat_map(|finish| finish(status)) {
@@ -588,7 +597,10 @@ impl Supervisor {
 
         for (&thread, traced) in &mut self.traced {
             if traced.since + EXECUTE_TIME_MAX <= now {
-                if matches!(traced.step, Step::Executing { .. } | Step::Sizing { .. }) {
+                if matches!(
+                    traced.step,
+                    Step::Executing { .. } | Step::Sizing { .. } | Step::Staying
+                ) {
                     traced.step = Step::Detaching;
                 }
                 traced.since = now;

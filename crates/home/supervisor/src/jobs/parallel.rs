@@ -8,7 +8,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{fs, io};
 
-use afield_linux::{Pid, memory, proc, ptrace};
+use afield_image::initial_stack::{Entry, InitialStack};
+use afield_linux::{Pid, proc};
 
 /// The short options that set the number of jobs, change its default, or name a profile that may do so.
 const LETTERS: [char; 4] = ['j', 'P', 'J', 'S'];
@@ -77,7 +78,13 @@ pub fn set_default(pid: Pid, script: &[u8], count: u32) -> io::Result<()> {
     {
         return Ok(());
     }
-    insert_argument(pid, position + 1, &format!("-j{count}"))
+
+    let mut stack = InitialStack::read(pid)?;
+    let index = stack.arguments.len().min(position + 1);
+    stack
+        .arguments
+        .insert(index, Entry::New(format!("-j{count}").into()));
+    stack.write()
 }
 
 fn may_set_jobs(word: &str) -> bool {
@@ -88,40 +95,4 @@ fn may_set_jobs(word: &str) -> bool {
             .any(|prefix| long.to_lowercase().starts_with(prefix)),
         None => word.starts_with('-') && word.contains(LETTERS),
     }
-}
-
-/// Inserts an argument into a process's initial stack, which holds `argc`, `argv`, `envp` and the auxiliary vector.
-fn insert_argument(pid: Pid, index: usize, text: &str) -> io::Result<()> {
-    let registers = ptrace::registers(pid)?;
-    if !registers.is_native() {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-
-    let stack = registers.stack_pointer();
-    let count = memory::read_word(pid, stack)?;
-    let mut end = stack + 8 * (count + 2);
-    for entry_bytes in [8, 16] {
-        while memory::read_word(pid, end)? != 0 {
-            end += entry_bytes;
-        }
-        end += entry_bytes;
-    }
-
-    // The vectors move down, and the text follows them.
-    let mut image = vec![0; (end - stack) as usize];
-    memory::read(pid, stack, &mut image)?;
-    let start = stack - (8 + text.len() as u64 + 1).next_multiple_of(16);
-    let address = start + image.len() as u64 + 8;
-    let (before, after) = image[8..].split_at(8 * index);
-    let parts: [&[u8]; 6] = [
-        &(count + 1).to_ne_bytes(),
-        before,
-        &address.to_ne_bytes(),
-        after,
-        text.as_bytes(),
-        &[0],
-    ];
-
-    memory::write(pid, start, &parts.concat())?;
-    ptrace::set_registers(pid, &registers.with_stack_pointer(start))
 }

@@ -1,6 +1,7 @@
-"""Sizes Python's process pools by the CPUs of all machines. `afield run --spread` puts this file on PYTHONPATH.
+"""Sizes Python's process pools by the CPUs of all machines.
 
-Python 2 imports it too, so its types are in comments.
+`afield run --spread` puts this file on the PYTHONPATH of each interpreter that it executes, and the file takes itself off
+again. Python 2 imports it too, so its types are in comments.
 """
 
 import os
@@ -61,16 +62,28 @@ def affinity_for_loky(pid):  # type: (int) -> set[int]
     return is_loky and sizes_processes(frame) and cluster_cpus() or real_affinity(pid)
 
 
+def variable_for_xdist(key, default=None):  # type: (str, object) -> object
+    """Answers xdist's own setting, without which it asks psutil for physical cores. Children do not inherit it."""
+    if key == "PYTEST_XDIST_AUTO_NUM_WORKERS" and str(sys._getframe(1).f_globals.get("__name__")).startswith("xdist"):
+        default = str(len(cluster_cpus()) or "") or default
+    return type(os.environ).get(os.environ, key, default)
+
+
 class ImportObserver:
     @staticmethod
     def find_spec(name, path=None, target=None):  # type: (str, object, object) -> None
         if name in ("joblib", "loky"):
             replace("sched_getaffinity", affinity_for_loky)
         elif name == "_pytest":
-            # xdist would ask psutil for physical cores.
-            count = len(cluster_cpus())
-            if count:
-                os.environ.setdefault("PYTEST_XDIST_AUTO_NUM_WORKERS", str(count))
+            os.environ.get = variable_for_xdist
+
+
+def restore_environment():  # type: () -> None
+    saved = os.environ.pop("AFIELD_PYTHONPATH", None)
+    if saved is not None:
+        os.environ["PYTHONPATH"] = saved
+    elif os.path.normpath(os.environ.get("PYTHONPATH", "")) == os.path.dirname(__file__):
+        del os.environ["PYTHONPATH"]
 
 
 def import_hidden_module():  # type: () -> None
@@ -86,6 +99,7 @@ def import_hidden_module():  # type: () -> None
         sys.modules.setdefault(__name__, own)
 
 
+restore_environment()
 if hasattr(os, "sched_getaffinity") and not os.environ.get("PYTHON_CPU_COUNT") and "cpu_count" not in sys._xoptions:
     real_affinity = os.sched_getaffinity
     replace_count("cpu_count")

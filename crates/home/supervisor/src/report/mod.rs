@@ -89,6 +89,8 @@ pub struct Reporter {
     line_due: Option<Instant>,
     log: Vec<LogEntry>,
     log_due: Option<Instant>,
+    /// The last lines of the summary.
+    advice: Vec<String>,
 }
 
 impl Reporter {
@@ -108,6 +110,7 @@ impl Reporter {
             line_due: has_line.then(|| Instant::now() + STATUS_DELAY),
             log: Vec::new(),
             log_due: None,
+            advice: Vec::new(),
         }
     }
 
@@ -360,6 +363,11 @@ impl Reporter {
         }
     }
 
+    /// Adds a line to the summary.
+    pub fn advise(&mut self, line: String) {
+        self.advice.push(line);
+    }
+
     /// Reports the end of a job to the user. Removes the terminal's status line, prints a summary of where
     /// programs ran, and writes the timeline file if one was requested. If the summary is disabled but
     /// `verbose` is set, only the summary's first line is printed.
@@ -374,6 +382,7 @@ impl Reporter {
         self.ledger.end_all(self.now());
         self.ledger.add_unseen(caller::children_cpu());
         let mut lines = summary::lines(&self.ledger, self.now());
+        lines.append(&mut self.advice);
         let has_run = self.ledger.machines[0].programs > 0;
         if has_run {
             // The shell knows the job by the supervisor's pid.

@@ -208,6 +208,7 @@ impl DepartingGuest {
                 clocks_ns: [0; 2],
                 cpus: Vec::new(),
                 is_spread: false,
+                python_module: None,
                 devices: Some(self.devices.clone()),
                 descriptors: open.descriptors,
             },

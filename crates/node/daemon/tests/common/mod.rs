@@ -145,6 +145,7 @@ pub fn spawn() -> Spawn {
         clocks_ns: [0; 2],
         cpus: Vec::new(),
         is_spread: false,
+        python_module: None,
         devices: None,
         descriptors: vec![],
     }
