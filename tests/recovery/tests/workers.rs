@@ -38,6 +38,11 @@ scenarios! {
     r_workers_use_three_nodes: "Rscript";
     drained_workers_send_a_common_heap_once: "python3";
     workers_of_a_lost_node_are_reported: "bash";
+    a_spread_job_fails_without_a_program: "bash";
+    a_spread_job_fails_without_the_agent: "bash";
+    a_worker_that_is_killed_with_its_node_is_lost: "bash";
+    a_job_on_a_node_fails_without_a_moved_child: "bash";
+    a_job_that_came_home_fails_without_its_child: "bash";
     a_pool_returns_when_its_tasks_become_short: "python3";
     #[ignore = "long run"]
     a_spawned_pool_uses_three_nodes: "python3";
@@ -58,6 +63,8 @@ scenarios! {
     tools_count_the_cpus_of_all_machines: "ninja";
     workers_can_be_pinned_to_any_counted_cpu: "taskset";
     python_counts_them_only_for_processes: "python3";
+    the_environment_is_the_users: "python3";
+    a_failed_job_hears_of_the_count: "python3";
     #[ignore = "long run"]
     joblib_and_pytest_count_them: "pytest-3";
     parallel_counts_them_unless_it_has_a_number: "parallel";

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
+use std::path::PathBuf;
 use std::time::Instant;
 
 use afield_deputy::rerun::Policy;
@@ -99,7 +100,7 @@ pub fn run(
         Target::Home if reports.summary => {
             let supervised = Spread {
                 reporting,
-                ..supervised(Vec::new(), &settings)
+                ..supervised(Vec::new(), &settings, options)
             };
             let Err(error) = afield_supervisor::supervise(supervised, |_| execute(&command));
             return Err(Failure::internal(error));
@@ -120,6 +121,7 @@ pub fn run(
         instances,
         verbose: settings.verbose.value,
         stay,
+        allows_lost_workers: options.allows_lost_workers,
         may_start_at_home: may_begin_here,
         may_have_parent: !stay,
         parent: None,
@@ -140,7 +142,7 @@ pub fn run(
     let supervised = Spread {
         reporting,
         verbose: false,
-        ..supervised(nodes, &settings)
+        ..supervised(nodes, &settings, options)
     };
     let Err(error) = afield_supervisor::supervise(supervised, |parent| {
         let may_come_home = !stay && job.view.is_plain() && settings.grant(&job.place).is_none();
@@ -208,7 +210,7 @@ fn start(
                     home_start: Some(begun_here),
                     retries: options.retry,
                     agent_arguments: agent_arguments(options),
-                    ..supervised(nodes, settings)
+                    ..supervised(nodes, settings, options)
                 };
                 let _ = afield_supervisor::run(supervised, || execute(&job.command));
                 job.may_start_at_home = false;
@@ -219,7 +221,7 @@ fn start(
                 let nodes = vec![(job.place.clone(), job.place_name.clone())];
                 let supervised = Spread {
                     verbose: false,
-                    ..supervised(nodes, settings)
+                    ..supervised(nodes, settings, options)
                 };
                 let _ = afield_supervisor::supervise(supervised, |parent| {
                     let job = Job {
@@ -248,7 +250,7 @@ fn spread(
         agent_arguments: agent_arguments(options),
         reporting,
         retries: options.retry,
-        ..supervised(settings.spread_nodes()?, settings)
+        ..supervised(settings.spread_nodes()?, settings, options)
     };
     view::share_temporary(settings, supervised.nodes.iter().map(|(place, _)| place))?;
     supervised.jail = view::jail(settings, &supervised.nodes, command)?;
@@ -260,7 +262,9 @@ fn spread(
         .jobs
         .unwrap_or(if adds_cpus { Jobs::Auto } else { Jobs::Off });
     // The workers of a jailed job cannot leave home.
-    let sizes_pools = supervised.jobs != Jobs::Off && supervised.jail.is_none();
+    if supervised.jobs != Jobs::Off && supervised.jail.is_none() {
+        supervised.python_module = python_module(settings);
+    }
 
     let jail = supervised.jail.clone();
     let lacks_nodes = supervised.nodes.is_empty() && settings.on.value != "home";
@@ -270,19 +274,6 @@ fn spread(
                 sys::process::set_variable(name, value);
             }
             sys::process::set_variable(afield_view::CONFINED_VARIABLE, "1");
-        }
-        if sizes_pools {
-            let directory = settings.profiles().with_file_name("python");
-            match afield_supervisor::python_path(&directory) {
-                Ok(path) => sys::process::set_variable("PYTHONPATH", path),
-                // A job without a writable cache usually runs no Python.
-                Err(_) if !settings.verbose.value && !io::stderr().is_terminal() => {}
-                Err(error) => afield_proto::print_notice(format!(
-                    "{}: {}; Python's pools keep the size of this machine",
-                    directory.display(),
-                    error_text(&error)
-                )),
-            }
         }
         if lacks_nodes {
             let _ = writeln!(
@@ -299,17 +290,37 @@ fn spread(
     }
 }
 
+/// Installs the module that sizes Python's pools, and returns its directory.
+fn python_module(settings: &Settings) -> Option<PathBuf> {
+    let directory = super::absolute(settings.profiles().with_file_name("python"));
+    let Err(error) = afield_supervisor::install_python_module(&directory) else {
+        return Some(directory);
+    };
+
+    // A job without a writable cache usually runs no Python.
+    if settings.verbose.value || io::stderr().is_terminal() {
+        afield_proto::print_notice(format!(
+            "{}: {}; Python's pools keep the size of this machine",
+            directory.display(),
+            error_text(&error)
+        ));
+    }
+    None
+}
+
 /// Returns the settings for a job's supervisor process. Whenever the job executes a program, the supervisor
 /// decides whether the program runs at home or on one of `nodes`.
-fn supervised(nodes: Vec<(Place, String)>, settings: &Settings) -> Spread {
+fn supervised(nodes: Vec<(Place, String)>, settings: &Settings, options: &Options) -> Spread {
     Spread {
         nodes,
         home_start: None,
         jobs: Jobs::Off,
+        python_module: None,
         jail: None,
         reporting: Reporting::default(),
         retries: 0,
         store: settings.store(),
+        allows_lost_workers: options.allows_lost_workers,
         verbose: settings.verbose.value,
         runtime: settings.runtime(),
         pins: settings.pins(),

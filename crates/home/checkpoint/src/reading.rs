@@ -154,6 +154,7 @@ impl Checkpoint {
                 cpus: Vec::new(),
                 is_spread: false,
                 deferral: Default::default(),
+                python_module: None,
                 devices: Some(process.devices.clone()),
                 descriptors,
             },

@@ -132,6 +132,8 @@ pub enum Request {
         jail: Option<(Box<View>, std::ffi::OsString)>,
         /// Whether the job was started with `--verbose`.
         verbose: bool,
+        /// The directory of the module that the job's Python interpreters load.
+        python_module: Option<Vec<u8>>,
     },
     /// Query the state of nodes. Answered by [`Answer::Nodes`].
     Nodes {
@@ -232,6 +234,8 @@ pub struct RunRequest {
     pub verbose: bool,
     /// Never migrate home: system calls that work only at home fail instead.
     pub stay: bool,
+    /// The job may exit with status 0 although it has lost a process with its node.
+    pub allows_lost_workers: bool,
     /// Whether the agent may start the job at home instead of on the node. It does so if the previous run
     /// spent too long waiting for home. Only the programs that the job launches are then sent to the node.
     pub may_start_at_home: bool,

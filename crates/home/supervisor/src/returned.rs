@@ -141,7 +141,9 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
     let spread = Spread {
         retries: 0,
         store: instruction.store.into(),
+        allows_lost_workers: false,
         jobs: crate::Jobs::Off,
+        python_module: None,
         nodes: vec![(instruction.place, instruction.place_name)],
         verbose: false,
         reporting: crate::Reporting::default(),

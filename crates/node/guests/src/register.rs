@@ -67,6 +67,8 @@ pub struct Process {
     /// Maps home's `st_dev` values to those that `stat` reports to this process. The map keeps device numbers
     /// stable across a migration. If `None`, the process sees the numbers assigned by this node's kernel.
     pub devices: Option<afield_link::wire::DeviceNumbers>,
+    /// The directory of the module that a Python interpreter is to load if the process executes one.
+    pub python_module: Option<Vec<u8>>,
     /// Tracks the open files for which the guest may have several descriptors, as after `dup`. Covers only
     /// the files that the deputy holds at home.
     pub duplicates: Duplicates,
@@ -442,6 +444,7 @@ impl Registry {
                 title,
                 program: 0,
                 devices: None,
+                python_module: None,
             },
         );
         self.threads.insert(leader, Thread::new(pid));
@@ -450,6 +453,9 @@ impl Registry {
     /// Copies what the registry records about a parent to its forked child: the executable, which open files
     /// have several descriptors, and the `SIGCHLD` disposition.
     pub fn inherit(&mut self, parent: Pid, child: Pid) {
+        let python_module = self
+            .process(parent)
+            .and_then(|parent| parent.python_module.clone());
         let parents = self.processes.get(&parent).map(|parent| {
             (
                 parent.duplicates.clone(),
@@ -467,6 +473,7 @@ impl Registry {
                 child.devices,
                 child.deferral,
             ) = parents;
+            child.python_module = python_module;
         }
     }
 

@@ -257,12 +257,20 @@ impl Listener {
                 environment,
                 jail,
                 verbose,
+                python_module,
             } => {
                 let jail = jail.map(|(view, directory)| Jail {
                     view: *view,
                     directory: directory.into(),
                 });
-                self.spread(pid, (socket, incoming), &nodes, &environment, jail, verbose);
+                self.spread(
+                    pid,
+                    (socket, incoming),
+                    &nodes,
+                    &environment,
+                    jail,
+                    (verbose, python_module),
+                );
                 Ok(())
             }
             Request::Nodes {
@@ -532,6 +540,9 @@ impl Listener {
                 let supervisor = jailer
                     .clone()
                     .or_else(|| self.migrator.supervisors.get(request.supervisor?));
+                if request.supervisor.is_none() {
+                    self.migrator.firsts.insert(pid, request.allows_lost_workers);
+                }
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
                 let sent = (!request.stay && !self.migrator.schedules.covers(pid) && request.view.is_plain())

@@ -432,6 +432,8 @@ impl Session {
         request.spawn.cpus = afield_image::affinity::restriction(pid);
         request.spawn.is_spread = entry.job_record.supervisor.is_some();
         request.spawn.deferral = lost_writes::deferral_scope(self, &entry.job_record, &request);
+        let supervisor = entry.job_record.supervisor.as_ref();
+        request.spawn.python_module = supervisor.and_then(|supervisor| supervisor.python_module.clone());
 
         let began = self
             .node

@@ -179,6 +179,7 @@ fn request(program: &str) -> RunRequest {
         cpus: Vec::new(),
         is_spread: false,
         deferral: Default::default(),
+        python_module: None,
         devices: None,
         ids: [0; 6],
         descriptors: vec![Descriptor {
@@ -204,6 +205,7 @@ fn request(program: &str) -> RunRequest {
         supervisor: None,
         verbose: true,
         stay: false,
+        allows_lost_workers: false,
         may_start_at_home: false,
         may_have_parent: false,
         parent: None,

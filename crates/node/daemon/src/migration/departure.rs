@@ -209,6 +209,7 @@ impl DepartingGuest {
                 cpus: Vec::new(),
                 is_spread: false,
                 deferral: Default::default(),
+                python_module: None,
                 devices: Some(self.devices.clone()),
                 descriptors: open.descriptors,
             },

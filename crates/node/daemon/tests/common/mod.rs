@@ -146,6 +146,7 @@ pub fn spawn() -> Spawn {
         cpus: Vec::new(),
         is_spread: false,
         deferral: Default::default(),
+        python_module: None,
         devices: None,
         descriptors: vec![],
     }

@@ -141,6 +141,7 @@ impl Captured {
                 cpus: Default::default(),
                 is_spread: afield_home_sys::proc::has_added_filter(pid),
                 deferral: Default::default(),
+                python_module: None,
                 devices: Some(Vec::new()),
                 descriptors,
             },
