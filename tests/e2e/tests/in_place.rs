@@ -42,6 +42,13 @@ cases! {
     directories_come_back [everywhere]: moved("python3 directories.py", "node home").tools(&["python3"]);
     /// A guest that mounts a file system migrates home instead of failing.
     mounting: Case::guest(script!("in_place/mounting.sh")).tools(&["unshare"]).comes_home();
+    /// So does one that creates a child in new namespaces.
+    clone_with_namespaces: Case::program("namespaces").arguments(&["clone"]).comes_home();
+    clone3_with_namespaces: Case::program("namespaces").arguments(&["clone3"]).comes_home();
+    clone3_with_namespaces_in_a_thread: Case::program("namespaces").arguments(&["clone3", "thread"]).comes_home();
+    bubblewrap: Case::guest("bwrap --unshare-all --ro-bind / / --tmpfs /mnt sh -c 'echo $$ > /mnt/f; cat /mnt/f'")
+        .tools(&["bwrap"])
+        .comes_home();
 }
 
 const SHELL: &str = r#"

@@ -145,7 +145,7 @@ fn tools(mode: Mode) {
     arena.expect_clean();
 }
 
-/// A guest's `clone3` fails if it requests new namespaces, specific pids or a target cgroup.
+/// With `--stay`, a guest's `clone3` fails if it requests new namespaces, specific pids or a target cgroup.
 fn odd(mode: Mode) {
     if !need("odd", "python3") {
         return;

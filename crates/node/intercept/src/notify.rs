@@ -16,8 +16,9 @@ use std::collections::HashSet;
 use std::io;
 use std::sync::Arc;
 
-use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
+use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
+use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_linux::arch::AUDIT_ARCH;
 use afield_linux::{Errno, Pid};
@@ -30,7 +31,7 @@ use super::handlers::InterceptedCall;
 use super::signal_checks;
 use super::sockets::promotion::own_handle;
 use crate::SupervisorState;
-use crate::forwarded::Unsent;
+use crate::forwarded::{ReplyAction, Unsent};
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
 /// uses the filter. `is_spread` is true if the job's processes are spread over several machines.
@@ -168,6 +169,9 @@ impl SyscallSupervisor {
                 return self.read_link(&call, tid, pid, (number, true));
             }
         }
+        if number == CLONE3_AT_HOME {
+            return self.clone_at_home(notification, tid, pid);
+        }
         if number == TAKE_DESCRIPTORS {
             let waiting = BlockedThread {
                 tid,
@@ -188,6 +192,19 @@ impl SyscallSupervisor {
             number,
             arguments: notification.arguments,
         })
+    }
+
+    /// Asks home to take back a guest for its `clone3`. Home gets the flags as the first argument, as for `clone`.
+    fn clone_at_home(&self, notification: &Notification, tid: Pid, pid: Pid) -> Result<Verdict, Errno> {
+        let mut flags = [0; size_of::<u64>()];
+        memory::read(tid, notification.arguments[0], &mut flags)?;
+
+        let call = Notification {
+            number: nr::CLONE3 as i32,
+            ..*notification
+        };
+        let arguments = [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0];
+        self.migrate_home_for(&call, (tid, pid), arguments, ReplyAction::Answer)
     }
 
     /// Reports an unsupported system call to the user, once per call number.

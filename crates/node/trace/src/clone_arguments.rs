@@ -8,7 +8,7 @@ use afield_linux::clone::{CLONE_ARGUMENTS_BYTES, CloneArguments};
 use afield_linux::{Errno, Pid, ptrace};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The namespace-creating `clone` flags, which guests may not use.
+/// The namespace-creating `clone` flags.
 const NAMESPACES: u64 = (libc::CLONE_NEWNS
     | libc::CLONE_NEWCGROUP
     | libc::CLONE_NEWUTS
@@ -29,8 +29,8 @@ pub(crate) fn is_thread(arguments: &CloneArguments) -> bool {
     has_flag(arguments, libc::CLONE_THREAD) && arguments.flags & NAMESPACES == 0
 }
 
-/// Returns whether the call asks for a namespace, a cgroup or a particular pid.
-pub(crate) fn is_forbidden(arguments: &CloneArguments) -> bool {
+/// Returns whether the call asks for a namespace, a cgroup or a particular pid, which exist only at home.
+pub(crate) fn needs_home(arguments: &CloneArguments) -> bool {
     arguments.flags & (NAMESPACES | CLONE_INTO_CGROUP) != 0 || arguments.set_tid_size != 0
 }
 

@@ -124,27 +124,33 @@ impl Forks {
         }
     }
 
-    /// Handles the seccomp stop of a call that creates a thread or process.
+    /// Handles the seccomp stop of a call that creates a thread or process. Returns false, with the thread still
+    /// stopped, if only home can execute the call.
+    #[must_use]
     pub fn begin(
         &mut self,
         tracees: &mut Tracees,
         signals: &Signals,
         (tid, parent): (Pid, Pid),
         registers: Registers,
-    ) {
-        let arguments = match clone_arguments::read(tid, &registers) {
-            Ok(arguments) => arguments,
-            Err(error) => return fail(tracees, tid, &registers, error),
-        };
-        if clone_arguments::is_thread(&arguments) {
-            return tracees.resume(tid, Resume::Run(0));
+    ) -> bool {
+        match clone_arguments::read(tid, &registers) {
+            Err(error) => fail(tracees, tid, &registers, error),
+            Ok(arguments) if clone_arguments::is_thread(&arguments) => tracees.resume(tid, Resume::Run(0)),
+            Ok(arguments) if clone_arguments::needs_home(&arguments) => return false,
+            Ok(arguments) => self.begin_process(tracees, signals, (tid, parent), registers, arguments),
         }
-        if clone_arguments::is_forbidden(&arguments) {
-            let call = registers.system_call().unwrap_or_default();
-            log_send_error(self.mount.home.unsupported(parent, call, Errno::EPERM));
-            return fail(tracees, tid, &registers, Errno::EPERM);
-        }
+        true
+    }
 
+    fn begin_process(
+        &mut self,
+        tracees: &mut Tracees,
+        signals: &Signals,
+        (tid, parent): (Pid, Pid),
+        registers: Registers,
+        arguments: CloneArguments,
+    ) {
         let seat = match self.quota.take() {
             Ok(seat) => seat,
             Err(limit) => {

@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use afield_abi::syscalls::CLONE3_AT_HOME;
 use afield_guests::quota::{Quota, QuotaPermit};
 use afield_guests::sys::seccomp::Answer;
 use afield_guests::sys::signals::{self, State, bit};
@@ -401,8 +402,12 @@ impl Tracer {
                 self.file_limits.write_call(&self.mount, tid, pid, call)
             }
             _ => {
-                self.forks.begin(tracees, &self.signals, (tid, pid), registers);
-                return Ok(());
+                if self.forks.begin(tracees, &self.signals, (tid, pid), registers) {
+                    return Ok(());
+                }
+                // The filter itself sends such a `clone` to the listener, so this is a `clone3`.
+                ptrace::set_registers(tid, &registers.with_number(CLONE3_AT_HOME))?;
+                None
             }
         };
 

@@ -13,7 +13,7 @@
 
 use std::io;
 
-use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME};
+use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME};
 use afield_guests::descriptors::look_up;
 use afield_guests::sys::memory;
 use afield_linux::arch::{CALL_BYTES, Registers, find_call_instruction, is_restart_code, nr};
@@ -59,6 +59,7 @@ pub(crate) fn restore_call(tid: Pid) -> io::Result<()> {
         SEEK_AT_HOME => Some(nr::LSEEK),
         READLINK_AT_HOME => Some(nr::READLINK),
         READLINKAT_AT_HOME => Some(nr::READLINKAT),
+        CLONE3_AT_HOME => Some(nr::CLONE3),
         _ => None,
     };
 

@@ -33,6 +33,9 @@ const CAP_IPC_LOCK: u64 = 1 << 14;
 /// Capability mask for `CAP_SYS_ADMIN`.
 const CAP_SYS_ADMIN: u64 = 1 << 21;
 
+/// The `clone3` flag that selects the child's cgroup. A user may choose any cgroup that is delegated to them.
+const CLONE_INTO_CGROUP: u64 = 1 << 33;
+
 pub(crate) const SEE_VERBOSE: &str = "`-v` says why";
 
 /// A system call that waits for its guest to come home.
@@ -84,7 +87,7 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
     match syscalls::row(header.number.get())?.class(&arguments) {
         Class::Never(errno) if syscalls::migrates_home(header.number.get()) => Some(errno),
         // The node forwards these calls only when it cannot handle them itself.
-        _ if header.number.get() == nr::PTRACE => Some(Errno::EPERM),
+        _ if matches!(header.number.get(), nr::PTRACE | nr::CLONE3) => Some(Errno::EPERM),
         _ if header.number.get() == nr::TEE => Some(Errno::EINVAL),
         _ if header.number.get() == nr::VMSPLICE => Some(Errno::EBADF),
         _ if matches!(header.number.get(), nr::EXECVE | nr::EXECVEAT) => Some(Errno::EACCES),
@@ -96,9 +99,11 @@ pub(crate) fn refusal(header: &CallHeader) -> Option<Errno> {
 /// Returns whether the process has the privileges for the system call to succeed at home.
 fn may_succeed_at_home(pid: Pid, header: &CallHeader) -> bool {
     let has = |capability: u64| Rights::of(pid).is_some_and(|rights| rights.sets()[0] & capability != 0);
+    let flags = header.arguments[0].get();
     match header.number.get() {
         nr::PTRACE | nr::TEE | nr::VMSPLICE | nr::EXECVE | nr::EXECVEAT => true,
-        nr::UNSHARE if header.arguments[0].get() & libc::CLONE_NEWUSER as u64 != 0 => true,
+        nr::UNSHARE | nr::CLONE | nr::CLONE3 if flags & libc::CLONE_NEWUSER as u64 != 0 => true,
+        nr::CLONE3 if flags & CLONE_INTO_CGROUP != 0 => true,
         number if LOCKING.contains(&number) => has(CAP_IPC_LOCK),
         nr::SCHED_SETSCHEDULER => has(CAP_SYS_NICE) || limit_of(pid, libc::RLIMIT_RTPRIO).0 > 0,
         _ => has(CAP_SYS_ADMIN),

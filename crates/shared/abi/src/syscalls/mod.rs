@@ -44,6 +44,10 @@ pub const READLINK_AT_HOME: u32 = 0x2000_0002;
 /// the call instead of the node's kernel.
 pub const READLINKAT_AT_HOME: u32 = 0x2000_0003;
 
+/// A fake system call number that replaces a guest's `clone3` if only home can execute it. The filter cannot
+/// tell, because the call's flags are in memory.
+pub const CLONE3_AT_HOME: u32 = 0x2000_0004;
+
 /// Where a call is executed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Class {
@@ -649,10 +653,7 @@ mod tests {
             Class::Node
         );
         let odd = (libc::CLONE_THREAD | libc::CLONE_NEWUTS) as u64;
-        assert_eq!(
-            class_of(nr::CLONE, &first(odd)),
-            Class::Event(Interception::Trace)
-        );
+        assert_eq!(class_of(nr::CLONE, &first(odd)), Class::Never(Errno::EPERM));
         // The kernel ignores the upper 32 bits.
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::MAX)), Class::Home);
         assert_eq!(class_of(nr::GETRUSAGE, &first(u64::from(u32::MAX))), Class::Home);
