@@ -22,6 +22,7 @@ cases! {
     sharing_signals [long]: masked("sharing", &["signals"]);
     sharing_threads: masked("sharing", &["threads"]);
     moving_pipes: masked("moving", &["pipes"]);
+    clone3_with_namespaces: masked("namespaces", &["clone3"]).comes_home();
 }
 
 fn expect_refusal(script: &str, words: &str) {

@@ -10,6 +10,7 @@ modes! {
     refused in every_refused_call_fails_as_the_table_says;
     tools in tools_report_unsupported_calls;
     odd in odd_forks_are_refused;
+    named in refused_calls_are_named_if_the_job_fails;
 }
 
 fn run_verbosely(arena: &Arena, words: &[String]) -> Outcome {
@@ -174,5 +175,74 @@ clone3(0)
     outcome.expect_exit(0);
     let expected = "EPERM\n".repeat(10) + "EINVAL\nE2BIG\nmade\n";
     assert_eq!(outcome.output(), expected, "{}", outcome.message());
+    arena.expect_clean();
+}
+
+fn named(mode: Mode) {
+    if !need("named", "cc") || !need("named", "python3") {
+        return;
+    }
+    let mut arena = Arena::new(mode);
+    arena.start_node();
+    arena.install_program("namespaces");
+    let namespaces = arena.bin().join("namespaces").display().to_string();
+    let notices = |options: &[&str], script: &str| {
+        let mut job = Job::new(Duration::from_secs(30));
+        job.arguments = arena.prefix();
+        job.arguments.splice(2..2, options.iter().map(Into::into));
+        job.arguments.extend(["sh", "-c", script].map(Into::into));
+        let message = arena.run(&job).message();
+        let notices = message.lines().filter(|line| line.starts_with("afield: "));
+        notices.collect::<Vec<_>>().join("\n")
+    };
+    let python = |code: &str| format!("python3 -c 'import ctypes; libc = ctypes.CDLL(None); {code}'");
+    let keyctl = format!("libc.syscall({}, 0, -3, 0)", syscalls::nr::KEYCTL);
+
+    // A System V segment prevents the move.
+    let pinned = python(
+        "id = libc.shmget(0, 4096, 0o600); libc.shmat(id, 0, 0); libc.shmctl(id, 0, 0); exit(libc.unshare(1 << 28))",
+    );
+    for (options, script, call, reason) in [
+        (
+            &["--stay"][..],
+            format!("{namespaces} clone || exit 3"),
+            "clone to",
+            "omit --stay",
+        ),
+        (
+            &["--stay"],
+            format!("{namespaces} clone3 || kill -TRAP $$"),
+            "clone3 to",
+            "omit --stay",
+        ),
+        (
+            &["--no-network"],
+            format!("exec {namespaces} clone"),
+            "clone to",
+            "omit the layers",
+        ),
+        (
+            &["--stay"],
+            python(&format!("exit({keyctl} < 0)")),
+            "keyctl to python3",
+            "do not support",
+        ),
+        (&[], pinned, "unshare to python3", "System V"),
+    ] {
+        let said = notices(options, &script);
+        let is_named = said.contains(&format!("the job failed after afield refused {call}"));
+        assert!(
+            is_named && said.contains(reason) && !said.contains('\n'),
+            "{script}: {said}"
+        );
+    }
+
+    for script in [
+        format!("{namespaces} clone; exit 0"),
+        format!("{namespaces} clone; kill -TERM $$"),
+        format!("{}; exit 3", python(&keyctl)),
+    ] {
+        assert_eq!(notices(&["--stay"], &script), "", "{script}");
+    }
     arena.expect_clean();
 }

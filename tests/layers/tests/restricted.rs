@@ -241,6 +241,7 @@ fn a_confined_job_cannot_leave_its_view() {
             fails 'cat: ' afield run $options cat /proc/$$/root$HOME/.ssh/id
             fails 'cat: ' afield run $options cat /proc/$$/environ
         done
+        fails 'on a restricted node cannot move' afield run --on node unshare -U true
         fails 'Permission denied' afield run --no-network python3 -c 'import socket; socket.socket()'
         echo data > input; fails 'denied' afield run --read-only . sh -c 'echo x > /dev/stdin' < input
         fails 'cannot add layers' afield run afield run --no-network true

@@ -12,11 +12,13 @@
 //! devices or set file flags (`chattr +i`). Reads of file capabilities are included if the guest's user
 //! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use afield_abi::syscalls::{CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
+use afield_abi::syscalls::{
+    CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
+};
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
 use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
@@ -40,7 +42,7 @@ pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: b
         supervisor: Arc::clone(supervisor),
         listener: Arc::new(listener),
         is_spread,
-        reported: HashSet::new(),
+        reported: HashMap::new(),
     };
     start_thread("notify", move || syscalls.serve())
 }
@@ -50,8 +52,8 @@ pub(super) struct SyscallSupervisor {
     pub(super) listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     pub(super) is_spread: bool,
-    /// Numbers of unsupported calls already reported to the user.
-    reported: HashSet<u32>,
+    /// The process for which each unsupported call was last reported to home.
+    reported: HashMap<u32, Pid>,
 }
 
 /// The immediate outcome of handling an intercepted call.
@@ -131,7 +133,7 @@ impl SyscallSupervisor {
                 supervisor,
                 listener,
                 is_spread,
-                reported: HashSet::new(),
+                reported: HashMap::new(),
             };
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
@@ -207,9 +209,9 @@ impl SyscallSupervisor {
         self.migrate_home_for(&call, (tid, pid), arguments, ReplyAction::Answer)
     }
 
-    /// Reports an unsupported system call to the user, once per call number.
+    /// Reports an unsupported system call to home, unless the same process merely repeats it.
     pub(super) fn report(&mut self, pid: Pid, call: u32, errno: Errno) {
-        if self.reported.insert(call)
+        if self.reported.insert(call, pid) != Some(pid)
             && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
         {
             debug!("notifying home: {error}");

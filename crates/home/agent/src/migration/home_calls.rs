@@ -19,7 +19,8 @@ use afield_linux::Pid;
 use afield_linux::arch::PAGE_BYTES;
 
 use super::{FailedCall, Migrator, debugging};
-use crate::session::home_calls::{HomeCall, PtracePeer, refuse};
+use crate::process::refusals::Obstacle;
+use crate::session::home_calls::{HomeCall, PtracePeer, record_refusal, refuse};
 use crate::session::{Session, SessionError};
 use crate::threads::small_thread;
 
@@ -84,6 +85,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
                 let brought = migrator.bring_for(pid, name, false, Some(&mut trace));
                 brought.map(drop).map_err(|why| {
                     tracing::info!(%pid, "it cannot trace process {}: {why}", guest.pid);
+                    record_refusal(guest, number, errno, Obstacle::Move(why.clone()));
                     session.end_on_error(session.unsupported(pid, number, errno));
                     FailedCall { call: number, errno }
                 })
@@ -110,6 +112,7 @@ fn bring(session: &Session, migrator: &Migrator, call: &HomeCall) {
         session.name
     );
     if session.pending.remove(id).is_some() {
+        record_refusal(guest, number, errno, Obstacle::Move(why));
         session.end_on_error(refuse(session, guest.pid, id, (number, errno)));
     }
 }

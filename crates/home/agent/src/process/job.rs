@@ -17,6 +17,7 @@ use afield_rerun::files::{DeputyFiles, Recorder};
 use afield_streams::table::Exit;
 use afield_view::ShownDenials;
 
+use super::refusals::Refusals;
 use super::supervisor::Supervisor;
 use crate::stats::now_ms;
 
@@ -30,6 +31,7 @@ pub struct Job {
     pub supervisor: Option<Arc<Supervisor>>,
     pub(crate) recovery: JobRecovery,
     pub(crate) denials: ShownDenials,
+    pub(crate) refusals: Mutex<Refusals>,
     pub(crate) started_ms: u64,
     pub(crate) exited: Mutex<ExitedTotals>,
     pub(crate) paths: Mutex<Paths>,
@@ -64,6 +66,7 @@ impl Job {
             exited: Mutex::default(),
             paths: Mutex::default(),
             denials: ShownDenials::default(),
+            refusals: Mutex::default(),
             executes: AtomicBool::new(false),
             monitor: OnceLock::new(),
         })

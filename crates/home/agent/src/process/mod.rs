@@ -8,6 +8,7 @@ pub(crate) mod jailed;
 pub(crate) mod job;
 pub(crate) mod killed;
 pub(crate) mod placeholders;
+pub(crate) mod refusals;
 pub(crate) mod status;
 pub(crate) mod supervisor;
 pub(crate) mod undo;

@@ -12,13 +12,14 @@ use afield_export::files::rights::Rights;
 use afield_home_sys::proc;
 use afield_home_sys::process::limit_of;
 use afield_home_sys::thread::lock;
-use afield_link::wire::CallHeader;
+use afield_link::wire::{CallHeader, presentable};
 use afield_linux::{Errno, Pid};
 use afield_proto::messages::{LossCause, ToSupervisor};
 
 use super::events::Event;
 use super::{Outstanding, Session, SessionError, fencing};
 use crate::process::deputies::DeputyEntry;
+use crate::process::refusals::{Obstacle, Refusal, is_failure};
 use crate::process::supervisor::SharingCall;
 
 /// Capability mask for `CAP_SYS_NICE`.
@@ -125,8 +126,13 @@ pub(crate) fn call_home(
             .deputy(Pid::new(header.arguments[1].get() as u32))
             .is_some();
     let is_worth_it = may_succeed_at_home(deputy.pid, header);
-    let may_come = !counts_guest && !deputy.stays() && is_worth_it && session.confinement.view().is_plain();
-    if !may_come {
+    let obstacle = obstacle(session, deputy);
+    if counts_guest || !is_worth_it || obstacle.is_some() {
+        // A call that would fail at home too needs no explanation.
+        if let Some(obstacle) = obstacle.filter(|_| is_worth_it) {
+            record_refusal(deputy, number, errno, obstacle);
+        }
+
         // If the guest may not lock the memory at home either, use the errno of the node's kernel.
         let errno = match is_worth_it || !LOCKING.contains(&number) {
             true => errno,
@@ -145,6 +151,62 @@ pub(crate) fn call_home(
         number,
         errno,
     }))
+}
+
+/// Returns what keeps a guest from coming home for any call.
+fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
+    let view = session.confinement.view();
+    if view.is_restricted() {
+        Some(Obstacle::RestrictedNode)
+    } else if !view.is_plain() {
+        Some(Obstacle::Layers)
+    } else {
+        guest.stays().then_some(Obstacle::Stay)
+    }
+}
+
+/// Remembers a refused call, in case the job fails.
+pub(crate) fn record_refusal(guest: &DeputyEntry, call: u32, errno: Errno, obstacle: Obstacle) {
+    // [`refuse`] reports these at once.
+    if matches!(call, nr::EXECVE | nr::EXECVEAT) {
+        return;
+    }
+
+    let command = guest.command();
+    let refusal = Refusal {
+        pid: guest.pid,
+        program: presentable(command.split(' ').next().unwrap_or_default()),
+        call,
+        errno,
+        obstacle,
+    };
+    lock(&guest.job_record.refusals).record(refusal);
+}
+
+/// Remembers a call that the node has refused by itself, if the guest cannot come home.
+pub(super) fn record_unsupported(session: &Session, pid: Pid, call: u32, errno: Errno) {
+    if let Some(guest) = session.deputy(pid)
+        && obstacle(session, &guest).is_some()
+    {
+        record_refusal(&guest, call, errno, Obstacle::Unsupported);
+    }
+}
+
+/// Names the job's refused calls if the exit of `guest`, with the wait status `status`, is the job's failure.
+pub(super) fn name_refusals(session: &Session, guest: &DeputyEntry, status: i32) -> Result<(), SessionError> {
+    let refusals = &guest.job_record.refusals;
+    if !is_failure(status) {
+        lock(refusals).forget_probes_of(guest.pid);
+        return Ok(());
+    }
+    if guest.pid != guest.job {
+        return Ok(());
+    }
+
+    let refusals = lock(refusals).take();
+    refusals
+        .iter()
+        .try_for_each(|refusal| session.notice_once(guest.pid, refusal.to_string()))
 }
 
 /// Replies with `errno` to a system call that would require the guest to migrate home. Used when the guest

@@ -29,6 +29,7 @@ use super::{
     spares, speculation,
 };
 use crate::process::deputies::DeputyEntry;
+use crate::process::refusals::call_name;
 use crate::process::status::Phase;
 use crate::process::undo;
 use crate::stats::file_trips::cause_of_file;
@@ -654,6 +655,7 @@ impl Session {
             supervisor.charge(pid, total, &children);
         }
 
+        home_calls::name_refusals(self, &deputy, status)?;
         spares::forget_owner(self, pid)?;
         // Release the guest's streams before its exit becomes visible.
         self.streams.left(pid);
@@ -744,8 +746,7 @@ impl Session {
     }
 
     fn refusal(&self, pid: Pid, call: u32, errno: Errno) -> String {
-        let name =
-            syscalls::row(call).map_or_else(|| format!("system call {call}"), |row| row.name.to_owned());
+        let name = call_name(call);
         let error = format!("{errno:?}");
         let command = self
             .deputy(pid)

@@ -18,7 +18,7 @@ use afield_streams::table::{Exit, Holder};
 
 use super::events::Event;
 use super::requests::join_arguments;
-use super::{Outstanding, Session, SessionError, event_log, lost_writes, spares};
+use super::{Outstanding, Session, SessionError, event_log, home_calls, lost_writes, spares};
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::Phase;
 
@@ -171,10 +171,12 @@ impl Home for Server<'_> {
     }
 
     fn unsupported(&self, pid: Pid, call: u32, errno: Errno) -> Result<(), SessionError> {
+        home_calls::record_unsupported(self.session, pid, call, errno);
         self.session.unsupported(pid, call, errno)
     }
 
     fn refused(&self, pid: Pid, call: u32, errno: Errno, why: String) -> Result<(), SessionError> {
+        home_calls::record_unsupported(self.session, pid, call, errno);
         self.session.refused(pid, call, errno, &why)
     }
 

@@ -43,7 +43,12 @@ pub(super) const ROWS: &[Row] = &[
     call(nr::VFORK, Event(Trace)),
     call(nr::CLONE, Event(Trace))
         .rules(&[
-            rule(0, MaskSet(CLONE_NEW), Never(Errno::EPERM), "flags ask for a namespace"),
+            rule(
+                0,
+                MaskSet(CLONE_NEW),
+                Never(Errno::EPERM),
+                "flags ask for a namespace",
+            ),
             rule(
                 0,
                 MaskSet(libc::CLONE_THREAD as u32),
@@ -53,7 +58,8 @@ pub(super) const ROWS: &[Row] = &[
         ])
         .handler(Handler::MigrateHome)
         .note("threads are created on the node"),
-    call(nr::CLONE3, Event(Trace)).note("as `clone`; choosing the child's cgroup or pid is treated like a namespace"),
+    call(nr::CLONE3, Event(Trace))
+        .note("as `clone`; choosing the child's cgroup or pid is treated like a namespace"),
     call(nr::EXIT, Node),
     call(nr::EXIT_GROUP, Node),
     call(nr::WAIT4, Home)
