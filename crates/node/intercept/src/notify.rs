@@ -12,12 +12,15 @@
 //! devices or set file flags (`chattr +i`). Reads of file capabilities are included if the guest's user
 //! namespace does not map home's root user, because the node's kernel would then hide the capabilities.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io;
 use std::sync::Arc;
 
-use afield_abi::syscalls::{READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr};
+use afield_abi::syscalls::{
+    CLONE3_AT_HOME, READLINK_AT_HOME, READLINKAT_AT_HOME, SEEK_AT_HOME, TAKE_DESCRIPTORS, nr,
+};
 use afield_guests::descriptors::{Descriptor, DescriptorKind, descriptor_kind, look_up};
+use afield_guests::sys::memory;
 use afield_guests::sys::seccomp::{Answer, Listener, Notification, Received};
 use afield_linux::arch::AUDIT_ARCH;
 use afield_linux::{Errno, Pid};
@@ -30,7 +33,7 @@ use super::handlers::InterceptedCall;
 use super::signal_checks;
 use super::sockets::promotion::own_handle;
 use crate::SupervisorState;
-use crate::forwarded::Unsent;
+use crate::forwarded::{ReplyAction, Unsent};
 
 /// Spawns the thread that handles the system calls intercepted by a job's seccomp filter, until no process
 /// uses the filter. `is_spread` is true if the job's processes are spread over several machines.
@@ -39,7 +42,7 @@ pub fn start(supervisor: &Arc<SupervisorState>, listener: Listener, is_spread: b
         supervisor: Arc::clone(supervisor),
         listener: Arc::new(listener),
         is_spread,
-        reported: HashSet::new(),
+        reported: HashMap::new(),
     };
     start_thread("notify", move || syscalls.serve())
 }
@@ -49,8 +52,8 @@ pub(super) struct SyscallSupervisor {
     pub(super) listener: Arc<Listener>,
     /// The guests under this seccomp filter belong to a job whose processes are spread over several machines.
     pub(super) is_spread: bool,
-    /// Numbers of unsupported calls already reported to the user.
-    reported: HashSet<u32>,
+    /// The process for which each unsupported call was last reported to home.
+    reported: HashMap<u32, Pid>,
 }
 
 /// The immediate outcome of handling an intercepted call.
@@ -123,7 +126,7 @@ impl SyscallSupervisor {
                 supervisor,
                 listener,
                 is_spread,
-                reported: HashSet::new(),
+                reported: HashMap::new(),
             };
             // The notification is invalid only if the thread was killed.
             if syscalls.listener.is_waiting(notification.id) {
@@ -163,6 +166,9 @@ impl SyscallSupervisor {
                 return self.read_link(&call, tid, pid, (number, true));
             }
         }
+        if number == CLONE3_AT_HOME {
+            return self.clone_at_home(notification, tid, pid);
+        }
         if number == TAKE_DESCRIPTORS {
             let waiting = BlockedThread {
                 tid,
@@ -185,9 +191,22 @@ impl SyscallSupervisor {
         })
     }
 
-    /// Reports an unsupported system call to the user, once per call number.
+    /// Asks home to take back a guest for its `clone3`. Home gets the flags as the first argument, as for `clone`.
+    fn clone_at_home(&self, notification: &Notification, tid: Pid, pid: Pid) -> Result<Verdict, Errno> {
+        let mut flags = [0; size_of::<u64>()];
+        memory::read(tid, notification.arguments[0], &mut flags)?;
+
+        let call = Notification {
+            number: nr::CLONE3 as i32,
+            ..*notification
+        };
+        let arguments = [u64::from_ne_bytes(flags), 0, 0, 0, 0, 0];
+        self.migrate_home_for(&call, (tid, pid), arguments, ReplyAction::Answer)
+    }
+
+    /// Reports an unsupported system call to home, unless the same process merely repeats it.
     pub(super) fn report(&mut self, pid: Pid, call: u32, errno: Errno) {
-        if self.reported.insert(call)
+        if self.reported.insert(call, pid) != Some(pid)
             && let Err(error) = self.supervisor.mount.home.unsupported(pid, call, errno)
         {
             debug!("notifying home: {error}");
