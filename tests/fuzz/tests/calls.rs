@@ -38,6 +38,7 @@ fn spawn() -> Spawn {
         cpus: Vec::new(),
         is_spread: false,
         deferral: Default::default(),
+        python_module: None,
         devices: None,
         descriptors: vec![
             Descriptor {

@@ -1,12 +1,10 @@
-//! Decides which jobs start again when their node is unreachable, gone or slow.
+//! Decides which jobs start again when their node is unreachable or gone.
 //!
 //! After a few seconds without contact, the agent abandons the guests of restartable jobs, and their deputies
 //! start the jobs again. Other jobs wait for the node. [`fencing`] is the mechanism.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use afield_linux::Pid;
 use afield_proto::messages::LossCause;
 use afield_rerun::Severity;
 
@@ -44,35 +42,6 @@ pub(crate) fn session_ended(session: &Session, is_stopped: bool) {
             fencing::evict_everywhere(session, &job, &LossCause::Node.with(session.close_message()));
         } else if is_stopped && let Some(journal) = job.recovery.journal() {
             journal.rule_out(Severity::Final, "it was ended on request");
-        }
-    }
-}
-
-/// Kills the slow program `pid` because a speculative second copy of it has finished first.
-///
-/// Does nothing if the program is frozen, if it cannot run again, or if `requester` is not
-/// the pid of its job's scheduler.
-pub(crate) fn supersede(migrator: &Migrator, requester: Pid, pid: Pid) {
-    let Some(supervisor) = migrator.supervisors.get(requester) else {
-        return;
-    };
-
-    for session in migrator.sessions.all() {
-        if let Some(deputy) = session.deputy(pid).filter(|deputy| deputy.job == pid)
-            && let job = &deputy.job_record
-            && job
-                .supervisor
-                .as_ref()
-                .is_some_and(|own| Arc::ptr_eq(own, &supervisor))
-            && migrator.frozen.job_of(pid).is_none()
-            && job.is_repeatable_step()
-            && fencing::is_recoverable(&session, job)
-        {
-            fencing::evict_everywhere(
-                &session,
-                job,
-                &LossCause::Node.with("its second copy has finished"),
-            );
         }
     }
 }

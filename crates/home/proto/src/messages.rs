@@ -194,14 +194,6 @@ pub enum Request {
     },
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
-    /// Terminate a slow program because a duplicate of it has finished first on another machine. Ignored
-    /// unless the program belongs to the sender's `--spread` job and all its side effects can be undone. No
-    /// reply is sent.
-    Supersede {
-        /// The pid of the slow program to terminate. afield ran a second copy of the program on another
-        /// machine, and that copy finished first.
-        pid: Pid,
-    },
 }
 
 /// Maximum number of sandboxes tried on one node when starting a job. If the job's pid is already in use in
@@ -392,10 +384,6 @@ pub struct RemoteProgress {
     pub pid: Pid,
     /// The CPU time of the program's own process.
     pub cpu: Duration,
-    /// The CPU time of the program and its descendants, used to detect a slow program. afield can race such a
-    /// program against a second copy on another machine. `None` if no second copy may run, for example
-    /// because of side effects that cannot be undone.
-    pub repeatable_cpu: Option<Duration>,
     /// The pid of the guest's ancestor that came from home, or its own.
     pub job: Pid,
     pub memory_bytes: u64,

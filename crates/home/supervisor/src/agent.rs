@@ -86,7 +86,7 @@ impl Connection {
     }
 
     /// Connects to the agent and sends it `request`.
-    pub fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
+    fn ask(spread: &Spread, request: &Request) -> Result<Self, String> {
         let starts = !spread.agent_arguments.is_empty();
         let (socket, _) = start::connect(&spread.runtime, starts.then_some(&spread.agent_arguments))
             .map_err(|error| error.to_string())?;

@@ -81,9 +81,6 @@ impl Supervisor {
         self.placing.sample_home_load(|| self.running.computing_here());
 
         let proposals: Vec<_> = std::iter::from_fn(|| self.placing.relocate()).collect();
-        if proposals.is_empty() && self.balance.moves.is_empty() {
-            return self.start_second_copy();
-        }
         for (ticket, node) in proposals {
             self.start_move(ticket, node);
         }
@@ -222,7 +219,6 @@ impl Supervisor {
         pause: Duration,
     ) {
         self.placing.relocated(ticket, Some(pause));
-        self.discard_copy(process);
         if node.is_some() {
             self.review_home_start(process, Duration::MAX);
         }

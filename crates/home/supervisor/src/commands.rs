@@ -25,41 +25,6 @@ pub fn is_compilation(path: &Path, arguments: &[Vec<u8>]) -> bool {
         && path.canonicalize().is_ok_and(|real| has_compiler_name(&real))
 }
 
-/// Returns true if two instances of this compiler command can safely run at once. afield may race a slow
-/// compiler against a duplicate, whose output files go to a copy-on-write overlay.
-pub fn can_run_twice(directory: &Path, arguments: &[&[u8]]) -> bool {
-    let is_fortran = arguments
-        .first()
-        .is_some_and(|name| String::from_utf8_lossy(name).contains("fortran"));
-    !is_fortran
-        && arguments.iter().skip(1).all(|&word| {
-            let path = directory.join(path_of(word.strip_prefix(b"@").unwrap_or(word)));
-            // Only one run would get the data of a pipe or device.
-            let is_stream = word == b"-"
-                || path.starts_with("/dev/fd")
-                || path.starts_with("/proc")
-                || path
-                    .metadata()
-                    .is_ok_and(|file| !file.is_file() && !file.is_dir());
-            !is_stream && !shares_files(&String::from_utf8_lossy(word))
-        })
-}
-
-/// Returns true if argument `word` makes a compiler share files with other processes. Module files and Rust
-/// crate metadata, for example, may be used before the compiler exits.
-fn shares_files(word: &str) -> bool {
-    const FORTRAN: [&str; 8] = ["f", "for", "ftn", "fpp", "f90", "f95", "f03", "f08"];
-    // A duplicate would find the original's module files up to date, and so not produce them.
-    let has_modules = word.starts_with("-fmodules")
-        || word
-            .rsplit_once('.')
-            .is_some_and(|(_, extension)| FORTRAN.contains(&&*extension.to_lowercase()));
-    // cargo compiles dependent crates against the metadata while code generation continues.
-    let is_pipelined = word.starts_with("--emit=") && word.contains("metadata") && word.contains("link");
-    // rustc protects its incremental state with locks, which do not cross a scratch layer.
-    has_modules || is_pipelined || word.trim_start_matches("-C").starts_with("incremental=")
-}
-
 /// Returns the input and output files named in a program's `arguments`. Relative paths are resolved against
 /// `directory`.
 pub fn named_files(directory: &Path, arguments: &[Vec<u8>]) -> FileUse {
@@ -106,28 +71,5 @@ mod tests {
             expected.add_output(output.as_bytes());
         }
         assert_eq!(named_files(Path::new("/etc"), &words), expected);
-    }
-
-    #[test]
-    fn streams_and_shared_files_rule_out_a_second_copy() {
-        let accepts = |word: &str| can_run_twice(Path::new("/etc"), &["cc", word].map(str::as_bytes));
-        assert!(
-            ["-c", "passwd", "new.o", "--emit=dep-info,link"]
-                .into_iter()
-                .all(accepts)
-        );
-        assert!(
-            ![
-                "-",
-                "/dev/fd/63",
-                "@../dev/zero",
-                "-Cincremental=x",
-                "m.F90",
-                "-fmodules",
-                "--emit=dep-info,metadata,link"
-            ]
-            .into_iter()
-            .any(accepts)
-        );
     }
 }

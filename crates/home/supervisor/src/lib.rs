@@ -34,7 +34,6 @@ mod redirect;
 mod report;
 mod rerun;
 pub mod returned;
-mod second_copy;
 mod semaphores;
 mod servers;
 mod signals;

@@ -14,7 +14,6 @@ use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 use serde::{Deserialize, Serialize};
 
-use crate::second_copy::{self, CopyOrder};
 use crate::{Spread, sys};
 
 /// The internal subcommand that starts one of a job's programs on a node. A process at home is made to
@@ -46,9 +45,6 @@ pub struct Dispatch {
     /// The marker is passed as the unused fourth argument. The job's scheduler intercepts the call, and so
     /// learns of the failure.
     pub fallback_token: u64,
-    /// Set if the program speculatively repeats a compilation that is running slowly on another machine. The
-    /// result of whichever run finishes first is used.
-    pub(crate) copy: Option<CopyOrder>,
 }
 
 impl Dispatch {
@@ -73,7 +69,6 @@ impl Dispatch {
                 .to_vec(),
             supervisor: Pid::current(),
             fallback_token,
-            copy: None,
         }
     }
 
@@ -139,9 +134,6 @@ pub fn main(words: Vec<OsString>) -> Result<Infallible, String> {
         // An agent started here would inherit the supervisor's filter, as would all its jobs.
         agent_arguments: None,
     };
-    if let Some(copy) = order.copy {
-        return second_copy::run(job, copy);
-    }
 
     let stopped = run::attempt(&job);
 
@@ -177,7 +169,6 @@ mod tests {
             store: Some("/state".into()),
             runtime: b"/run/\xff".to_vec(),
             fallback_token: 0x0123_4567_89ab_cdef,
-            copy: None,
         };
         let text = order.encode().unwrap();
         let again = Dispatch::decode(text.as_bytes()).unwrap();

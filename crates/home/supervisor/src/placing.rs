@@ -13,7 +13,7 @@ use afield_proto::messages::{Capacity, RemoteUsage};
 use afield_sched::memory::reserve_bytes;
 use afield_sched::{
     Activity, FileHolders, Load, NodeId, Obstacle, Pins, PlacementReason, Planner, Profiles, Program,
-    RunUsage, SecondCopy, Site, Ticket,
+    RunUsage, Site, Ticket,
 };
 
 use crate::Jobs;
@@ -275,19 +275,6 @@ impl Placer {
     pub fn considers_files(&self, program: &Program) -> bool {
         let is_long = || self.planner.profiles().estimate(program).cpu >= SHORT;
         self.nodes.len() > 1 && (program.is_compiler || is_long())
-    }
-
-    /// Tells the scheduler how much CPU time a program has used on its node. `cpu` includes the program's
-    /// descendants. If progress is slow, the scheduler may start a duplicate on a faster machine; pass `None`
-    /// if the program must not run twice.
-    pub fn record_repeatable(&mut self, ticket: Ticket, cpu: Option<Duration>) {
-        self.planner.record_repeatable(ticket, cpu, self.began.elapsed());
-    }
-
-    /// Selects a slow program to duplicate, and a machine for the duplicate. The two copies then race to
-    /// finish. Only machines accepted by `is_usable` are considered.
-    pub fn second_copy(&mut self, is_usable: impl Fn(Site) -> bool) -> Option<SecondCopy> {
-        self.planner.second_copy(is_usable, self.began.elapsed())
     }
 
     /// Assigns a program that cannot run at home to a node, even a busy one. Returns the node's index.

@@ -14,7 +14,6 @@ use afield_sched::Ticket;
 use rustix::event::{Timespec, epoll};
 
 use crate::caller::{self, Usage};
-use crate::second_copy::Invocation;
 use crate::workers::Counters;
 
 /// Maximum number of a job's running programs that afield tracks. Further programs run at home, and their
@@ -63,9 +62,6 @@ pub struct Running {
     pub used: Usage,
     /// Whether the program's resource usage has been sampled at least once.
     pub is_sampled: bool,
-    /// The program's path and arguments, if it is a compiler sent to a node. If the compiler is slow, they
-    /// are taken from here to start a second copy on another machine.
-    pub invocation: Option<Invocation>,
     pub started: Instant,
     next_sample: Instant,
     /// A pidfd that reports the process's exit.
@@ -150,7 +146,6 @@ impl Programs {
             before,
             used: Usage::default(),
             is_sampled: false,
-            invocation: None,
             started,
             next_sample: next_poll,
             pidfd: end,

@@ -4,12 +4,9 @@
 //! asks for a machine by making a dummy `execve`. This works even while the agent is down, and lets the
 //! program be scheduled like a new one.
 //!
-//! The supervisor writes its answer into the deputy's memory. Normally the answer is a [`Dispatch`] for the
-//! chosen node. If a [second copy of the program](crate::second_copy) has already finished, the answer is the
-//! path of that copy's output.
+//! The supervisor writes its answer, a [`Dispatch`] for the chosen node, into the deputy's memory.
 
-use std::ffi::{CStr, CString, OsStr};
-use std::os::unix::ffi::OsStrExt;
+use std::ffi::{CStr, CString};
 use std::time::Duration;
 
 use afield_deputy::rerun;
@@ -73,11 +70,6 @@ pub(crate) fn run_again(
             &mut answer,
         );
         let answer = CStr::from_bytes_until_nul(&answer).ok()?.to_bytes();
-        if answer.starts_with(b"/") {
-            // If the result cannot be applied, the program runs again at home and meets the error itself.
-            let Err(error) = crate::second_copy::adopt(OsStr::from_bytes(answer).as_ref());
-            tracing::debug!("cannot apply the result of the second copy: {error}");
-        }
         let order = Dispatch::decode(answer)?;
         Some((order.place, order.place_name))
     };

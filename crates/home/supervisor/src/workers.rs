@@ -245,10 +245,8 @@ impl Supervisor {
             },
         };
 
-        let repeatable = guest.repeatable_cpu.filter(|_| running.invocation.is_some());
         let is_ready = running.role != Role::Program && guest.is_runnable && before.was_runnable;
         self.placing.record_activity(running.ticket, activity);
         self.placing.record_progress(running.ticket, guest.cpu, is_ready);
-        self.placing.record_repeatable(running.ticket, repeatable);
     }
 }

@@ -30,8 +30,8 @@ pub use homeward::{JobCounters, Loss, MigrationSize, ReturnPolicy};
 pub use load::Load;
 pub use locality::{FileHolders, FileUse};
 pub use planner::{
-    Activity, NodeId, Obstacle, Pins, Placement, PlacementReason, Planner, Relocation, SecondCopy, Site,
-    Ticket, WORKER_CPU_MIN,
+    Activity, NodeId, Obstacle, Pins, Placement, PlacementReason, Planner, Relocation, Site, Ticket,
+    WORKER_CPU_MIN,
 };
 pub use precopy::PrecopyRounds;
 pub use profiles::{Estimate, FormatError, Profiles, ProgramSummary, RunUsage};

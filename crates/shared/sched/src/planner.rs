@@ -20,12 +20,10 @@ use crate::profiles::{Estimate, Profiles, RunUsage};
 use crate::{CpuMatch, FileHolders, Load, Program, locality};
 
 mod moves;
-mod stragglers;
 mod trees;
 mod workers;
 
 pub use moves::{Obstacle, Relocation};
-pub use stragglers::SecondCopy;
 pub use workers::{Activity, WORKER_CPU_MIN};
 
 /// A node's id, assigned by [`Planner::node`].
@@ -253,10 +251,6 @@ struct TrackedProgram {
     family: trees::Family,
     /// The resource usage of the program's descendants, counting only those on the program's own node.
     remote_descendants: RunUsage,
-    /// The program's last measured progress, or `None` if the program must not run twice. The pair holds the
-    /// CPU time, including descendants, and the elapsed time. If progress on a node is slow, the planner may
-    /// start a second copy elsewhere.
-    repeatable: Option<(Duration, Duration)>,
 }
 
 /// Decides whether each program runs at home or on a node, from the machines' load and the program's past
@@ -442,7 +436,6 @@ impl Planner {
                 cooldown_until: moves::first_cooldown_end(estimate.runs, now),
                 family: trees::Family::default(),
                 remote_descendants: RunUsage::default(),
-                repeatable: None,
             };
             self.tickets.insert(ticket, followed);
         }

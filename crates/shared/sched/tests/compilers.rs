@@ -211,25 +211,3 @@ fn programs_follow_their_inputs_while_that_node_is_free() {
         assert_ne!(second.place(reader, START).site, site);
     }
 }
-
-#[test]
-fn a_second_copy_needs_a_slow_repeatable_program_and_an_idle_cpu() {
-    for (cpu_ms, busy, is_copied) in [
-        (Some(100), 0.0, true),
-        (Some(2900), 0.0, false),
-        (None, 0.0, false),
-        (Some(100), 2.0, false),
-    ] {
-        let (mut planner, now) = (cluster(1, sending_cc(), 1), Duration::from_secs(3));
-        planner.record_load(Site::Home, Load { busy, ..IDLE }, START);
-        let ticket = planner.place(program("cc"), START).ticket;
-        assert_eq!(planner.relocate(START), None);
-        planner.record_repeatable(ticket, cpu_ms.map(Duration::from_millis), now);
-        let copy = planner.second_copy(|_| true, now);
-        assert_eq!(
-            copy.map(|copy| (copy.original, copy.site)),
-            is_copied.then_some((ticket, Site::Home))
-        );
-        assert_eq!(planner.second_copy(|_| true, now), None);
-    }
-}

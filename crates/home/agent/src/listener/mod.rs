@@ -33,7 +33,6 @@ use crate::placement::returning::{follow, needs_parent};
 use crate::process::deputies::has_gone;
 use crate::process::job::Job;
 use crate::process::supervisor::Supervisor;
-use crate::recovery;
 use crate::session::{Session, explain, reachability};
 use crate::stats::{measure, now_ms};
 use crate::threads::small_thread;
@@ -196,10 +195,6 @@ impl Listener {
                 child,
                 socket.into(),
             )?),
-            Request::Supersede { pid: program } => {
-                recovery::supersede(&self.migrator, pid, program);
-                Ok(())
-            }
             Request::Ps => {
                 let mut processes: Vec<_> = self
                     .sessions()

@@ -14,7 +14,6 @@ use afield_proto::messages::{Capacity, RemoteProgress, ToSupervisor};
 use afield_proto::place::Place;
 use afield_proto::trips::Cause;
 use afield_sched::Sampler;
-use afield_view::View;
 
 use crate::migration::Migrator;
 use crate::process::supervisor::Supervisor;
@@ -182,26 +181,19 @@ fn report_progress(supervisor: &Supervisor, node: usize, session: &Session) {
     let uses = session.node.uses().unwrap_or_default().into_iter();
     let uses: HashMap<_, _> = uses.map(|guest| (guest.pid, guest)).collect();
 
-    let (mut by_job, mut children) = (HashMap::<_, Duration>::new(), HashMap::<_, u32>::new());
+    let mut children = HashMap::<_, u32>::new();
     for deputy in &its {
-        if let Some(used) = uses.get(&deputy.pid) {
-            *by_job.entry(deputy.job).or_default() += Duration::from_nanos(used.cpu_ns);
+        if uses.contains_key(&deputy.pid) {
             *children.entry(deputy.forked_by).or_default() += 1;
         }
     }
 
-    // A second copy would escape the confinement of a job that has a restricted node.
-    let may_copy = supervisor.views.values().all(View::is_plain);
     let guests = its.iter().filter_map(|deputy| {
-        let (job, used) = (&deputy.job_record, uses.get(&deputy.pid)?);
-        let total = by_job
-            .get(&deputy.pid)
-            .filter(|_| may_copy && job.is_repeatable_step());
+        let used = uses.get(&deputy.pid)?;
         let trips = lock(&deputy.tally).by_cause();
         Some(RemoteProgress {
             pid: deputy.pid,
             cpu: Duration::from_nanos(used.cpu_ns),
-            repeatable_cpu: total.map(|total| total.saturating_add(job.exited_totals().1)),
             job: deputy.job,
             memory_bytes: used.resident,
             is_runnable: used.is_runnable,

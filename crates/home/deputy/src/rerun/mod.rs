@@ -101,18 +101,6 @@ pub fn may_run_natively() -> bool {
     !is_replaying() && !crate::is_confined()
 }
 
-/// Prints `messages` to standard error, skipping the prefix that the guest has already printed. afield may
-/// race a slow compiler against a second copy on an idle machine. If that copy finishes first, it replaces
-/// the guest, and `messages` is the copy's error output.
-pub fn finish_messages(messages: &[u8]) {
-    let stream = || journal()?.stream(file_id(rustix::stdio::stderr())?, false);
-    for line in messages.split_inclusive(|&byte| byte == b'\n') {
-        let delivered = stream().and_then(|stream| stream.skip_delivered(line));
-        // Like a compiler, ignore a standard error that cannot be written.
-        let _ = std::io::Write::write_all(&mut std::io::stderr(), &line[delivered.unwrap_or(0)..]);
-    }
-}
-
 /// Prints that the program `name` cannot be restarted, and exits with status 125. `why` describes the failure
 /// that ended the program, and `reason` what prevents the restart.
 pub fn give_up(why: &str, name: &str, reason: &str) -> ! {

@@ -19,7 +19,6 @@ use crate::order::SUBCOMMAND;
 use crate::placing::Placer;
 use crate::redirect::TRACE_OPTIONS;
 use crate::report::Reason;
-use crate::second_copy::Invocation;
 use crate::servers::Tool;
 use crate::sys;
 use crate::{caller, redirect};
@@ -173,8 +172,7 @@ impl Supervisor {
             .includes(program.name())
             .then(|| self.job_count(thread))
             .flatten();
-        let is_compiler = program.is_compiler;
-        if is_compiler {
+        if program.is_compiler {
             self.await_nodes(Placer::connect_time_left);
         }
         let (ticket, node, reason) = self.placing.place(program, self.running.ancestor_of(process));
@@ -197,14 +195,7 @@ impl Supervisor {
         // A process that already has another tracer stays at home.
         if self.context.matches(thread)
             && caller::has_room_for_deputy(thread)
-            && self.trace(
-                thread,
-                Step::Executing {
-                    path,
-                    is_compiler,
-                    node,
-                },
-            )
+            && self.trace(thread, Step::Executing { path, node })
         {
             return (ticket, Some(node), reason);
         }
@@ -262,16 +253,9 @@ impl Supervisor {
                 self.traced.remove(&pid);
                 ptrace::detach(pid, 0)
             }
-            (
-                libc::PTRACE_EVENT_EXEC,
-                Step::Executing {
-                    path,
-                    is_compiler,
-                    node,
-                },
-            ) => {
-                let (given, is_compiler, node) = (path.clone(), *is_compiler, *node);
-                self.redirect(pid, &given, is_compiler, node)
+            (libc::PTRACE_EVENT_EXEC, Step::Executing { path, node }) => {
+                let (given, node) = (path.clone(), *node);
+                self.redirect(pid, &given, node)
             }
             (libc::PTRACE_EVENT_EXEC, Step::Staying | Step::Detaching) => {
                 self.traced.remove(&pid);
@@ -311,7 +295,7 @@ impl Supervisor {
 
     /// Sends the program that process `pid` has just executed to a node. The process is stopped at its ptrace
     /// exec event. It is patched to execute afield, which then starts the program on the node.
-    fn redirect(&mut self, pid: Pid, given: &[u8], is_compiler: bool, node: usize) -> io::Result<()> {
+    fn redirect(&mut self, pid: Pid, given: &[u8], node: usize) -> io::Result<()> {
         let Some(traced) = self.traced.get_mut(&pid) else {
             return Ok(());
         };
@@ -325,9 +309,6 @@ impl Supervisor {
             .flatten()
             .find(|path| is_file_of(path, pid))
             .and_then(|path| CString::new(path.into_os_string().as_bytes()).ok());
-        if is_compiler && let (Some(path), Some(running)) = (&path, self.running.get_mut(pid)) {
-            running.invocation = Invocation::of(pid, path);
-        }
         if let (Some(order), Some(path), Ok(word)) = (order, path, CString::new(SUBCOMMAND))
             && !crate::ties::must_start_here(pid)
             && let Ok(undo) = redirect::redirect(

@@ -55,12 +55,6 @@ impl Supervisor {
         pidfd: OwnedFd,
     ) {
         self.handle_agent_messages();
-        if let Some(result) = self.take_copy_result(call.tid)
-            && memory::write(call.tid, call.arguments[5], result.as_encoded_bytes()).is_ok()
-        {
-            return;
-        }
-        self.discard_copy(call.tid);
         let lost = self.running.get(call.tid).and_then(|running| running.node);
         let why = caller::read_string(call.tid, call.arguments[4]).unwrap_or_default();
         let why = String::from_utf8_lossy(&why);

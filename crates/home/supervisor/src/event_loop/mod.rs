@@ -34,7 +34,6 @@ use crate::programs::{Programs, Role, Running};
 use crate::redirect::Undo;
 use crate::report::{Reason, Reporter};
 use crate::returned::ReturnChannel;
-use crate::second_copy::Copies;
 use crate::semaphores::Semaphores;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
@@ -105,11 +104,7 @@ impl Listener {
 enum Step {
     /// The process has called `execve` on `path`. afield is waiting for that call to succeed before it sends
     /// the new program to a node.
-    Executing {
-        path: Vec<u8>,
-        is_compiler: bool,
-        node: usize,
-    },
+    Executing { path: Vec<u8>, node: usize },
     /// The process has called `execve` on GNU parallel, which is to get `count` as its default number of jobs.
     Sizing { path: Vec<u8>, count: u32 },
     /// The process has called `execve` on a program that stays at home, and may be Python.
@@ -181,7 +176,6 @@ pub struct Supervisor {
     used: HashMap<Pid, RemoteUsage>,
     pub(crate) running: Programs,
     pub(crate) balance: Balance,
-    pub(crate) copies: Copies,
     traced: HashMap<Pid, Traced>,
     pub(crate) report: Reporter,
     /// True if the user has been warned that the agent is unavailable.
@@ -256,7 +250,6 @@ impl Supervisor {
             nodes,
             running: Programs::new()?,
             balance: Balance::default(),
-            copies: Copies::default(),
             traced: HashMap::new(),
             report: Reporter::new(&spread),
             warned_no_agent: false,
@@ -540,7 +533,6 @@ impl Supervisor {
     /// Records that the program in `process` has exited or been replaced by `execve`. Returns the process's
     /// total CPU time, including its earlier programs, or zero if the program ran on a node.
     fn finish(&mut self, process: Pid) -> Duration {
-        self.discard_copy(process);
         let Some(running) = self.running.take(process) else {
             return Duration::ZERO;
         };
@@ -692,7 +684,6 @@ impl Supervisor {
         }
         self.traced.remove(&pid);
         self.accounting.forget(pid);
-        self.copy_exited(pid, status);
         (Some(pid) == self.child).then_some(status)
     }
 

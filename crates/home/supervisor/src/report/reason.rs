@@ -32,7 +32,6 @@ pub enum Reason {
     Rerun,
     /// A build step that runs again because home could not make a change whose success its node had reported.
     FailedWrite,
-    SecondCopy,
     Inherited,
     Moved,
     /// A worker that has not computed for long enough to be moved.
@@ -64,7 +63,6 @@ impl fmt::Display for Reason {
             Self::Refused => "its node did not run it",
             Self::Rerun => "runs again because its node was lost",
             Self::FailedWrite => "runs again because a write has failed",
-            Self::SecondCopy => "its second copy finished first",
             Self::Inherited => "its parent runs there",
             Self::Moved => "moved there",
             Self::Forked => "forked at home",
@@ -110,7 +108,6 @@ impl Reason {
             Self::Refused => "the nodes did not run the programs sent to them (see `afield log`)",
             Self::Rerun => "a node was lost, and its programs ran again at home",
             Self::FailedWrite => "writes failed, and their programs ran again at home (see `afield log`)",
-            Self::SecondCopy => "the nodes were slow, and second copies at home finished first",
             Self::Forked | Self::PoolMember => "the processes ended too soon to gain from a node",
             Self::Waits => "the workers mostly waited",
             Self::RoundTrips => {

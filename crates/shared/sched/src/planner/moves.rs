@@ -524,7 +524,7 @@ impl Machine {
         self.free_since = is_free.then(|| self.free_since.unwrap_or(now));
     }
 
-    pub(super) fn is_free_for_long(&self, now: Duration) -> bool {
+    fn is_free_for_long(&self, now: Duration) -> bool {
         self.free_since
             .is_some_and(|since| now.saturating_sub(since) >= FREE_TIME_MIN)
     }
