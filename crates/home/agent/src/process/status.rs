@@ -74,6 +74,7 @@ impl EntryStatus {
         };
         child.directory = self.directory.clone();
         child.mobility.stays = self.mobility.stays;
+        child.mobility.refusal.clone_from(&self.mobility.refusal);
         child.spares.inherit(&self.spares);
     }
 }
@@ -345,6 +346,8 @@ impl Accounting {
 pub struct Mobility {
     /// The guest never moves home automatically, even for a call that works only there.
     pub stays: bool,
+    /// Why a move home for a call was refused, if that is the reason for `stays`.
+    pub refusal: Option<String>,
     /// The guest is moving home to dump core.
     pub crashes: bool,
     /// The session whose report of missing CPU features is being handled. Its further reports are ignored.

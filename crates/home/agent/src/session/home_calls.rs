@@ -161,7 +161,11 @@ fn obstacle(session: &Session, guest: &DeputyEntry) -> Option<Obstacle> {
     } else if !view.is_plain() {
         Some(Obstacle::Layers)
     } else {
-        guest.stays().then_some(Obstacle::Stay)
+        let mobility = &lock(&guest.status).mobility;
+        let refusal = mobility.refusal.clone();
+        mobility
+            .stays
+            .then(|| refusal.map_or(Obstacle::Stay, Obstacle::Move))
     }
 }
 

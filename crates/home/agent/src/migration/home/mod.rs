@@ -269,7 +269,8 @@ impl Target for Home<'_, '_> {
     fn give_up(&mut self, refusal: &Refusal) {
         if let ReturnReason::Call(call) = self.why {
             self.session.explain_stay(self.named.pid, call, &refusal.why);
-            lock(&self.named.status).mobility.stays = true;
+            let mobility = &mut lock(&self.named.status).mobility;
+            (mobility.stays, mobility.refusal) = (true, Some(refusal.why.clone()));
         }
     }
 
