@@ -58,7 +58,7 @@ impl Dispatch {
             place_name: name.clone(),
             verbose: spread.verbose,
             retries: spread.retries,
-            // What is written outside the granted paths of a jail does not last.
+            // Files outside the granted paths of a jail do not outlast it.
             store: spread.jail.is_none().then(|| spread.store.clone().into()),
             runtime: spread
                 .jail

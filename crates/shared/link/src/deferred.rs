@@ -16,8 +16,8 @@ pub enum Scope {
     /// None.
     #[default]
     Nothing,
-    /// Those that cannot lose a race for a name: a creation with `O_TRUNC`, which succeeds whoever comes first, and
-    /// a change to the attributes of a file that the job has created.
+    /// The requests that cannot lose a race for a name: a creation with `O_TRUNC`, which succeeds in either
+    /// order, and a change to the attributes of a file that the job has created.
     Files,
     /// Also removing and renaming what the job has created. This is for build steps, whose temporary names no other
     /// process uses.

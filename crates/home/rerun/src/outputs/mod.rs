@@ -35,7 +35,7 @@ const SLOTS_MAX: u64 = 16_384;
 /// The space for one encoded [`Output`], which includes a path.
 const SLOT_BYTES: usize = 8192;
 
-/// What a program has done to a file.
+/// The kind of a program's change to a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Kind {
     /// Created or truncated under its final name, so it may be incomplete.
