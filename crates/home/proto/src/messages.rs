@@ -390,6 +390,8 @@ pub struct RemoteProgress {
     pub is_runnable: bool,
     /// Round trips so far, except for cache misses, which do not recur.
     pub trips: u64,
+    /// The part of `trips` that changed files.
+    pub file_trips: u64,
     /// Number of children that it has created.
     pub forks: u32,
     /// Number of its children that now run on the same node.

@@ -255,6 +255,11 @@ impl Placer {
         self.planner.has_workers(ticket);
     }
 
+    /// See [`Planner::lock_sharers`].
+    pub fn lock_sharers(&self) -> u64 {
+        self.planner.lock_sharers() as u64
+    }
+
     pub fn record_activity(&mut self, ticket: Ticket, activity: Activity) {
         self.planner.record_activity(ticket, activity);
     }

@@ -22,6 +22,9 @@ const TRIPS_PER_TASK: u64 = 12;
 /// Number of round trips in one sample from which it matters whether a process shares a lock.
 const TRIPS_MIN: u64 = 12;
 
+/// Number of ancestors among which the process that feeds a worker is sought. A fork server may be in between.
+const FEEDER_DISTANCE_MAX: usize = 3;
+
 /// A process's event counts at its previous sample on its current machine.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Counters {
@@ -30,6 +33,9 @@ pub struct Counters {
     preemptions: u64,
     reads: u64,
     writes: u64,
+    /// The calls of the process that feeds its pool, if they were counted.
+    feeder_calls: Option<u64>,
+    file_trips: u64,
     forks: u32,
     was_runnable: bool,
 }
@@ -37,30 +43,42 @@ pub struct Counters {
 impl Counters {
     pub fn at_home(process: Pid) -> io::Result<Self> {
         let status = Status::of(process)?;
-        // Not every kernel counts I/O.
-        let io = proc::empty_if_gone(proc::read(&format!("{process}/io")))?;
-        let calls = |key| io.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
+        let (reads, writes) = io_calls(&format!("{process}/io"))?;
 
         Ok(Self {
             waits: status.number("voluntary_ctxt_switches").unwrap_or(0),
             preemptions: status.number("nonvoluntary_ctxt_switches").unwrap_or(0),
-            reads: calls("syscr: ").unwrap_or(0),
-            writes: calls("syscw: ").unwrap_or(0),
+            reads,
+            writes,
             ..Self::default()
         })
     }
 
-    /// Takes a sample of a process at home.
-    fn advance(&mut self, process: Pid, memory: u64) -> io::Result<Activity> {
+    /// Takes a sample of a process at home. `pool` returns the calls of its pool's feeder so far, and the pool's size.
+    fn advance(
+        &mut self,
+        process: Pid,
+        memory: u64,
+        pool: impl FnOnce() -> Option<(u64, u64)>,
+    ) -> io::Result<Activity> {
         let before = std::mem::replace(self, Self::at_home(process)?);
         let waits = self.waits.saturating_sub(before.waits);
 
         // Reads and writes are streamed, unless they happen under a lock. A busy pool never waits for its tasks.
-        let tasks = self
+        let mut tasks = self
             .reads
             .saturating_sub(before.reads)
             .min(self.writes.saturating_sub(before.writes));
         let shares_lock = tasks > 0 && maps_semaphore(process);
+
+        // The kernel counts the calls on files too, but only tasks have a counterpart in the feeder.
+        if let Some((calls, size)) = shares_lock.then(pool).flatten() {
+            self.feeder_calls = Some(calls);
+            let fed = before
+                .feeder_calls
+                .map_or(0, |earlier| calls.saturating_sub(earlier));
+            tasks = tasks.min(fed.div_ceil(size.max(1)));
+        }
         Ok(Activity {
             memory,
             trips: if shares_lock {
@@ -68,11 +86,36 @@ impl Counters {
             } else {
                 waits
             },
+            file_trips: 0,
             blocks: waits > self.preemptions.saturating_sub(before.preemptions),
             shares_lock,
             launching: 0,
         })
     }
+}
+
+/// Returns the reads and writes that an `io` file in `/proc` counts. Not every kernel has these files.
+fn io_calls(entry: &str) -> io::Result<(u64, u64)> {
+    let io = proc::empty_if_gone(proc::read(entry))?;
+    let calls = |key| io.lines().find_map(|line| line.strip_prefix(key)?.parse().ok());
+    Ok((calls("syscr: ").unwrap_or(0), calls("syscw: ").unwrap_or(0)))
+}
+
+/// Returns an upper bound on the tasks that `worker`'s pool has been given so far. The pool's feeder is the nearest
+/// ancestor with a semaphore, which need not be the parent. It writes each task, and needs two reads for a result.
+fn feeder_calls(worker: Pid) -> Option<u64> {
+    let ancestors = std::iter::successors(caller::parent(worker), |&pid| caller::parent(pid));
+    let feeder = ancestors
+        .take(FEEDER_DISTANCE_MAX)
+        .find(|&pid| maps_semaphore(pid))?;
+
+    // The totals of the process include the children that it has reaped.
+    let mut calls = 0;
+    for thread in proc::threads(feeder).ok()? {
+        let (reads, writes) = io_calls(&format!("{feeder}/task/{thread}/io")).ok()?;
+        calls += writes.max(reads / 2);
+    }
+    Some(calls)
 }
 
 /// Returns whether a process at home, or a deputy for its guest, has a POSIX semaphore.
@@ -182,10 +225,15 @@ impl Supervisor {
         running.used = used;
 
         // A young program will probably exit before it could migrate. An error means that the process has exited.
-        if (running.role != Role::Program || running.started.elapsed() >= crate::balance::PERIOD)
-            && let Ok(activity) = running.counters.advance(process, used.memory)
-        {
-            self.placing.record_activity(ticket, activity);
+        if running.role != Role::Program || running.started.elapsed() >= crate::balance::PERIOD {
+            let mut counters = running.counters;
+            let pool = || Some((feeder_calls(process)?, self.placing.lock_sharers()));
+            if let Ok(activity) = counters.advance(process, used.memory, pool)
+                && let Some(running) = self.running.get_mut(process)
+            {
+                running.counters = counters;
+                self.placing.record_activity(ticket, activity);
+            }
         }
         self.placing.record_progress(ticket, used.cpu, used.is_runnable);
 
@@ -226,6 +274,7 @@ impl Supervisor {
         };
         let counters = Counters {
             waits: guest.trips,
+            file_trips: guest.file_trips,
             forks: guest.forks,
             was_runnable: guest.is_runnable,
             ..Counters::default()
@@ -235,6 +284,7 @@ impl Supervisor {
         let activity = Activity {
             memory: guest.memory_bytes,
             trips,
+            file_trips: guest.file_trips.saturating_sub(before.file_trips),
             blocks: false,
             shares_lock: trips >= TRIPS_MIN && maps_semaphore(process),
             // One burst of children is balanced like any workers.

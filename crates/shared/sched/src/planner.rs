@@ -503,7 +503,7 @@ impl Planner {
             followed.last_sample = (cpu, now);
             followed
                 .trips
-                .record(followed.activity.trips, cpu.saturating_sub(cpu_before));
+                .record(&followed.activity, cpu.saturating_sub(cpu_before));
 
             let share = match followed.site {
                 _ if followed.moving_to.is_some() => 0,

@@ -17,6 +17,8 @@ struct Pool {
     /// The CPU time of a task, if the workers take tasks under a lock.
     task: Option<Duration>,
     memory: u64,
+    /// The round trips for files that a worker makes in each step on a node.
+    file_trips: u64,
 }
 
 impl Pool {
@@ -48,6 +50,7 @@ impl Pool {
             duty: 1.0,
             task: None,
             memory: 0,
+            file_trips: 0,
         }
     }
 
@@ -67,11 +70,14 @@ impl Pool {
             for (ticket, site, cpu) in &mut self.workers {
                 let used = STEP.mul_f64(self.duty.min(if *site == Site::Home { home_part } else { 1.0 }));
                 *cpu += used;
+                let file_trips = if *site == Site::Home { 0 } else { self.file_trips };
                 let activity = Activity {
                     memory: self.memory,
-                    trips: self
-                        .task
-                        .map_or(0, |task| (12.0 * used.div_duration_f64(task)) as u64),
+                    file_trips,
+                    trips: file_trips
+                        + self
+                            .task
+                            .map_or(0, |task| (12.0 * used.div_duration_f64(task)) as u64),
                     blocks: self.duty < 1.0,
                     shares_lock: self.task.is_some(),
                     launching: 0,
@@ -140,4 +146,16 @@ fn a_pool_is_spread_only_while_its_tasks_are_long() {
     assert_eq!(pool.run(10), 8);
     pool.task = short;
     assert_eq!(pool.run(10), 40);
+}
+
+#[test]
+fn round_trips_for_files_do_not_add_up() {
+    let mut pool = Pool {
+        task: Some(Duration::from_millis(500)),
+        file_trips: 100,
+        ..Pool::new(40)
+    };
+    for _ in 0..6 {
+        assert_eq!(pool.run(5), 8);
+    }
 }

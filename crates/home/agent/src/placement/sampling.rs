@@ -198,6 +198,7 @@ fn report_progress(supervisor: &Supervisor, node: usize, session: &Session) {
             memory_bytes: used.resident,
             is_runnable: used.is_runnable,
             trips: trips[Cause::Change as usize].trips + trips[Cause::HomeCall as usize].trips,
+            file_trips: trips[Cause::Change as usize].trips,
             forks: lock(&deputy.status).program.fork_count,
             children: children.get(&Some(deputy.pid)).copied().unwrap_or(0),
         })

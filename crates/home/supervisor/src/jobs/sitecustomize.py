@@ -69,13 +69,32 @@ def variable_for_xdist(key, default=None):  # type: (str, object) -> object
     return type(os.environ).get(os.environ, key, default)
 
 
+def unmap_empty_arenas(name, path):  # type: (str, object) -> object
+    """Returns the spec of multiprocessing's heap. A pool that inherits an arena, even an empty one, shares memory."""
+    from importlib.machinery import PathFinder, SourceFileLoader
+
+    class Loader(SourceFileLoader):
+        def exec_module(self, module):  # type: (types.ModuleType) -> None
+            SourceFileLoader.exec_module(self, module)
+            module.Heap._DISCARD_FREE_SPACE_LARGER_THAN = 0
+
+    spec = PathFinder.find_spec(name, path)
+    if spec and type(spec.loader) is SourceFileLoader:
+        spec.loader = Loader(name, spec.origin)
+        return spec
+    return None
+
+
 class ImportObserver:
     @staticmethod
-    def find_spec(name, path=None, target=None):  # type: (str, object, object) -> None
+    def find_spec(name, path=None, target=None):  # type: (str, object, object) -> object
+        if name in ("multiprocessing.heap", "multiprocess.heap"):
+            return unmap_empty_arenas(name, path)
         if name in ("joblib", "loky"):
             replace("sched_getaffinity", affinity_for_loky)
         elif name == "_pytest":
             os.environ.get = variable_for_xdist
+        return None
 
 
 def restore_environment():  # type: () -> None

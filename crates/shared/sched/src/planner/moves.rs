@@ -334,11 +334,11 @@ impl Planner {
         let avoids_home = self.home_penalty > 1.0
             || self.is_sent(followed)
             || followed.is_worker && self.guests_are_confined;
-        let overhead_max = match followed.activity.shares_lock {
-            _ if self.is_sent_worker(followed) => f64::INFINITY,
-            true => (LOCK_OVERHEAD_MAX - outlook.lock_overhead + self.overhead(followed, followed.site))
-                .clamp(0.0, OVERHEAD_MAX),
-            false => OVERHEAD_MAX,
+        let lock_overhead_max = match followed.activity.shares_lock {
+            true => (LOCK_OVERHEAD_MAX - outlook.lock_overhead
+                + self.overhead_under_lock(followed, followed.site))
+            .max(0.0),
+            false => f64::INFINITY,
         };
 
         let mut best = Err(Obstacle::NoCapacity);
@@ -369,7 +369,9 @@ impl Planner {
             let seconds = self.move_seconds(followed, site)
                 + compute_seconds(left, self.home.speed(), load) / cpu
                 + left.as_secs_f64() * overhead;
-            if overhead > overhead_max {
+            let waits_too_long =
+                overhead > OVERHEAD_MAX || self.overhead_under_lock(followed, site) > lock_overhead_max;
+            if waits_too_long && !self.is_sent_worker(followed) {
                 best = best.or(Err(Obstacle::RoundTrips));
             } else if !best.is_ok_and(|(least, _)| least <= seconds) {
                 best = Ok((seconds, site));

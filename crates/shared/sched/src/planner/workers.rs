@@ -32,6 +32,8 @@ pub struct Activity {
     pub memory: u64,
     /// The round trips to home that it made, or would have made on a node.
     pub trips: u64,
+    /// The part of `trips` that it made for files, and so without holding a pool's lock.
+    pub file_trips: u64,
     /// Whether it gave up its CPU more often than it was preempted. A busy machine then hardly slows it down.
     pub blocks: bool,
     /// Whether it shares a semaphore. The workers of a pool hold one during their round trips, and so delay each other.
@@ -44,12 +46,14 @@ pub struct Activity {
 #[derive(Debug, Default)]
 pub(super) struct TripRate {
     trips: f64,
+    file_trips: f64,
     cpu_seconds: f64,
 }
 
 impl TripRate {
-    pub(super) fn record(&mut self, trips: u64, cpu: Duration) {
-        self.trips = self.trips / 2.0 + trips as f64;
+    pub(super) fn record(&mut self, activity: &Activity, cpu: Duration) {
+        self.trips = self.trips / 2.0 + activity.trips as f64;
+        self.file_trips = self.file_trips / 2.0 + activity.file_trips as f64;
         self.cpu_seconds = self.cpu_seconds / 2.0 + cpu.as_secs_f64();
     }
 
@@ -127,6 +131,21 @@ impl Planner {
         report.map_or(0.0, |(load, _)| followed.trips.overhead(load))
     }
 
+    /// Returns the part of that overhead for which a process may hold its pool's lock.
+    pub(super) fn overhead_under_lock(&self, followed: &TrackedProgram, site: Site) -> f64 {
+        self.overhead(followed, site)
+            * (1.0 - followed.trips.file_trips / followed.trips.trips.max(1.0)).max(0.0)
+    }
+
+    /// Returns the number of computing processes that take their tasks under a lock.
+    pub fn lock_sharers(&self) -> usize {
+        let takes_tasks = |followed: &&TrackedProgram| match followed.is_worker {
+            true => followed.last_sample.0 >= WORKER_CPU_MIN,
+            false => followed.activity.shares_lock && !followed.has_workers,
+        };
+        self.tickets.values().filter(takes_tasks).count()
+    }
+
     /// Returns the total overhead of the processes that share a lock, once the current moves have ended.
     pub(super) fn lock_overhead(&self) -> f64 {
         let sharers = self
@@ -134,7 +153,7 @@ impl Planner {
             .values()
             .filter(|followed| followed.activity.shares_lock);
         sharers
-            .map(|followed| self.overhead(followed, followed.moving_to.unwrap_or(followed.site)))
+            .map(|followed| self.overhead_under_lock(followed, followed.moving_to.unwrap_or(followed.site)))
             .sum()
     }
 }
