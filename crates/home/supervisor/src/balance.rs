@@ -18,6 +18,9 @@ use crate::{caller, ties};
 /// Interval between checks for processes to migrate.
 pub const PERIOD: Duration = Duration::from_millis(250);
 
+/// That interval while the job runs a program whose earlier workers were worth moving.
+const PERIOD_WITH_WORKERS: Duration = Duration::from_millis(40);
+
 /// Pause after a search for workers, per process examined. It limits searches to about 1% of a CPU.
 const SEARCH_PAUSE: Duration = Duration::from_millis(4);
 
@@ -73,7 +76,10 @@ impl Supervisor {
         if now < self.balance.next {
             return;
         }
-        self.balance.next = now + PERIOD;
+        self.balance.next = match self.placing.expects_workers() {
+            true => now + PERIOD_WITH_WORKERS,
+            false => now + PERIOD,
+        };
 
         if now >= self.balance.next_search {
             self.balance.next_search = now + SEARCH_PAUSE * self.find_workers();

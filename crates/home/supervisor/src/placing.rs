@@ -251,6 +251,11 @@ impl Placer {
             .adopt(ancestor, program, (self.site(node), cpu), self.began.elapsed())
     }
 
+    /// See [`Planner::expects_workers`].
+    pub fn expects_workers(&self) -> bool {
+        !self.nodes.is_empty() && self.planner.expects_workers()
+    }
+
     pub fn has_workers(&mut self, ticket: Ticket) {
         self.planner.has_workers(ticket);
     }

@@ -242,6 +242,8 @@ struct TrackedProgram {
     /// The target of a migration in progress. The program's load is already charged to that machine.
     moving_to: Option<Site>,
     is_worker: bool,
+    /// Whether it is a worker that started at home, and its command's earlier workers have computed for long.
+    is_familiar: bool,
     /// Whether the program has children that compute, and that the planner has not placed.
     has_workers: bool,
     activity: Activity,
@@ -430,6 +432,7 @@ impl Planner {
                 came_from: None,
                 moving_to: None,
                 is_worker: false,
+                is_familiar: false,
                 has_workers: false,
                 activity: Activity::default(),
                 trips: workers::TripRate::default(),
@@ -530,12 +533,21 @@ impl Planner {
         let Some(followed) = self.tickets.remove(&ticket.0) else {
             return;
         };
+        if followed.is_worker {
+            let at_home = if followed.site == Site::Home {
+                run.cpu
+            } else {
+                Duration::ZERO
+            };
+            self.learn_worker(&followed, at_home, now);
+            return self
+                .machine(followed.site)
+                .release(followed.share, followed.memory);
+        }
+
         let home_speed = self.home.speed();
         let machine = self.machine(followed.site);
         machine.release(followed.share, followed.memory);
-        if followed.is_worker {
-            return;
-        }
 
         let mut run = match followed.program.is_driver {
             true => run.with(&followed.remote_descendants),

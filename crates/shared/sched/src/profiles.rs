@@ -21,6 +21,9 @@ const SHARES: &str = "shares";
 /// Name of the flag that marks a program as executing one that can run only at home. Keyed like [`SHARES`].
 const EXECUTES_AT_HOME: &str = "executes at home";
 
+/// Name of the record of a program's workers. Keyed like [`SHARES`].
+const WORKERS: &str = "workers";
+
 /// Name of the counter that records how often a program has finished at home. The scheduler keeps one such
 /// counter per program name.
 const HOME_RUNS: &str = "home runs";
@@ -295,6 +298,22 @@ impl Profiles {
 
     pub(crate) fn learn_executes_at_home(&mut self, program: &Program) {
         self.learn_fact(program.subject_fact_key(EXECUTES_AT_HOME));
+    }
+
+    /// Returns the CPU time that this command's workers have used on average, or zero if it has had none.
+    pub(crate) fn worker_cpu(&self, program: &Program) -> Duration {
+        let profile = self.by_key.get(&program.subject_fact_key(WORKERS));
+        Duration::from_secs_f32(profile.map_or(0.0, |profile| profile.cpu_seconds.min(1e9)))
+    }
+
+    /// Records the CPU time of a worker that has ended.
+    pub(crate) fn learn_worker(&mut self, program: &Program, cpu: Duration) {
+        let key = program.subject_fact_key(WORKERS);
+        let profile = self.by_key.entry(key).or_default();
+        profile.runs = profile.runs.saturating_add(1);
+        profile.cpu_seconds +=
+            (cpu.as_secs_f32() - profile.cpu_seconds) / profile.runs.min(AVERAGE_WINDOW) as f32;
+        self.learn_fact(key);
     }
 
     fn learn_fact(&mut self, key: u64) {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use afield_sched::{Activity, Load, Obstacle, Pins, Planner, Profiles, Program, Relocation, Site, Ticket};
+use afield_sched::{
+    Activity, Load, Obstacle, Pins, Planner, Profiles, Program, Relocation, RunUsage, Site, Ticket,
+};
 
 const STEP: Duration = Duration::from_millis(250);
 
@@ -23,6 +25,10 @@ struct Pool {
 
 impl Pool {
     fn new(count: usize) -> Self {
+        Self::with_history(count, Profiles::default())
+    }
+
+    fn with_history(count: usize, profiles: Profiles) -> Self {
         let load = |cpus| Load {
             cpus,
             busy: 0.0,
@@ -34,7 +40,7 @@ impl Pool {
             closed: false,
         };
         let now = Duration::ZERO;
-        let mut planner = Planner::new(load(8), Profiles::default(), Pins::default(), 1);
+        let mut planner = Planner::new(load(8), profiles, Pins::default(), 1);
         for name in ["a", "b"] {
             let node = planner.node(name);
             planner.record_load(Site::Node(node), load(16), now);
@@ -157,5 +163,34 @@ fn round_trips_for_files_do_not_add_up() {
     };
     for _ in 0..6 {
         assert_eq!(pool.run(5), 8);
+    }
+}
+
+#[test]
+fn short_workers_leave_once_earlier_ones_have_ended() {
+    // Returns the number of moves that are proposed after each worker has computed for 40 ms.
+    let early_moves = |pool: &mut Pool| {
+        let now = Duration::from_millis(80);
+        for (ticket, ..) in &pool.workers {
+            pool.planner.record_progress(*ticket, now / 2, true, now);
+        }
+        std::iter::from_fn(|| pool.planner.relocate(now)).count()
+    };
+    let history = |cpu| {
+        let mut first = Pool::new(16);
+        assert_eq!(early_moves(&mut first), 0);
+        for (ticket, ..) in &first.workers {
+            let run = RunUsage {
+                cpu,
+                ..RunUsage::default()
+            };
+            first.planner.ended(*ticket, &run, Duration::from_millis(80));
+        }
+        Profiles::decode(&first.planner.profiles().encode()).unwrap()
+    };
+
+    for (milliseconds, moves) in [(400, 8), (60, 0)] {
+        let mut second = Pool::with_history(16, history(Duration::from_millis(milliseconds)));
+        assert_eq!(early_moves(&mut second), moves, "workers of {milliseconds} ms");
     }
 }

@@ -90,6 +90,11 @@ const GAIN_SECONDS_MIN: f64 = 0.5;
 /// Assumed duration of a migration, in seconds, until one has been measured.
 const MOVE_SECONDS: f64 = 0.5;
 
+/// The same two values for a worker whose siblings show how long it will take. The margins of the others cover a
+/// wrong guess of that, and a short worker must be tried for its moves to be measured.
+const FAMILIAR_GAIN_SECONDS_MIN: f64 = 0.1;
+const FAMILIAR_MOVE_SECONDS: f64 = 0.1;
+
 /// Minimum CPU demand for migrating a program, in thousandths of a CPU.
 const DEMAND_MIN: u32 = 500;
 
@@ -212,7 +217,7 @@ impl Planner {
             now,
             usual: self.usual_busy(),
             free: machines
-                .filter(|(_, machine)| machine.is_free_for_long(now))
+                .filter(|(_, machine)| machine.free_since.is_some())
                 .collect(),
             lock_overhead: self.lock_overhead(),
         }
@@ -239,7 +244,10 @@ impl Planner {
         let room = self.nodes[node.index()].idle_cpus(outlook.now, outlook.usual)
             + f64::from(followed.share) / 1000.0;
         let traps_children = f64::from(followed.activity.launching) > room.ceil().max(1.0)
-            && outlook.free.iter().any(|(site, _)| *site != followed.site);
+            && outlook
+                .free
+                .iter()
+                .any(|(site, machine)| *site != followed.site && machine.is_free_for_long(outlook.now));
         traps_children || followed.activity.shares_lock && outlook.lock_overhead > 2.0 * LOCK_OVERHEAD_MAX
     }
 
@@ -287,7 +295,11 @@ impl Planner {
         }
 
         let (here, (there, to)) = (left.as_secs_f64() * slowdown, target?);
-        match here >= there * GAIN_FACTOR && here >= there + GAIN_SECONDS_MIN {
+        let gain_min = match followed.is_familiar {
+            true => FAMILIAR_GAIN_SECONDS_MIN,
+            false => GAIN_SECONDS_MIN,
+        };
+        match here >= there * GAIN_FACTOR && here >= there + gain_min {
             true => Ok((here, to)),
             false if left < OWN_CPU_MIN => Err(Obstacle::Short),
             false => Err(Obstacle::HasCpu),
@@ -354,6 +366,8 @@ impl Planner {
             let reserved = machine.recent_memory + arriving.map(|(_, bytes)| bytes).sum::<u64>();
             // A worker left its first machine only because its siblings were there.
             let is_possible = followed.site != site
+                // A pool's CPUs have only just been freed by its predecessor.
+                && (followed.is_familiar && followed.moves == 0 || machine.is_free_for_long(outlook.now))
                 && (followed.came_from != Some(site) || followed.is_worker)
                 && (site != Site::Home || !avoids_home)
                 && machine.cpu >= self.profiles.required_cpu(&followed.program)
@@ -382,7 +396,10 @@ impl Planner {
 
     /// Estimates how long it takes to move a process to `to`.
     fn move_seconds(&self, followed: &TrackedProgram, to: Site) -> f64 {
-        let usual = self.moves.cost.unwrap_or(MOVE_SECONDS);
+        let usual = self.moves.cost.unwrap_or(match followed.is_familiar {
+            true => FAMILIAR_MOVE_SECONDS,
+            false => MOVE_SECONDS,
+        });
         // A node receives the pages that workers have in common only once.
         if followed.is_worker && followed.site == Site::Home {
             return usual;
@@ -423,7 +440,15 @@ impl Planner {
 
         let moves = &mut self.moves;
         if let Some(cost) = cost {
-            let before = moves.cost.unwrap_or(MOVE_SECONDS);
+            let is_familiar = self
+                .tickets
+                .get(&ticket.0)
+                .is_some_and(|followed| followed.is_familiar);
+            let before = moves.cost.unwrap_or(if is_familiar {
+                cost.as_secs_f64()
+            } else {
+                MOVE_SECONDS
+            });
             moves.cost = Some(before + (cost.as_secs_f64() - before) * 0.3);
             moves.failures = 0;
             return self.moved(ticket, to, cost, now);
@@ -481,7 +506,7 @@ impl Planner {
 
     /// Estimates how much CPU time a program has used, scaled to home's CPU speed. A CPU-bound program is
     /// assumed to have kept computing since it was last measured.
-    fn computed(&self, followed: &TrackedProgram, now: Duration) -> Duration {
+    pub(super) fn computed(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let (used, at) = followed.last_sample;
         match followed.demand < DEMAND_MIN {
             true => used,
@@ -497,9 +522,17 @@ impl Planner {
     /// already exceeded the prediction, it is assumed to be half done.
     fn remaining_cpu(&self, followed: &TrackedProgram, now: Duration) -> Duration {
         let used = self.computed(followed, now);
+        if followed.is_worker {
+            return self
+                .profiles
+                .worker_cpu(&followed.program)
+                .saturating_sub(used)
+                .max(used);
+        }
+
         let whole = self.profiles.estimate(&followed.program).cpu;
         match whole.checked_sub(used) {
-            Some(left) if !left.is_zero() && !followed.is_worker => left,
+            Some(left) if !left.is_zero() => left,
             _ => used,
         }
     }

@@ -1,8 +1,9 @@
-//! Judges running processes by what they do, rather than by a history.
+//! Judges running processes by what they do, and by what their siblings have done.
 //!
 //! A *worker* is a process that was never placed: it was forked without an `execve`, or started on a node. One
-//! program forks both long and trivial children, so workers have no profile. Each is expected to compute as long
-//! again as it has so far.
+//! program forks both long and trivial children, so a child must first compute for [`WORKER_CPU_MIN`]. It is then
+//! expected to last as long as the command's earlier workers, in this run or others, or else as long again as it has so
+//! far.
 
 use std::time::Duration;
 
@@ -14,6 +15,9 @@ pub const WORKER_CPU_MIN: Duration = Duration::from_millis(30);
 
 /// Time for which a worker is observed before it may migrate.
 const OBSERVATION: Duration = Duration::from_millis(250);
+
+/// The CPU time of a command's earlier workers from which its new ones move without that observation.
+const FAMILIAR_CPU_MIN: Duration = Duration::from_millis(200);
 
 /// Seconds that the node and home need to pass on and serve a request, in addition to the network's round trip. On a
 /// fast link this is most of the wait.
@@ -91,6 +95,7 @@ impl Planner {
             runs: 1,
             executes: false,
         };
+        let is_familiar = site == Site::Home && self.profiles.worker_cpu(&program) >= FAMILIAR_CPU_MIN;
         let ticket = self.track(program, &nothing, site, now);
 
         let home_speed = self.home.speed();
@@ -104,8 +109,24 @@ impl Planner {
         let worker = self.tickets.get_mut(&ticket.0)?;
         worker.is_worker = true;
         worker.last_sample = (cpu, now);
-        worker.cooldown_until = now + OBSERVATION;
+        worker.is_familiar = is_familiar;
+        worker.cooldown_until = if is_familiar { now } else { now + OBSERVATION };
         Some(ticket)
+    }
+
+    /// Returns whether a running program has had workers that are worth moving as soon as they start.
+    pub fn expects_workers(&self) -> bool {
+        let mut programs = self.tickets.values().filter(|followed| !followed.is_worker);
+        programs.any(|followed| self.profiles.worker_cpu(&followed.program) >= FAMILIAR_CPU_MIN)
+    }
+
+    /// Remembers the CPU time of a worker that has ended. `cpu` is its last known time at home, if it ended there.
+    pub(super) fn learn_worker(&mut self, worker: &TrackedProgram, cpu: Duration, now: Duration) {
+        // A worker is mostly reaped before its final time can be read.
+        let cpu = self.computed(worker, now).max(worker.carried + cpu);
+        if worker.last_sample.0 >= WORKER_CPU_MIN {
+            self.profiles.learn_worker(&worker.program, cpu);
+        }
     }
 
     /// Records that a process has children that compute.
