@@ -70,6 +70,7 @@ scenarios! {
     a_failed_job_hears_of_the_count: "python3";
     #[ignore = "long run"]
     joblib_and_pytest_count_them: "pytest-3";
+    a_pool_of_homes_size_gets_advice: "bash";
     parallel_counts_them_unless_it_has_a_number: "parallel";
     home_is_not_flooded_after_a_loss: "bash";
     #[ignore = "long run"]

@@ -84,6 +84,33 @@ impl Supervisor {
         Some(count)
     }
 
+    /// Adds to the summary how the count may have harmed the job, or how the job could have used it.
+    pub(crate) fn advise_on_count(&mut self, has_failed: bool) {
+        let (home, total, workers) = (
+            self.placing.home_cpus(),
+            self.placing.total_cpus(),
+            self.workers_max,
+        );
+        // Scripts often leave one CPU free.
+        let has_home_size = workers == home || workers > 1 && workers + 1 == home;
+
+        if has_failed && self.cpus_shown > 0 {
+            self.report.advise(format!(
+                "the job was given a count of {} CPUs; if it failed because of that, use `--jobs off`",
+                self.cpus_shown
+            ));
+        } else if self.spread.jobs == Jobs::Auto
+            && self.spread.jail.is_none()
+            && has_home_size
+            && total > home
+        {
+            self.report.advise(format!(
+                "the pool had only home's size, {workers} of {total} CPUs; size it by the output of `nproc`, or by \
+                 `os.cpu_count()` in a Python script"
+            ));
+        }
+    }
+
     /// Answers an intercepted `sched_setaffinity`. A script that pins one worker to each CPU of the count names CPUs that
     /// home lacks. Such workers stay unpinned.
     pub(crate) fn answer_pinning(&self, call: &Notification) -> io::Result<Answer> {

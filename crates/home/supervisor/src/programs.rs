@@ -115,6 +115,12 @@ impl Programs {
         all.filter(|(_, running)| running.node.is_none())
     }
 
+    pub fn workers(&self) -> impl Iterator<Item = &Running> {
+        self.running
+            .values()
+            .filter(|running| running.role == Role::Worker)
+    }
+
     /// Returns the processes at home that have lived long enough to be sampled.
     pub fn sampled_here(&self) -> Vec<Pid> {
         let here = self

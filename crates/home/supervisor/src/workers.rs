@@ -203,6 +203,7 @@ impl Supervisor {
 
         running.role = Role::Worker;
         self.report.forked(process, running.started.elapsed());
+        self.workers_max = self.workers_max.max(self.running.workers().count() as u32);
         if let Some(parent) = caller::parent(process).and_then(|parent| self.running.get(parent)) {
             self.placing.has_workers(parent.ticket);
         }

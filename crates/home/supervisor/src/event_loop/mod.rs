@@ -152,6 +152,8 @@ pub struct Supervisor {
     accounting: Accounting,
     /// The largest CPU count that a tool has been given.
     pub(crate) cpus_shown: u32,
+    /// The largest number of workers that the job has had at a time.
+    pub(crate) workers_max: u32,
     semaphores: Semaphores,
     abandoned: Abandoned,
     /// Whether a deputy has reported that its guest is lost and does not run again.
@@ -234,6 +236,7 @@ impl Supervisor {
             loans: Vec::new(),
             accounting: Accounting::default(),
             cpus_shown: 0,
+            workers_max: 0,
             semaphores: Semaphores::default(),
             abandoned: Abandoned::default(),
             has_lost_worker: false,
@@ -399,12 +402,7 @@ impl Supervisor {
         let _ = self.take_events();
         self.finish_unsampled();
         // A signal or a loss explains a failure by itself.
-        if self.cpus_shown > 0 && libc::WIFEXITED(status) && status != 0 && !self.has_lost_worker {
-            self.report.advise(format!(
-                "the job was given a count of {} CPUs; if it failed because of that, use `--jobs off`",
-                self.cpus_shown
-            ));
-        }
+        self.advise_on_count(libc::WIFEXITED(status) && status != 0 && !self.has_lost_worker);
         self.report
             .finish(status, &self.spread, self.child, self.agent.as_mut());
         for notice in jail.into_iter().flat_map(|finish| finish(status)) {

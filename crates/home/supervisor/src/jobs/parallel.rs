@@ -17,6 +17,12 @@ const LETTERS: [char; 4] = ['j', 'P', 'J', 'S'];
 /// The prefixes of such long options.
 const PREFIXES: &str = "jobs max-p maxp prof ssh slf sem st fg bg id wait tty tee use shebang hashbang embed";
 
+/// Common options without a value. Any other option may take the next word.
+const FLAG_LETTERS: &[u8] = b"0kmpqrtuvxX";
+const FLAGS: &str = "bar dry-run dryrun eta files group keep-order keeporder lb line-buffer linebuffer no-notice \
+                     no-run-if-empty null pipe pipe-part pipepart plus progress quote resume resume-failed shuf tag \
+                     ungroup verbose will-cite xargs";
+
 /// The configuration files, below the directories that a variable lists.
 const FILES: [(&str, &str); 6] = [
     ("PARALLEL_HOME", "config"),
@@ -61,16 +67,7 @@ pub fn set_default(pid: Pid, script: &[u8], count: u32) -> io::Result<()> {
             .into_iter()
             .filter_map(|name| proc::variable(pid, name)),
     );
-    // A command line that begins with the command has no options.
-    let arguments = &words[position + 1..];
-    if arguments.first().is_some_and(|word| word.starts_with(b"-")) {
-        texts.extend(
-            arguments
-                .iter()
-                .filter(|word| word.starts_with(b"-"))
-                .map(|word| word.to_vec()),
-        );
-    }
+    texts.extend(own_options(&words[position + 1..]).map(<[u8]>::to_vec));
 
     if String::from_utf8_lossy(&texts.join(&b' '))
         .split_whitespace()
@@ -87,6 +84,24 @@ pub fn set_default(pid: Pid, script: &[u8], count: u32) -> io::Result<()> {
     stack.write()
 }
 
+/// Returns the options that may precede the command. Later ones are the command's.
+fn own_options<'a>(arguments: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
+    let mut may_be_value = false;
+    let before_command = arguments.iter().copied().take_while(move |&word| {
+        let takes_value = match word {
+            b"--" | [b':', b':', b':', ..] => return false,
+            [b'-', b'-', long @ ..] => {
+                !long.contains(&b'=') && !FLAGS.split(' ').any(|flag| flag.as_bytes() == long)
+            }
+            [b'-', letters @ ..] => !letters.iter().all(|letter| FLAG_LETTERS.contains(letter)),
+            _ => return std::mem::take(&mut may_be_value),
+        };
+        may_be_value = takes_value;
+        true
+    });
+    before_command.filter(|word| word.starts_with(b"-"))
+}
+
 fn may_set_jobs(word: &str) -> bool {
     let word = word.trim_start_matches(['"', '\'']);
     match word.strip_prefix("--") {
@@ -94,5 +109,37 @@ fn may_set_jobs(word: &str) -> bool {
             .split(' ')
             .any(|prefix| long.to_lowercase().starts_with(prefix)),
         None => word.starts_with('-') && word.contains(LETTERS),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_options_are_not_parallels() {
+        let sets_jobs = |line: &str| {
+            let words: Vec<_> = line.split(' ').map(str::as_bytes).collect();
+            own_options(&words).any(|word| may_set_jobs(&String::from_utf8_lossy(word)))
+        };
+        for line in [
+            "cc -fPIC",
+            "-kv java -jar",
+            "--bar x --stable",
+            "--halt 1 cc -fPIC",
+            "-n1 ::: -j",
+            "--a=b x -j",
+        ] {
+            assert!(!sets_jobs(line), "{line}");
+        }
+        for line in [
+            "-j2 x",
+            "-k --jobs 2 x",
+            "--halt 1 -P 2 x",
+            "-I @ -kj2 x",
+            "--unknown x -j2",
+        ] {
+            assert!(sets_jobs(line), "{line}");
+        }
     }
 }

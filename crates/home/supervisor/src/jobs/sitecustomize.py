@@ -10,9 +10,9 @@ import sys
 # The job's supervisor answers sched_getaffinity for this pid.
 CLUSTER = 0x7FFFAF1D
 # Modules that size process pools.
-POOLS = ("multiprocessing.pool", "concurrent.futures.process", "joblib", "loky")
+POOLS = ("multiprocessing.pool", "multiprocess.pool", "pathos.multiprocessing", "concurrent.futures.process", "joblib", "loky")
 # Modules and functions that ask on behalf of their caller.
-RELAYS = ("multiprocessing.context", "joblib", "loky")
+RELAYS = ("multiprocessing.context", "multiprocess.context", "joblib", "loky")
 RELAY_FUNCTIONS = ("cpu_count", "_cpu_count")
 
 
@@ -55,11 +55,10 @@ def replace_count(name):  # type: (str) -> None
     replace(name, lambda: sizes_processes(sys._getframe().f_back) and len(cluster_cpus()) or real())
 
 
-def affinity_for_loky(pid):  # type: (int) -> set[int]
-    """loky limits the count to the affinity. Other callers may bind themselves to the CPUs, which must exist."""
-    frame = sys._getframe().f_back
-    is_loky = frame and "loky" in str(frame.f_globals.get("__name__"))
-    return is_loky and sizes_processes(frame) and cluster_cpus() or real_affinity(pid)
+def affinity(pid):  # type: (int) -> set[int]
+    """A caller may also bind itself to these CPUs. That has no effect for those that its machine lacks."""
+    real = real_affinity(pid)
+    return pid in (0, os.getpid()) and sizes_processes(sys._getframe().f_back) and cluster_cpus() or real
 
 
 def variable_for_xdist(key, default=None):  # type: (str, object) -> object
@@ -90,9 +89,7 @@ class ImportObserver:
     def find_spec(name, path=None, target=None):  # type: (str, object, object) -> object
         if name in ("multiprocessing.heap", "multiprocess.heap"):
             return unmap_empty_arenas(name, path)
-        if name in ("joblib", "loky"):
-            replace("sched_getaffinity", affinity_for_loky)
-        elif name == "_pytest":
+        if name == "_pytest":
             os.environ.get = variable_for_xdist
         return None
 
@@ -121,6 +118,7 @@ def import_hidden_module():  # type: () -> None
 restore_environment()
 if hasattr(os, "sched_getaffinity") and not os.environ.get("PYTHON_CPU_COUNT") and "cpu_count" not in sys._xoptions:
     real_affinity = os.sched_getaffinity
+    replace("sched_getaffinity", affinity)
     replace_count("cpu_count")
     if hasattr(os, "process_cpu_count"):
         replace_count("process_cpu_count")
