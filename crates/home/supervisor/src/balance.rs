@@ -88,22 +88,32 @@ impl Supervisor {
 
         let proposals: Vec<_> = std::iter::from_fn(|| self.placing.relocate()).collect();
         for (ticket, node) in proposals {
-            self.start_move(ticket, node);
+            self.follow_proposal(ticket, node);
         }
         // Replies may already have been buffered along with the greetings.
         self.handle_move_messages();
     }
 
-    fn start_move(&mut self, ticket: Ticket, node: Option<usize>) {
+    fn follow_proposal(&mut self, ticket: Ticket, node: Option<usize>) {
         let Some(process) = self.running.process_of(ticket) else {
             return self.placing.relocated(ticket, None);
         };
 
-        if let Some(running) = self.running.get(process).filter(|running| running.node.is_none()) {
-            // A shell is briefly runnable whenever it starts a program, and then waits for it.
-            if running.role != Role::Worker && caller::runnable_thread(process).is_none() {
-                return self.placing.postponed(ticket);
-            }
+        // A shell is briefly runnable whenever it starts a program, and then waits for it.
+        let may_wait = |running: &Running| running.node.is_none() && running.role != Role::Worker;
+        if self.running.get(process).is_some_and(may_wait) && caller::runnable_thread(process).is_none() {
+            return self.placing.postponed(ticket);
+        }
+        self.start_move(process, ticket, node);
+    }
+
+    /// Asks the agent for a migration that the planner has reserved.
+    pub(crate) fn start_move(&mut self, process: Pid, ticket: Ticket, node: Option<usize>) {
+        if self
+            .running
+            .get(process)
+            .is_some_and(|running| running.node.is_none())
+        {
             if self.spread.jail.is_some() {
                 return self.refused(
                     process,

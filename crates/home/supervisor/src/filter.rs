@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use afield_linux::arch::nr;
 use afield_linux::seccomp::{self, Action, Answer, Filter, Listener, Word, call};
 
-use crate::{Jobs, Spread, jobs};
+use crate::{Jobs, Spread, jobs, surplus};
 
 /// Builds the seccomp filter for a job's processes at home. The filter raises a user notification for
 /// `execve`, `execveat`, `getrusage(RUSAGE_CHILDREN)`, `wait4` with a usage argument, and the `mmap` in
@@ -52,7 +52,7 @@ pub fn install(pass: u64, spread: &Spread) -> io::Result<OwnedFd> {
         let sizes = jobs::MASK_BYTES.map(|bytes| Word::argument(1).is(bytes));
         for test in sizes
             .into_iter()
-            .chain([Word::argument(0).is(jobs::CLUSTER.get())])
+            .chain([jobs::CLUSTER, surplus::GATE].map(|pid| Word::argument(0).is(pid.get())))
         {
             filter.rule(&[call(nr::SCHED_GETAFFINITY), test], Action::Notify);
         }

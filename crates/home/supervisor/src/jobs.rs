@@ -132,6 +132,9 @@ impl Supervisor {
     pub(crate) fn answer_affinity(&mut self, call: &Notification) -> io::Result<Answer> {
         let [subject, size, address, ..] = call.arguments;
         let subject = Pid::new(subject as u32);
+        if subject == crate::surplus::GATE && self.must_wait(call.tid) {
+            return Ok(Answer::Result((-libc::EAGAIN).into()));
+        }
         if subject != CLUSTER {
             let process = caller::process_of(call.tid).unwrap_or(call.tid);
             // A deputy has its guest's name.

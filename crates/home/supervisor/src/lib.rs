@@ -38,6 +38,7 @@ mod semaphores;
 mod servers;
 mod signals;
 mod standby;
+mod surplus;
 mod sys;
 mod ties;
 mod workers;

@@ -18,7 +18,8 @@ use afield_sched::{
 
 use crate::Jobs;
 use crate::report::Reason;
-use home_load::{HomeLoad, spare_memory};
+use home_load::HomeLoad;
+pub(crate) use home_load::spare_memory;
 
 /// Expected run time below which a program counts as short. If a short program runs at home, afield tells the
 /// user that a node would not have helped.
@@ -389,6 +390,14 @@ impl Placer {
     pub fn relocate(&mut self) -> Option<(Ticket, Option<usize>)> {
         let relocation = self.planner.relocate(self.began.elapsed())?;
         Some((relocation.ticket, relocation.to.node_index()))
+    }
+
+    /// See [`Planner::send_waiting`].
+    pub fn send_waiting(&mut self, ticket: Ticket, memory: u64) -> Option<usize> {
+        self.planner
+            .send_waiting(ticket, memory, self.began.elapsed())?
+            .to
+            .node_index()
     }
 
     /// Tells the scheduler how a proposed migration ended. `cost` is how long the program was paused,

@@ -144,7 +144,7 @@ impl Supervisor {
     }
 
     /// Starts tracking a descendant of `ancestor`, and returns whether that was possible.
-    fn adopt(
+    pub(crate) fn adopt(
         &mut self,
         process: Pid,
         ancestor: Pid,
@@ -193,7 +193,7 @@ impl Supervisor {
     }
 
     /// Counts a child as a worker once it has computed.
-    fn promote(&mut self, process: Pid, cpu: Duration) {
+    pub(crate) fn promote(&mut self, process: Pid, cpu: Duration) {
         let Some(running) = self.running.get_mut(process) else {
             return;
         };

@@ -194,3 +194,22 @@ fn short_workers_leave_once_earlier_ones_have_ended() {
         assert_eq!(early_moves(&mut second), moves, "workers of {milliseconds} ms");
     }
 }
+
+#[test]
+fn waiting_workers_get_only_the_cpus_and_memory_that_nodes_have() {
+    for (memory, expected) in [(1 << 20, 32), (3 << 30, 6)] {
+        let Pool {
+            mut planner, workers, ..
+        } = Pool::new(50);
+        let mut sent = 0;
+        for (ticket, ..) in workers {
+            if planner.send_waiting(ticket, memory, STEP).is_some() {
+                planner.relocated(ticket, Some(STEP), STEP);
+                sent += 1;
+            }
+            // The worker is idle until its initializer runs.
+            planner.record_progress(ticket, Duration::ZERO, false, 2 * STEP);
+        }
+        assert_eq!(sent, expected);
+    }
+}

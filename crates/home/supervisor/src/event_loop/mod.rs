@@ -37,6 +37,7 @@ use crate::returned::ReturnChannel;
 use crate::semaphores::Semaphores;
 use crate::signals::{Signal, Signals};
 use crate::standby::Standby;
+use crate::surplus::Pools;
 use crate::sys::{self, WaitEvent};
 use crate::{HomeStart, Spread, local_starts};
 
@@ -154,6 +155,7 @@ pub struct Supervisor {
     pub(crate) cpus_shown: u32,
     /// The largest number of workers that the job has had at a time.
     pub(crate) workers_max: u32,
+    pub(crate) pools: Pools,
     semaphores: Semaphores,
     abandoned: Abandoned,
     /// Whether a deputy has reported that its guest is lost and does not run again.
@@ -237,6 +239,7 @@ impl Supervisor {
             accounting: Accounting::default(),
             cpus_shown: 0,
             workers_max: 0,
+            pools: Pools::default(),
             semaphores: Semaphores::default(),
             abandoned: Abandoned::default(),
             has_lost_worker: false,
@@ -531,6 +534,7 @@ impl Supervisor {
     /// Records that the program in `process` has exited or been replaced by `execve`. Returns the process's
     /// total CPU time, including its earlier programs, or zero if the program ran on a node.
     fn finish(&mut self, process: Pid) -> Duration {
+        self.pools.remove(process);
         let Some(running) = self.running.take(process) else {
             return Duration::ZERO;
         };

@@ -9,6 +9,8 @@ import sys
 
 # The job's supervisor answers sched_getaffinity for this pid.
 CLUSTER = 0x7FFFAF1D
+# For this pid, the call fails with EAGAIN while a pool's worker is to wait for a node.
+GATE = 0x7FFFAF1E
 # Modules that size process pools.
 POOLS = ("multiprocessing.pool", "multiprocess.pool", "pathos.multiprocessing", "concurrent.futures.process", "joblib", "loky")
 # Modules and functions that ask on behalf of their caller.
@@ -68,14 +70,46 @@ def variable_for_xdist(key, default=None):  # type: (str, object) -> object
     return type(os.environ).get(os.environ, key, default)
 
 
-def unmap_empty_arenas(name, path):  # type: (str, object) -> object
-    """Returns the spec of multiprocessing's heap. A pool that inherits an arena, even an empty one, shares memory."""
+def unmap_empty_arenas(heap):  # type: (types.ModuleType) -> None
+    """A pool that inherits an arena, even an empty one, shares memory."""
+    heap.Heap._DISCARD_FREE_SPACE_LARGER_THAN = 0
+
+
+def await_turn():  # type: () -> None
+    import time
+
+    pause = 0.01
+    while True:
+        try:
+            real_affinity(GATE)
+        except (BlockingIOError, InterruptedError):
+            time.sleep(pause)
+            pause = min(pause * 1.2, 0.5)
+        except OSError:
+            return
+
+
+def hold_workers(util):  # type: (types.ModuleType) -> None
+    """With every start method, a process calls _close_stdin after opening its semaphores and before its target."""
+    real = getattr(util, "_close_stdin", None)
+
+    def close_stdin():  # type: () -> None
+        real()
+        target = getattr(sys._getframe(1).f_locals.get("self"), "_target", None)
+        if str(getattr(target, "__module__", "")).startswith(POOLS):
+            await_turn()
+
+    if real:
+        util._close_stdin = close_stdin
+
+
+def spec_with_patch(name, path, patch):  # type: (str, object, types.FunctionType) -> object
     from importlib.machinery import PathFinder, SourceFileLoader
 
     class Loader(SourceFileLoader):
         def exec_module(self, module):  # type: (types.ModuleType) -> None
             SourceFileLoader.exec_module(self, module)
-            module.Heap._DISCARD_FREE_SPACE_LARGER_THAN = 0
+            patch(module)
 
     spec = PathFinder.find_spec(name, path)
     if spec and type(spec.loader) is SourceFileLoader:
@@ -87,8 +121,10 @@ def unmap_empty_arenas(name, path):  # type: (str, object) -> object
 class ImportObserver:
     @staticmethod
     def find_spec(name, path=None, target=None):  # type: (str, object, object) -> object
-        if name in ("multiprocessing.heap", "multiprocess.heap"):
-            return unmap_empty_arenas(name, path)
+        package, _, module = name.partition(".")
+        patch = {"heap": unmap_empty_arenas, "util": hold_workers}.get(module)
+        if patch and package in ("multiprocessing", "multiprocess"):
+            return spec_with_patch(name, path, patch)
         if name == "_pytest":
             os.environ.get = variable_for_xdist
         return None

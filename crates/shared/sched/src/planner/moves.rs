@@ -166,11 +166,47 @@ impl Planner {
         let (_, ticket, to) =
             proposals.max_by(|one, other| one.0.total_cmp(&other.0).then(one.1.cmp(&other.1)))?;
 
-        let relocation = Relocation {
-            ticket: Ticket(ticket),
-            to,
-        };
-        let followed = self.tickets.get_mut(&ticket)?;
+        self.begin_move(Ticket(ticket), to)
+    }
+
+    /// Proposes a node for a worker that has not begun its work, and is expected to grow to `memory` bytes. The result
+    /// must be reported as for [`relocate`](Self::relocate).
+    pub fn send_waiting(&mut self, ticket: Ticket, memory: u64, now: Duration) -> Option<Relocation> {
+        let followed = self.tickets.get(&ticket.0)?;
+        if followed.moving_to.is_some() || self.moves.current.len() >= MOVES_MAX || now < self.moves.next_at {
+            return None;
+        }
+
+        // A worker that has just arrived shows neither its load nor its memory yet.
+        let mut promised = vec![(0, 0); self.nodes.len()];
+        for other in self.tickets.values() {
+            if let Some(node) = other.moving_to.unwrap_or(other.site).node_index() {
+                promised[node].0 += 1;
+                promised[node].1 += other.memory.saturating_sub(other.activity.memory);
+            }
+        }
+
+        let (usual, cpu) = (self.usual_busy(), self.profiles.required_cpu(&followed.program));
+        let nodes = self.nodes.iter().zip(promised).zip(0..);
+        let free = nodes.filter_map(|((machine, (count, bytes)), number)| {
+            let (load, _) = machine.report.as_ref()?;
+            let has_room = !load.closed
+                && machine.cpu >= cpu
+                && machine.idle_cpus(now, usual) >= FREE_CPU_MIN
+                && count < load.cpus
+                && load.memory_free.saturating_sub(bytes) >= memory;
+            has_room.then(|| (load.cpus - count, number))
+        });
+        let to = Site::Node(NodeId(free.max()?.1));
+
+        self.tickets.get_mut(&ticket.0)?.memory = memory;
+        self.begin_move(ticket, to)
+    }
+
+    /// Reserves a CPU at `to`.
+    fn begin_move(&mut self, ticket: Ticket, to: Site) -> Option<Relocation> {
+        let relocation = Relocation { ticket, to };
+        let followed = self.tickets.get_mut(&ticket.0)?;
         followed.moving_to = Some(to);
         self.moves.current.push((relocation, followed.memory));
         let (from, share, launches) = (
