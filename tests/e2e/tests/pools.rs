@@ -117,7 +117,8 @@ fn a_lost_lock_ends_waits_with_timeouts() {
 #[test]
 #[ignore = "long run"]
 fn a_job_that_computes_may_recover_from_a_lost_lock() {
-    run(&[], "stop_node & spread python3 pools.py loss_with_recovery");
+    let script = "stop_node & spread --allow-lost-workers python3 pools.py loss_with_recovery";
+    run(&[], script);
 }
 
 #[test]

@@ -260,7 +260,7 @@ fn kill_node(arena: &Arena, number: usize) {
 }
 
 /// A program in a `--spread` job exits with status 125 when its node dies. The program's parent sees that
-/// status, and afield's error message names the node.
+/// status, afield's error message names the node, and the job fails too.
 fn node_killed(mode: Mode) {
     let mut arena = Arena::new(mode);
     arena.start_node();
@@ -274,7 +274,7 @@ fn node_killed(mode: Mode) {
     job.until_output("up");
     kill_node(&arena, 2);
     let outcome = job.wait();
-    outcome.expect_exit(0);
+    outcome.expect_exit(125);
     assert_eq!(
         outcome.output(),
         "up\nfirst 125\nagain 0\n",
@@ -319,7 +319,7 @@ fn a_silent_node_is_given_up() {
     arena.run(&arena.afield_script("exit 3")).expect_exit(3);
     arena.prepare("echo > go");
     let outcome = job.wait();
-    outcome.expect_exit(0);
+    outcome.expect_exit(125);
     let message = outcome.message();
     assert_eq!(outcome.output(), "up\nfirst 125\nended\n", "{message}");
     assert!(message.contains("is gone: no contact for 6"), "{message}");
