@@ -329,7 +329,7 @@ fn bootstrap_errors(site: &Site) {
     );
     // Executing the original would fail with `ETXTBSY` if another test's fork inherited its descriptor.
     site.arena.prepare("install uname.sh tools/uname");
-    refused(&["its machine is Linux riscv64", "build afield there"]);
+    refused(&["its machine is Linux riscv64", "both sides need Linux on x86-64"]);
     fs::remove_file(&uname).unwrap();
     // A file is in place of the daemon's directory.
     site.run("exit 2").expect_exit(2);

@@ -116,7 +116,8 @@ fn explained(line: &str) -> String {
     let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
     match word {
         "machine" => format!(
-            "its machine is {rest}, and this program is for Linux x86_64: build afield there, and use `afield node`"
+            "its machine is {rest}, which is unsupported: both sides need Linux on x86-64, because a node runs home's \
+             programs unchanged; use another machine"
         ),
         "tool" => format!(
             "it has no `{rest}`, which is needed to verify the copy of this program: install coreutils or busybox"
