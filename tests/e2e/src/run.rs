@@ -268,7 +268,7 @@ impl Running {
         let window = (self.started, SystemTime::now());
         Outcome {
             stdout,
-            stderr,
+            stderr: without_starvation(&stderr),
             ended,
             window,
             tree: Tree::default(),
@@ -293,4 +293,11 @@ fn wait_until(pid: i32, deadline: Instant) -> bool {
             Err(error) => panic!("poll: {error}"),
         }
     }
+}
+
+/// Removes the notice that a job on a node with idle priority prints if other tests keep the machine busy.
+fn without_starvation(stderr: &[u8]) -> Vec<u8> {
+    let is_notice = |line: &[u8]| String::from_utf8_lossy(line).contains("this job gets only its idle time");
+    let lines = stderr.split_inclusive(|byte| *byte == b'\n');
+    lines.filter(|line| !is_notice(line)).flatten().copied().collect()
 }

@@ -110,6 +110,31 @@ finish_job
 }
 
 #[test]
+fn a_starving_job_says_why_and_runs_when_told_to_end() {
+    if !std::path::Path::new("/proc/self/autogroup").exists() {
+        return afield_e2e::report_skip("nodes", "the kernel has no autogroups");
+    }
+    check(
+        r#"
+pinned="taskset -c $(taskset -cp $$ | sed 's/.*[ ,-]//')"
+afield node add box -- $there $pinned sh
+afield run --stay --on box sh -c 'trap "echo >asked; read x <gate; exit 3" TERM; : >begun; while :; do :; done' starving-$$ 2>notices &
+job=$!; mkfifo gate; await test -e begun
+guest=$(pgrep -f starving-$$ | grep -vw $job)
+$pinned sh -c 'while :; do :; done' &
+await grep -q 'node box is busy.*`afield node set box priority=normal`' notices
+grep 'nice 19' /proc/$guest/autogroup
+
+# A guest that survives the signal returns to idle priority.
+kill $job; await grep 'nice 0' /proc/$guest/autogroup
+await test -e asked; await grep 'nice 19' /proc/$guest/autogroup
+kill $!; echo >gate; wait $job || test $? = 3
+test $(wc -l <notices) = 1
+"#,
+    );
+}
+
+#[test]
 fn an_invitation_works_once_and_only_for_its_node() {
     check(
         r#"

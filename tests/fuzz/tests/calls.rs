@@ -468,6 +468,10 @@ impl Home for StubPeer {
     fn opened(&self, _: Vec<u64>) -> Result<(), ()> {
         Ok(())
     }
+
+    fn starves(&self, _: Pid) -> Result<(), ()> {
+        Ok(())
+    }
 }
 
 /// Fuzzes the RPCs between home and node by mutating valid messages. Each must be executed, be refused or end

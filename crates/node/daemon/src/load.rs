@@ -25,7 +25,7 @@ const SPAN_MIN: Duration = Duration::from_millis(100);
 
 /// Minimum CPU capacity, in CPUs, that non-guest processes must leave free for the node to report itself as
 /// available. The minimum applies only if guests run at idle priority.
-const CPU_PART_MIN: f64 = 0.5;
+pub const CPU_PART_MIN: f64 = 0.5;
 
 /// A request from home for CPU and memory usage, either of the whole node or of each guest.
 #[derive(Debug)]
@@ -41,9 +41,31 @@ pub enum LoadQuery {
 /// A sample of the CPU time used by the whole node and by one home's guests. The guests' time includes that
 /// of the afield process that serves them.
 #[derive(Clone, Copy)]
-struct CpuSample {
+pub struct CpuSample {
     times: CpuTimes,
     guests: Duration,
+}
+
+/// The number of CPUs that were busy between two samples, by who used them.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct CpuUse {
+    pub guests: f64,
+    pub others: f64,
+    pub others_without_nice: f64,
+}
+
+impl CpuUse {
+    pub fn between((first, second): (CpuSample, CpuSample)) -> Self {
+        let span = (second.times.at - first.times.at).as_secs_f64();
+        let part = |first: Duration, second: Duration| second.saturating_sub(first).as_secs_f64() / span;
+        let (all, guests) = (Cpus::now(), part(first.guests, second.guests));
+        let others = |first, second| all.taken_by((part(first, second) - guests).max(0.0));
+        Self {
+            guests,
+            others: others(first.times.busy, second.times.busy),
+            others_without_nice: others(first.times.busy_without_nice, second.times.busy_without_nice),
+        }
+    }
 }
 
 /// Answers home's queries about this node's CPU and memory usage until `questions` is closed. Usage is
@@ -100,7 +122,7 @@ fn uses(guests: &Guests) -> Vec<GuestUsage> {
         .collect()
 }
 
-fn sample(guests: &Guests, init: Pid) -> Option<CpuSample> {
+pub fn sample(guests: &Guests, init: Pid) -> Option<CpuSample> {
     let running = guests.leaders();
     let running = running
         .iter()
@@ -127,15 +149,7 @@ fn children_time(process: Pid) -> Duration {
 fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuSample, CpuSample)>) -> Load {
     let all = Cpus::now();
     let cpus = all.whole();
-    let (mut busy, mut urgent, mut used) = (0.0, 0.0, 0.0);
-    if let Some((first, second)) = looks {
-        let span = (second.times.at - first.times.at).as_secs_f64();
-        let part = |first: Duration, second: Duration| second.saturating_sub(first).as_secs_f64() / span;
-        used = part(first.guests, second.guests);
-        busy = all.taken_by((part(first.times.busy, second.times.busy) - used).max(0.0));
-        urgent = all
-            .taken_by((part(first.times.busy_without_nice, second.times.busy_without_nice) - used).max(0.0));
-    }
+    let cpu = looks.map(CpuUse::between).unwrap_or_default();
     let (mut memory_total, mut memory_free) = machine::memory();
     if let Some(most) = limits.memory_bytes {
         let resident = guests
@@ -147,15 +161,15 @@ fn load(guests: &Guests, (limits, quota): (&Limits, &Quota), looks: Option<(CpuS
     }
     let openness = if quota.is_draining() {
         Availability::Draining
-    } else if !limits.competes && urgent > f64::from(cpus) - CPU_PART_MIN {
+    } else if !limits.competes && cpu.others_without_nice > f64::from(cpus) - CPU_PART_MIN {
         Availability::OwnerBusy
     } else {
         Availability::Open
     };
     Load {
         cpus,
-        busy: busy.min(f64::from(cpus)),
-        used,
+        busy: cpu.others.min(f64::from(cpus)),
+        used: cpu.guests,
         competes: limits.competes,
         memory_total,
         memory_free,

@@ -10,8 +10,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::time::Duration;
 
-use afield_linux::Pid;
+use afield_guests::Guests;
+use afield_guests::sys::process;
 use afield_linux::cgroup::Groups;
+use afield_linux::{Pid, proc};
 use rustix::fs::{Access, access};
 use tracing::{debug, info, warn};
 
@@ -35,8 +37,9 @@ const BOOSTS_QUEUED_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct Weights(Vec<(File, [&'static str; 2])>);
 
-/// Raises the weight of a sandbox while guests move, because a move injects system calls into them.
-#[derive(Debug)]
+/// Raises the weight of a sandbox while guests move, because a move injects system calls into them, and while they
+/// [die](crate::dying).
+#[derive(Debug, Clone)]
 pub struct Booster(SyncSender<(Pid, bool)>);
 
 impl Weights {
@@ -107,9 +110,23 @@ impl Weights {
 }
 
 impl Booster {
-    pub fn set(&self, pid: Pid, is_moving: bool) {
-        if let Err(error) = self.0.try_send((pid, is_moving)) {
-            debug!("CPU weight for the move of {pid}: {error}");
+    /// Raises a guest from idle to normal priority if `hurries` is set, and lowers it again otherwise.
+    pub fn hurry(&self, guests: &Guests, pid: Pid, hurries: bool) {
+        if let Err(error) = self.0.try_send((pid, hurries)) {
+            debug!("CPU weight for {pid}: {error}");
+        }
+
+        let Some(leader) = guests.leader_of(pid) else {
+            return;
+        };
+        for thread in proc::threads(leader).unwrap_or_default() {
+            let set = match hurries {
+                true => process::set_normal_policy(thread),
+                false => process::set_idle_policy(thread),
+            };
+            if let Err(error) = set {
+                debug!("priority of {pid}: {error}");
+            }
         }
     }
 }

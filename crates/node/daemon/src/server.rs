@@ -17,6 +17,7 @@ use afield_trace::{Order, Pause, Session as _};
 use serde::Serialize;
 use tracing::debug;
 
+use crate::dying::Dying;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
 use crate::session::{SessionError, start};
@@ -34,6 +35,8 @@ pub struct Server {
     pub spawner: Sender<Task>,
     /// Channel to the thread that measures load.
     pub loads: Sender<LoadQuery>,
+    /// Set if guests have idle priority.
+    pub dying: Option<Dying>,
     /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
     /// Home's latest mount table, if it has not yet been applied to the sandbox.
@@ -98,6 +101,10 @@ impl Node for Server {
             .map_err(|info| SessionError::Violation(format!("a siginfo of {} bytes", info.len())))?;
         let is_new = || self.supervisor.record_signal(pid, &info);
         self.supervisor.tracer.deliver(pid, &info, is_new);
+        if let Some(dying) = &self.dying {
+            let [a, b, c, d, ..] = info;
+            dying.note_signal(pid, i32::from_ne_bytes([a, b, c, d]));
+        }
         Ok(())
     }
 
@@ -106,6 +113,9 @@ impl Node for Server {
         self.supervisor.kill(pid);
         // The guest may not have started yet.
         self.supervisor.tracer.send(Order::Kill { pid });
+        if let Some(dying) = &self.dying {
+            dying.note_signal(pid, libc::SIGKILL);
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@
 //! | tracer | makes all ptrace calls |
 //! | memory | completes system calls that access guest memory when no link thread is free |
 //! | load | measures the machine's load on request |
+//! | starvation, dying | with `priority=idle`: report guests that get no CPU time, and let signalled ones end |
 //! | titles | polls guests' command lines and open files |
 //! | spawner | asks the sandbox's init process to start each job's first guest |
 //! | notifier | sends cache invalidations to the kernel |
@@ -49,6 +50,7 @@ use tracing::{debug, warn};
 
 use crate::admission::{self, Limits, Quota};
 use crate::delivery;
+use crate::dying::Dying;
 use crate::journal::{self, JournalError};
 use crate::migration::Moves;
 use crate::sandbox::{Sandbox, SandboxError};
@@ -332,6 +334,10 @@ fn serve_sandbox(
     start("load", move || {
         crate::load::serve(&loaded.guests, (&terms.0, &terms.1), init, &questions);
     })?;
+    if !limits.competes {
+        let watched = Arc::clone(&mount);
+        start("starvation", move || crate::starvation::watch(&watched, init))?;
+    }
     let init = pidfd::open(sandbox.init).ok();
     let (spawner, tasks) = channel::<Task>();
     let spawning = Arc::clone(&supervisor);
@@ -340,6 +346,10 @@ fn serve_sandbox(
         .weights
         .take()
         .map(|weights| weights.lower(setup))
+        .transpose()?;
+    let dying = booster
+        .clone()
+        .map(|booster| Dying::start(Arc::clone(&mount), booster))
         .transpose()?;
     let memory_bytes = limits.memory_bytes;
     start("spawner", move || {
@@ -372,6 +382,7 @@ fn serve_sandbox(
         supervisor,
         spawner,
         loads,
+        dying,
         lender,
         mounts: Arc::default(),
     };

@@ -321,6 +321,9 @@ pub trait Home {
     /// those opens from prefetched FUSE replies. One call carries at most [`OPENED_REPORTED_MAX`] ids.
     #[maybe]
     fn opened(&self, nodes: Vec<u64>);
+    /// Reports that guest `pid` has waited for a CPU for seconds, because it has idle priority and the node is busy.
+    #[maybe]
+    fn starves(&self, pid: Pid);
 }
 
 /// Why a guest may need a different CPU model from its node's.

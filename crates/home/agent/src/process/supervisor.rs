@@ -39,6 +39,7 @@ pub struct Supervisor {
     /// includes the access limits configured for its node.
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
+    pub(crate) notices: Mutex<super::status::Notices>,
     pub(crate) verbose: bool,
     /// The directory of the module that the job's Python interpreters load on nodes.
     pub(crate) python_module: Option<Vec<u8>>,
@@ -63,6 +64,7 @@ impl Supervisor {
             outgoing: Mutex::default(),
             views,
             denials: ShownDenials::default(),
+            notices: Mutex::default(),
             verbose,
             sharers: Mutex::default(),
             indexes: Mutex::default(),

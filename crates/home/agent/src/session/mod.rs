@@ -31,6 +31,7 @@ mod sent_pages;
 mod server;
 pub(crate) mod shared;
 pub(crate) mod spares;
+mod starvation;
 mod streams;
 pub(crate) mod table;
 

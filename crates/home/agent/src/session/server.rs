@@ -18,7 +18,7 @@ use afield_streams::table::{Exit, Holder};
 
 use super::events::Event;
 use super::requests::join_arguments;
-use super::{Outstanding, Session, SessionError, event_log, home_calls, lost_writes, spares};
+use super::{Outstanding, Session, SessionError, event_log, home_calls, lost_writes, spares, starvation};
 use crate::process::deputies::DeputyEntry;
 use crate::process::status::Phase;
 
@@ -178,6 +178,10 @@ impl Home for Server<'_> {
     fn refused(&self, pid: Pid, call: u32, errno: Errno, why: String) -> Result<(), SessionError> {
         home_calls::record_unsupported(self.session, pid, call, errno);
         self.session.refused(pid, call, errno, &why)
+    }
+
+    fn starves(&self, pid: Pid) -> Result<(), SessionError> {
+        starvation::report(self.session, pid)
     }
 
     fn deserted(&self, pid: Pid) -> Result<(), SessionError> {

@@ -70,6 +70,12 @@ impl Session {
         self.table.upgrade().map(|table| table.all()).unwrap_or_default()
     }
 
+    /// Returns where this session's node is, unless the session has been removed from the table.
+    pub(super) fn place(&self) -> Option<Place> {
+        let mut sessions = self.table.upgrade()?.connected().into_iter();
+        sessions.find_map(|(place, session)| (session.number == self.number).then_some(place))
+    }
+
     pub(crate) fn find_anywhere(&self, pid: Pid) -> Option<(Arc<DeputyEntry>, Arc<Self>)> {
         self.table.upgrade()?.find_guest(pid)
     }

@@ -21,12 +21,11 @@ use std::ops::RangeInclusive;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, TrySendError, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use afield_guests::sys::process;
 use afield_intercept::SupervisorState;
 use afield_link::migration::{CHUNKS_IN_FLIGHT_MAX, FRAME_BYTES_MAX, MovedGuest, Refusal, SwapStep};
 use afield_link::page_cache::PageStore;
 use afield_link::sharing::SharedDescriptors;
-use afield_linux::{Pid, lock, proc};
+use afield_linux::{Pid, lock};
 use afield_rpc::Answer;
 use tracing::debug;
 
@@ -308,20 +307,8 @@ impl Moves {
     /// A migration injects system calls into the guest's threads. At idle priority, those calls would delay
     /// the migration and the thread that traces all guests.
     fn set_priority_boost(&self, pid: Pid, hurries: bool) {
-        let Some(booster) = &self.booster else { return };
-        booster.set(pid, hurries);
-
-        let Some(leader) = self.supervisor.mount.guests.leader_of(pid) else {
-            return;
-        };
-        for thread in proc::threads(leader).unwrap_or_default() {
-            let set = match hurries {
-                true => process::set_normal_policy(thread),
-                false => process::set_idle_policy(thread),
-            };
-            if let Err(error) = set {
-                debug!("priority of {pid}: {error}");
-            }
+        if let Some(booster) = &self.booster {
+            booster.hurry(&self.supervisor.mount.guests, pid, hurries);
         }
     }
 }
