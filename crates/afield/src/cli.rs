@@ -100,7 +100,7 @@ pub enum Command {
     Nodes(Nodes),
     /// List or change queued jobs
     Queue(Queue),
-    /// Add or remove a node; without a command, lend this machine's CPUs
+    /// Add, change or remove a node; without a command, lend this machine's CPUs
     Node(Node),
     /// The home daemon (started on demand)
     Agent(Agent),

@@ -95,6 +95,63 @@ refuses fork afield run --stay --on box sh -c '(:); :'
 }
 
 #[test]
+fn a_saved_node_is_changed_in_place() {
+    check(
+        r#"
+printf '[Node.box] # mine\naddress = "ssh://old"\noptions = "guests=9"\n' >$config; cp $config original
+refuses 'idle or normal' afield node set box priority=high --address ssh://box
+refuses 'with a `command`' afield node set box --count 2
+refuses 'no saved node is named `bx`' afield node set bx --default
+refuses 'required' afield node set box
+cmp original $config
+
+afield node set box priority=normal --options cpus=1 --address ssh://box --default
+says 'options = "guests=9,priority=normal,cpus=1"' afield config show; grep '# mine' $config
+says 'SCHED_OTHER' afield run --stay sh -c 'chrt -p $$'; says '^box ' afield ps --links
+afield node set box guests=1 cpus=none -- $there sh
+refuses fork afield run --stay sh -c '(:); :'
+
+add; refuses 'the owner of node `big`' afield node set big cpus=1
+echo secret >~/secret; afield node set big --restrict
+refuses 'may not read' afield run --on big cat ~/secret
+afield node set big --no-restrict; says secret afield run --on big cat ~/secret
+"#,
+    );
+}
+
+#[test]
+fn many_machines_are_added_in_parallel() {
+    check(
+        r#"
+# No login proceeds until all three have begun.
+mv bin/ssh bin/login; mkdir logins
+cat >bin/ssh <<'END'
+#!/bin/sh
+host=$(echo "$*" | grep -o 'lab[0-9]*' | head -1); : >logins/$host
+until [ $(ls logins | wc -l) -ge 3 ]; do sleep 0.02; done
+[ $host != lab10 -o -e repaired ] || { echo "ssh: connect to host $host: No route to host" >&2; exit 255; }
+exec login "$@"
+END
+sed -i "2i cd $PWD" bin/ssh; chmod +x bin/ssh
+refuses 'different numbers' afield node add 'lab[08-10]' ssh://lab
+refuses '1 of 3 nodes failed' afield node add 'lab[08-10]' --options priority=normal >table
+grep -E '^lab08 +added +[0-9]+ ' table; grep -E '^lab10 +failed .*No route to host' table
+test "$(grep '^\[' $config | xargs)" = '[node.lab08] [node.lab09]'
+
+: >repaired; printf '# the lab\nlab09\nme@lab10.example.org\n' >hosts
+afield node add --from hosts --options priority=normal >table
+grep -E '^lab09 +exists' table; grep -E '^lab10 +added' table; grep ssh://me@lab10.example.org $config
+afield node set 'lab[08-10]' cpus=1; says '^1$' afield run --stay --on lab10 nproc
+afield node remove 'lab[08-10]'; test ! -s $config
+
+afield node add 'slow[1-2]' -- sh -c ": >$PWD/queued-\$0; exec sleep 1000" '[1-2]' & adding=$!
+await test -e queued-1 -a -e queued-2; kill $adding; if wait $adding; then exit 1; fi
+test ! -s $config
+"#,
+    );
+}
+
+#[test]
 fn idle_guests_get_an_autogroup_of_their_own() {
     check(
         r#"

@@ -7,6 +7,9 @@ use clap::{ArgGroup, Args, Subcommand};
 /// The port on which a node listens unless `--listen` names another.
 pub const DEFAULT_PORT: u16 = 7070;
 
+/// Not a doc comment, in which rustdoc would take the brackets for a link.
+const NAMES: &str = "Node name, or a range such as 'lab[01-20]'";
+
 // The options of `afield node` that create an invitation.
 #[derive(Debug, Args)]
 pub struct Invite {
@@ -26,22 +29,32 @@ pub struct Invite {
 pub enum NodeListCommand {
     /// At home: test a node and save it under a name
     Add(NodeAdd),
+    /// At home: change a saved node
+    Set(NodeSet),
     /// At home: let a restricted node use more files
     Allow(NodeAllow),
     /// At home: forget a node
     Remove {
-        /// Node name
+        #[arg(help = NAMES)]
         name: String,
     },
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 pub struct NodeAdd {
-    /// Name for `run --on NAME`
+    /// Name for `run --on NAME`, or `'lab[01-20]'`; alone, also the host to log in to
+    #[arg(
+        required_unless_present = "from",
+        default_value = "",
+        hide_default_value = true
+    )]
     pub name: String,
     /// `ssh://[USER@]HOST[:PORT]`, or a line from `afield node --invite` (`-`: read it)
-    #[arg(required_unless_present = "command", conflicts_with = "command")]
+    #[arg(conflicts_with = "command")]
     pub address: Option<String>,
+    /// Add the machines in FILE, one `[USER@]HOST` or `NAME ADDRESS` on each line
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["name", "command", "count", "idle_seconds"])]
+    pub from: Option<PathBuf>,
     /// Give the node only system files, the toolchain and the working tree
     #[arg(long)]
     pub restrict: bool,
@@ -59,6 +72,43 @@ pub struct NodeAdd {
     pub idle_seconds: Option<u32>,
     /// Command that starts a shell on the node, such as `srun --unbuffered sh`
     #[arg(last = true)]
+    pub command: Vec<String>,
+}
+
+#[derive(Debug, Args)]
+#[command(
+    override_usage = "afield node set [OPTIONS] NAME [LIMIT]... [-- COMMAND...]",
+    group = ArgGroup::new("changes").required(true).multiple(true)
+)]
+pub struct NodeSet {
+    #[arg(help = NAMES)]
+    pub name: String,
+    /// Limits to change, such as priority=normal; NAME=none removes one, and `none` all
+    #[arg(value_name = "LIMIT", group = "changes")]
+    pub limits: Vec<String>,
+    /// The same as LIMIT
+    #[arg(long, value_name = "OPTIONS", group = "changes", hide_short_help = true)]
+    pub options: Option<String>,
+    /// `ssh://[USER@]HOST[:PORT]`, or HOST:PORT for a trusted node
+    #[arg(long, group = "changes", conflicts_with = "command")]
+    pub address: Option<String>,
+    /// Give the node only system files, the toolchain and the working tree
+    #[arg(long, group = "changes", conflicts_with = "no_restrict")]
+    pub restrict: bool,
+    /// Let the node use all your files
+    #[arg(long, group = "changes")]
+    pub no_restrict: bool,
+    /// Use the node for jobs without --on
+    #[arg(long, group = "changes")]
+    pub default: bool,
+    /// Number of nodes that COMMAND can provide
+    #[arg(long, value_name = "N", group = "changes")]
+    pub count: Option<u32>,
+    /// Idle time after which COMMAND is stopped
+    #[arg(long, value_name = "N", group = "changes")]
+    pub idle_seconds: Option<u32>,
+    /// Command that starts a shell on the node
+    #[arg(last = true, group = "changes")]
     pub command: Vec<String>,
 }
 

@@ -10,7 +10,7 @@ use afield_dial::login::{LOGIN_TIME_MAX, Login, Refusal, Task};
 use afield_proto::place::Place;
 use afield_proto::runtime::RuntimeDir;
 
-use super::{apparmor, node_list, nodes, output, preflight};
+use super::{apparmor, nodes, output, preflight, test_job};
 use crate::cli::Doctor;
 use crate::config::{Options, Settings};
 use crate::doctor::{self, Report};
@@ -61,13 +61,9 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
 
     // Without an answer, a job would only repeat the failure.
     if report.kernel.is_some() {
-        let job = node_list::test_job(name, options).and_then(|mut job| job.stdout(Stdio::null()).output());
+        let job = test_job::command(name, options).and_then(|mut job| job.stdout(Stdio::null()).output());
         let job = job.map_err(|error| Failure::internal(format!("test job: {}", error_text(&error))))?;
-        let message = String::from_utf8_lossy(&job.stderr);
-        let why = message
-            .lines()
-            .last()
-            .map_or_else(|| job.status.to_string(), |line| line.replace("afield: ", ""));
+        let why = test_job::reason(&job.stderr, job.status);
         let remedy =
             "fix what is missing above; otherwise see `afield log`, and `afield doctor` for this machine";
         report.add("test job", (!job.status.success()).then_some(why), remedy);

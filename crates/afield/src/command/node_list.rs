@@ -2,22 +2,19 @@
 
 use std::io;
 use std::path::{Component, Path};
-use std::process::{Command, Stdio};
 
 use afield_confine::paths::resolve;
 use afield_dial::trust::{self, TrustedNode, TrustedNodes};
-use afield_home_sys::signals;
 use afield_link::invitation::{self, Invitation};
 use afield_link::secure::Identity;
-use afield_linux::{Pid, pidfd};
 use afield_proto::agents::{self, Management};
 use afield_proto::client;
-use afield_proto::place::{is_address, is_ssh};
+use afield_proto::place::{Place, is_address, is_ssh};
 use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
-use rustix::event::{PollFd, PollFlags, poll};
 
-use super::{nodes, output};
+use super::test_job::{self, Interruptions};
+use super::{hosts, node_lab, node_set, nodes, output};
 use crate::cli::Nodes;
 use crate::cli::nodes::{NodeAdd, NodeAllow, NodeListCommand};
 use crate::config::views::ConfiguredPath;
@@ -26,19 +23,35 @@ use crate::failure::{Failure, error_text};
 
 /// Maximum time that `afield node add` waits for the new node to report its CPUs and memory, after a test job
 /// has run there.
-const REPORT_SECONDS_MAX: u32 = 30;
+pub const REPORT_SECONDS_MAX: u32 = 30;
 
 pub fn execute(command: &NodeListCommand, options: &Options) -> Result<u8, Failure> {
     match command {
         NodeListCommand::Add(choice) => add(choice, options),
         NodeListCommand::Allow(choice) => allow(choice, options),
-        NodeListCommand::Remove { name } => remove(name, options),
+        NodeListCommand::Set(choice) => node_set::set(choice, options),
+        NodeListCommand::Remove { name } => for_each(name, |name| remove(name, options)),
     }
 }
 
 fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
-    let settings = Settings::load(options)?;
-    let (name, file) = (&choice.name, &settings.file.0);
+    match &node_lab::expand(choice)?[..] {
+        [one] if choice.from.is_none() => add_one(one, options),
+        many => node_lab::add(many, options),
+    }
+}
+
+/// A node that has just been saved.
+pub struct Entry {
+    /// The name of its first instance.
+    pub first: String,
+    /// Whether an invitation was used up for it. It then stays saved even if its test fails.
+    pub is_invited: bool,
+}
+
+/// Saves a node without testing it. Returns `None` if its name is taken.
+pub fn save(choice: &NodeAdd, settings: &Settings) -> Result<Option<Entry>, Failure> {
+    let name = &choice.name;
     trust::check_name(name).map_err(Failure::internal)?;
     let invitation = invitation_in(choice)?;
     if invitation.is_some() && choice.options.is_some() {
@@ -51,28 +64,36 @@ fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
     // A node that has revoked this home may invite it again.
     let is_other = |node: &TrustedNode| invitation.as_ref().is_none_or(|new| new.key != node.key);
     if settings.nodes.contains_key(name) || trusted.named(name).is_some_and(is_other) {
-        return Err(Failure::internal(format!(
-            "node `{name}` already exists: choose another name, or run `afield node remove {name}` first"
-        )));
+        return Ok(None);
     }
-    // The test job reads the configuration, so the node is saved first and removed again if it fails.
-    let saved_in = match &invitation {
-        Some(invitation) => {
-            accept(invitation, name, choice.restrict, &settings)?;
-            trusted.path()
-        }
-        None => {
-            edit::add_node(file, name, &keys(choice))?;
-            file.as_path()
-        }
-    };
+
+    match &invitation {
+        Some(invitation) => accept(invitation, name, choice.restrict, settings)?,
+        None => edit::add_node(&settings.file.0, name, &keys(choice))?,
+    }
     let first = match choice.count {
         Some(2..) => format!("{name}.1"),
         _ => name.clone(),
     };
-    if let Err(error) = run_test_job(&first, options) {
-        let why = error_text(&error);
-        if invitation.is_some() {
+    Ok(Some(Entry {
+        first,
+        is_invited: invitation.is_some(),
+    }))
+}
+
+fn add_one(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
+    let settings = Settings::load(options)?;
+    let (name, file) = (&choice.name, &settings.file.0);
+    // The test job reads the configuration, so the node is saved first and removed again if it fails.
+    let Entry { first, is_invited } = save(choice, &settings)?.ok_or_else(|| {
+        Failure::internal(format!(
+            "node `{name}` already exists: choose another name, or change it with `afield node set {name}`"
+        ))
+    })?;
+
+    let interruptions = Interruptions::defer().map_err(|error| Failure::internal(error_text(&error)))?;
+    if let Some(Err(why)) = test_job::run(std::slice::from_ref(&first), true, &interruptions, options).pop() {
+        if is_invited {
             return Err(Failure::internal(format!(
                 "node `{name}` was added, but {why}; it needs no new invitation once that is fixed"
             )));
@@ -80,6 +101,13 @@ fn add(choice: &NodeAdd, options: &Options) -> Result<u8, Failure> {
         edit::remove_node(file, name, false)?;
         return Err(Failure::internal(format!("node `{name}` was not added: {why}")));
     }
+    interruptions.allow();
+
+    let saved_in = if is_invited {
+        &settings.trusted_nodes()
+    } else {
+        file
+    };
     output(&format!("added node {name} to {}\n\n", saved_in.display()))?;
     if choice.default {
         edit::set_default(file, name)?;
@@ -179,46 +207,6 @@ fn accept(invitation: &Invitation, name: &str, restrict: bool, settings: &Settin
     Ok(())
 }
 
-/// Returns a command that runs a no-op job on `node`.
-pub fn test_job(node: &str, options: &Options) -> io::Result<Command> {
-    let mut command = Command::new(std::env::current_exe()?);
-    for (option, path) in [
-        ("--config", &options.config),
-        ("--runtime-dir", &options.runtime_dir),
-    ] {
-        if let Some(path) = path {
-            command.arg(option).arg(path);
-        }
-    }
-    command.args(["run", "--stay", "--on", node, "--", "/bin/sh", "-c", ":"]);
-    command.env("AFIELD_SPREAD", "0").stdin(Stdio::null());
-    Ok(command)
-}
-
-/// Tests a node by running a no-op job on it. The user sees any ssh prompts, batch system messages and
-/// errors. If `SIGINT`, `SIGTERM` or `SIGHUP` arrives, kills the job and returns an error.
-fn run_test_job(node: &str, options: &Options) -> io::Result<()> {
-    let mut job = test_job(node, options)?.spawn()?;
-    let ending = signals::only(libc::SIGINT) | signals::only(libc::SIGTERM) | signals::only(libc::SIGHUP);
-    let mask = signals::set_blocked(signals::blocked() | ending);
-    let (signalled, exited) = (signals::descriptor(ending)?, pidfd::open(Pid::of(&job))?);
-    let mut polls = [
-        PollFd::new(&signalled, PollFlags::IN),
-        PollFd::new(&exited, PollFlags::IN),
-    ];
-    rustix::io::retry_on_intr(|| poll(&mut polls, None))?;
-    if !polls[0].revents().is_empty() {
-        job.kill()?;
-        job.wait()?;
-        return Err(io::Error::other("the test was interrupted"));
-    }
-    if !job.wait()?.success() {
-        return Err(io::Error::other("a test job failed on it"));
-    }
-    signals::set_blocked(mask);
-    Ok(())
-}
-
 fn allow(choice: &NodeAllow, options: &Options) -> Result<u8, Failure> {
     let settings = Settings::load(options)?;
     let name = &choice.name;
@@ -278,15 +266,39 @@ fn configured_form(given: &Path) -> Result<String, Failure> {
     })
 }
 
-fn remove(name: &str, options: &Options) -> Result<u8, Failure> {
+pub fn unknown(name: &str) -> Failure {
+    let name = afield_text::printable(name);
+    Failure::internal(format!("no saved node is named `{name}` (see `afield nodes`)"))
+}
+
+/// Closes the idle sessions with `nodes`, and returns whether jobs are using any of them.
+pub fn disconnect(settings: &Settings, nodes: Vec<(Place, String)>) -> Result<bool, Failure> {
+    let places: Vec<_> = nodes.into_iter().map(|(place, _)| place).collect();
+    let in_use = agents::collect(&settings.runtime(), |agent| {
+        client::manage(agent, Management::Disconnect(places.clone()))
+    })?;
+    Ok(in_use.iter().any(|(place, _)| places.contains(place)))
+}
+
+/// Runs `action` for each node that `pattern` stands for. A failure does not keep it from the other nodes.
+pub fn for_each(pattern: &str, action: impl Fn(&str) -> Result<(), Failure>) -> Result<u8, Failure> {
+    let mut code = 0;
+    for name in hosts::expand(pattern)? {
+        if let Err(failure) = action(&name) {
+            afield_proto::print_notice(&failure);
+            code = failure.code;
+        }
+    }
+    Ok(code)
+}
+
+fn remove(name: &str, options: &Options) -> Result<(), Failure> {
     let mut settings = Settings::load(options)?;
     let is_trusted = TrustedNodes::load(&settings.trusted_nodes())?
         .named(name)
         .is_some();
     if !is_trusted && !settings.nodes.contains_key(name) {
-        return Err(Failure::internal(format!(
-            "no saved node is named `{name}` (see `afield nodes`)"
-        )));
+        return Err(unknown(name));
     }
     let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
     // A configured node without a trusted key has no session.
@@ -307,12 +319,8 @@ fn remove(name: &str, options: &Options) -> Result<u8, Failure> {
     if was_default {
         output("jobs without `--on` now run on the embedded node\n")?;
     }
-    let places: Vec<_> = places.into_iter().map(|(place, _)| place).collect();
-    let in_use = agents::collect(&settings.runtime(), |agent| {
-        client::manage(agent, Management::Disconnect(places.clone()))
-    })?;
-    if in_use.iter().any(|(place, _)| places.contains(place)) {
+    if disconnect(&settings, places)? {
         output("its running jobs continue (see `afield ps`)\n")?;
     }
-    Ok(0)
+    Ok(())
 }

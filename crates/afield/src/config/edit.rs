@@ -1,4 +1,4 @@
-//! Adds, extends and removes `[node.NAME]` tables in the configuration file. All other lines keep their bytes.
+//! Adds, changes and removes `[node.NAME]` tables in the configuration file. All other lines keep their bytes.
 
 use std::ops::Range;
 use std::path::Path;
@@ -65,52 +65,119 @@ pub fn extend_lists(path: &Path, name: &str, additions: &[(&str, String)]) -> Re
 
 fn with_item(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Result<String, ConfigError> {
     let value = toml::Value::from(value);
-    let by_hand = || {
-        refusal(
-            path,
-            format!("cannot change node `{name}`: add {value} to its `{key}` with an editor"),
-        )
-    };
     let source = quote_sizes(text);
-    let mut root = DeTable::parse(&source).map_err(|_| by_hand())?.into_inner();
-    fold_case(&mut root, false).map_err(|_| by_hand())?;
-    let entry = |key: &str| {
-        root.get("node")?
-            .get_ref()
-            .get(name)?
-            .get_ref()
-            .as_table()?
-            .get_key_value(key)
-    };
-    let line_start = |offset: usize| source[..offset].rfind('\n').map_or(0, |end| end + 1);
-
-    let (offset, insertion) = if let Some((_, list)) = entry(key) {
-        match list.get_ref().as_array().and_then(|items| items.last()) {
-            Some(last) => (last.span().end, format!(", {value}")),
-            None => (list.span().start + 1, value.to_string()),
-        }
-    } else {
-        // The new key is written like `restrict`: in an inline table, or with the same dotted prefix.
-        let start = entry("restrict").ok_or_else(by_hand)?.0.span().start;
-        let prefix = &source[line_start(start)..start];
-        let newline = if text.contains("\r\n") { "\r\n" } else { "\n" };
-        match prefix.contains('{') {
-            true => (start, format!("{key} = [{value}], ")),
-            false => (start, format!("{key} = [{value}]{newline}{prefix}")),
-        }
+    let edit = |node: DeTable<'_>| match node.get(key) {
+        Some(list) => Some(match list.get_ref().as_array().and_then(|items| items.last()) {
+            Some(last) => (last.span().end..last.span().end, format!(", {value}")),
+            None => (list.span().start + 1..list.span().start + 1, value.to_string()),
+        }),
+        None => new_key(&source, &node, &["restrict"], key, &format!("[{value}]")),
     };
 
-    // Quoting sizes has lengthened other lines.
-    let earlier_lines = text
-        .split_inclusive('\n')
-        .take(source[..offset].matches('\n').count());
-    let offset = earlier_lines.map(str::len).sum::<usize>() + offset - line_start(offset);
-    let (before, after) = text.split_at_checked(offset).ok_or_else(by_hand)?;
-    let new = format!("{before}{insertion}{after}");
+    node_table(&source, name)
+        .and_then(edit)
+        .and_then(|edit| splice(text, &source, edit))
+        .filter(|new| {
+            file::parse(path, &quote_sizes(new)).is_ok_and(|file| file.restricted.contains_key(name))
+        })
+        .ok_or_else(|| {
+            refusal(
+                path,
+                format!("cannot change node `{name}`: add {value} to its `{key}` with an editor"),
+            )
+        })
+}
+
+/// Sets keys in the tables of the named nodes, all or none. The values are in TOML syntax. `address` and `command`
+/// replace each other.
+pub fn set_keys(path: &Path, changes: &[(&str, &str, String)]) -> Result<(), ConfigError> {
+    files::change_with(path, OthersAccess::Anything, |text| {
+        let mut text = text.to_owned();
+        for (name, key, value) in changes {
+            text = with_value(path, &text, name, key, value)?;
+        }
+        Ok((text, ()))
+    })
+}
+
+fn with_value(path: &Path, text: &str, name: &str, key: &str, value: &str) -> Result<String, ConfigError> {
+    const ACCESS: [&str; 2] = ["address", "command"];
+    let source = quote_sizes(text);
+    let edit = |node: DeTable<'_>| {
+        let replaced = if ACCESS.contains(&key) {
+            &ACCESS[..]
+        } else {
+            &[key]
+        };
+        match replaced.iter().find_map(|old| node.get_key_value(*old)) {
+            Some((old, old_value)) => {
+                Some((old.span().start..old_value.span().end, format!("{key} = {value}")))
+            }
+            None => new_key(&source, &node, &ACCESS, key, value),
+        }
+    };
+
+    let new = node_table(&source, name)
+        .and_then(edit)
+        .and_then(|edit| splice(text, &source, edit))
+        .ok_or_else(|| {
+            refusal(
+                path,
+                format!("cannot change node `{name}`: set its `{key}` to {value} with an editor"),
+            )
+        })?;
     match file::parse(path, &quote_sizes(&new)) {
-        Ok(file) if file.restricted.contains_key(name) => Ok(new),
-        _ => Err(by_hand()),
+        Err(ConfigError::File { message, .. }) => {
+            Err(refusal(path, format!("cannot change node `{name}`: {message}")))
+        }
+        parsed => parsed.map(|_| new),
     }
+}
+
+/// A range of the text with quoted sizes, and its replacement.
+type Edit = (Range<usize>, String);
+
+fn node_table<'a>(source: &'a str, name: &str) -> Option<DeTable<'a>> {
+    let mut root = DeTable::parse(source).ok()?.into_inner();
+    fold_case(&mut root, false).ok()?;
+    root.get("node")?
+        .get_ref()
+        .get(name)?
+        .get_ref()
+        .as_table()
+        .cloned()
+}
+
+fn line_start(text: &str, offset: usize) -> usize {
+    text[..offset].rfind('\n').map_or(0, |end| end + 1)
+}
+
+/// Inserts a key before the first of `neighbors` that `node` has. It is written like that one: in an inline table,
+/// or with the same dotted prefix.
+fn new_key(source: &str, node: &DeTable<'_>, neighbors: &[&str], key: &str, value: &str) -> Option<Edit> {
+    let (neighbor, _) = neighbors
+        .iter()
+        .find_map(|neighbor| node.get_key_value(*neighbor))?;
+    let start = neighbor.span().start;
+    let prefix = &source[line_start(source, start)..start];
+    let newline = if source.contains("\r\n") { "\r\n" } else { "\n" };
+    let insertion = match prefix.contains('{') {
+        true => format!("{key} = {value}, "),
+        false => format!("{key} = {value}{newline}{prefix}"),
+    };
+    Some((start..start, insertion))
+}
+
+/// Applies an edit of `source` to `text`, in which the lines with sizes are shorter.
+fn splice(text: &str, source: &str, (range, replacement): Edit) -> Option<String> {
+    let in_text = |offset: usize| {
+        let earlier_lines = text
+            .split_inclusive('\n')
+            .take(source[..offset].matches('\n').count());
+        earlier_lines.map(str::len).sum::<usize>() + offset - line_start(source, offset)
+    };
+    let (before, after) = (text.get(..in_text(range.start))?, text.get(in_text(range.end)..)?);
+    Some(format!("{before}{replacement}{after}"))
 }
 
 fn with_node(path: &Path, text: &str, name: &str, keys: &[(&str, String)]) -> Result<String, ConfigError> {
@@ -228,6 +295,36 @@ mod tests {
             if let Ok(new) = add(&afield_text::file::decode(bytes)) {
                 let file = file::parse(path, &quote_sizes(&new)).unwrap();
                 assert_eq!(file.restricted["a"].read.last().unwrap().0, Path::new("/it's"));
+            }
+        });
+    }
+
+    #[test]
+    fn keys_are_set_in_any_node() {
+        let set = |text: &str, key, value| with_value(Path::new("c"), text, "a", key, value);
+        assert_eq!(
+            set(FILES[1], "address", "'b:1'").unwrap(),
+            FILES[1].replace("command = [\n 'sh',\n]", "address = 'b:1'")
+        );
+        assert_eq!(
+            set(FILES[2], "restrict", "true").unwrap(),
+            format!("node.a.restrict = true\n{}", FILES[2])
+        );
+        assert_eq!(
+            set("node.a = { command = ['sh'], Count = 2 } # lab", "count", "3").unwrap(),
+            "node.a = { command = ['sh'], count = 3 } # lab"
+        );
+        assert!(
+            set(FILES[2], "count", "3")
+                .unwrap_err()
+                .to_string()
+                .contains("`command`")
+        );
+
+        afield_fuzz::run(&FILES.map(|text| text.as_bytes().to_vec()), |_, bytes| {
+            if let Ok(new) = set(&afield_text::file::decode(bytes), "restrict", "true") {
+                let file = file::parse(Path::new("c"), &quote_sizes(&new)).unwrap();
+                assert!(file.restricted.contains_key("a"));
             }
         });
     }

@@ -208,7 +208,7 @@ pub struct Settings {
     /// access and signals.
     pub restricted: BTreeMap<String, views::NodeRights>,
     /// The priority and limits of nodes that are reached by a login, by node name.
-    node_options: BTreeMap<String, String>,
+    pub node_options: BTreeMap<String, String>,
     /// The `[layers]` table: isolation options, such as `hide` and `scratch`, that apply to every job.
     pub layers: views::Layers,
     /// The directory that holds this machine's key and the lists of trusted nodes and authorized homes.

@@ -350,21 +350,37 @@ fn format_line(options: &[String], key: Fingerprint, remark: &str) -> String {
     format!("{}\n", line.trim())
 }
 
-/// Changes a home's limits in the `authorized_homes` file, and returns the new entry.
-///
-/// `home` selects the entry by its key fingerprint or trailing comment. Limits not named in `changes` are
-/// kept. `NAME=none` removes one limit, and `none` removes all.
-pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, FileError> {
-    let invalid = |why| FileError::Content {
-        path: path.to_owned(),
-        why,
-    };
+/// Applies `changes` to `options`, without validating the result. Limits not named in `changes` are kept.
+/// `NAME=none` removes one limit, and `none` removes all.
+pub fn changed_options(options: &str, changes: &str) -> Vec<String> {
     let changes = options_in(changes);
     let clears_all = |change: &String| change.eq_ignore_ascii_case("none");
     let clears_one = |change: &String| {
         OPTION_NAMES
             .iter()
             .any(|name| change.eq_ignore_ascii_case(&format!("{name}=none")))
+    };
+
+    let mut options = options_in(options);
+    options.retain(|old| {
+        !changes
+            .iter()
+            .any(|new| clears_all(new) || name_of(new) == name_of(old))
+    });
+    options.extend(
+        changes
+            .into_iter()
+            .filter(|new| !clears_all(new) && !clears_one(new)),
+    );
+    options
+}
+
+/// [Changes](changed_options) a home's limits in the `authorized_homes` file, and returns the new entry. `home`
+/// selects the entry by its key fingerprint or trailing comment.
+pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, FileError> {
+    let invalid = |why| FileError::Content {
+        path: path.to_owned(),
+        why,
     };
     files::change(path, |text| {
         let homes = AuthorizedHomes::parse(path, text);
@@ -384,19 +400,7 @@ pub fn change_limits(path: &Path, home: &str, changes: &str) -> Result<Entry, Fi
             )));
         }
         let (options, _, remark) = fields_of(&line.text);
-        let mut options = options_in(options);
-        options.retain(|old| {
-            !changes
-                .iter()
-                .any(|new| clears_all(new) || name_of(new) == name_of(old))
-        });
-        options.extend(
-            changes
-                .iter()
-                .filter(|new| !clears_all(new) && !clears_one(new))
-                .cloned(),
-        );
-        let changed = format_line(&options, key, remark);
+        let changed = format_line(&changed_options(options, changes), key, remark);
         let parsed = Line::parse(line.number, &changed).map(|line| line.entry);
         let entry = parsed
             .unwrap_or_else(|| Err("limits cannot begin with `#`".to_owned()))
