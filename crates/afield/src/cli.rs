@@ -360,6 +360,9 @@ pub struct Node {
     /// Connect the home with this key to this account's daemon via standard input and output
     #[arg(long, value_name = "KEY", hide = true, conflicts_with_all = ["listen", "embedded_fd"])]
     pub bridge: Option<String>,
+    /// Remove what logins of the home with this key have left in this account
+    #[arg(long, value_name = "KEY", hide = true)]
+    pub purge: Option<String>,
     /// Name of a separate daemon
     #[arg(long, value_name = "WORD", hide = true, requires = "bridge")]
     pub apart: Option<String>,
@@ -367,7 +370,7 @@ pub struct Node {
     #[arg(long, value_name = "OPTIONS", hide = true, requires = "apart")]
     pub limits: Option<String>,
     /// Log filter for standard error [default: warn]
-    #[arg(long, value_name = "FILTER")]
+    #[arg(long, value_name = "FILTER", hide_short_help = true)]
     pub log: Option<String>,
 }
 

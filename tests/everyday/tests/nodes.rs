@@ -152,6 +152,35 @@ test ! -s $config
 }
 
 #[test]
+fn a_cache_is_shown_limited_cleared_and_purged() {
+    check(
+        r#"
+cached() { afield nodes --json $1 | sed -n 's/.*"cache_bytes": \([0-9]*\).*/\1/p'; }
+exceeds() { (($(cached $1) > $2)); }
+head -c 6M /dev/urandom >data; touch -d yesterday data; echo mine >n/own
+afield node add box ssh://box --options priority=normal
+afield run --stay --on box cksum data; await exceeds box 6000000
+says '^box .* MiB +0' afield nodes
+afield node set box cache=2M
+says '"cache_bytes_max": 2097152' afield nodes --json; if exceeds box 2097152; then exit 1; fi
+says '^cleared .*iB from' afield node clear box; test $(cached box) = 0
+
+start_job afield run --stay --on box
+refuses 'jobs are running on node box' afield node remove --purge box
+finish_job
+afield node remove --purge box; test ! -s $config
+test "$(find n -name '*afield*' -o -type f)" = n/own
+
+add; key=$($there afield key --fingerprint)
+afield run --stay --on big cksum data; await exceeds big 6000000
+afield node add box ssh://box --options priority=normal; afield node remove --purge box
+test $($there afield key --fingerprint) = $key
+says '^cleared .* node big' afield node remove --purge big
+"#,
+    );
+}
+
+#[test]
 fn idle_guests_get_an_autogroup_of_their_own() {
     check(
         r#"

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use afield_fuzz::{Random, run};
 use afield_link::control::{
-    DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load, NODE_INTERFACE,
-    Node, NodeClient, Statistics, dispatch_home, dispatch_node,
+    CacheUsage, DescriptorChange, DescriptorTarget, GuestUsage, HOME_INTERFACE, Home, HomeClient, Load,
+    NODE_INTERFACE, Node, NodeClient, Statistics, dispatch_home, dispatch_node,
 };
 use afield_link::devices::Inventory;
 use afield_link::frame::PAYLOAD_BYTES_MAX;
@@ -278,6 +278,10 @@ impl Node for StubPeer {
 
     fn devices(&self, _: Vec<String>, answer: Answer<Inventory>) -> Result<(), ()> {
         answer.send(&Inventory::default()).map_err(|_| ())
+    }
+
+    fn cache(&self, _: bool, answer: Answer<Result<CacheUsage, String>>) -> Result<(), ()> {
+        answer.send(&Ok(CacheUsage::default())).map_err(|_| ())
     }
 
     fn uses(&self, answer: Answer<Vec<GuestUsage>>) -> Result<(), ()> {

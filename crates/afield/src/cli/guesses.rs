@@ -66,7 +66,8 @@ pub fn note(command: &Command) -> Option<String> {
     match command {
         Command::Nodes(choice) => {
             let word = choice.nodes.first()?;
-            let is_subcommand = ["add", "allow", "drain", "list", "remove", "set"].contains(&word.as_str());
+            let is_subcommand =
+                ["add", "allow", "clear", "drain", "list", "remove", "set"].contains(&word.as_str());
             is_subcommand
                 .then(|| format!("`{word}` is taken as a node's name; did you mean `afield node {word}`?"))
         }

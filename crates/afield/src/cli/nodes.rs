@@ -33,10 +33,18 @@ pub enum NodeListCommand {
     Set(NodeSet),
     /// At home: let a restricted node use more files
     Allow(NodeAllow),
+    /// At home: empty a node's cache of your files
+    Clear {
+        #[arg(help = NAMES)]
+        name: String,
+    },
     /// At home: forget a node
     Remove {
         #[arg(help = NAMES)]
         name: String,
+        /// First remove your cached files there, and the copy of afield
+        #[arg(long)]
+        purge: bool,
     },
 }
 

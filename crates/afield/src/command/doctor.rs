@@ -45,7 +45,7 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
     preflight::log_in(&runtime, &nodes, preflight::Need::Required, options)?;
 
     let mut report = Report::of_node(name);
-    match run_checks(place, name, &runtime) {
+    match run_task(place, name, &runtime, Task::Doctor) {
         Ok(Some(json)) => report
             .import(&json)
             .map_err(|error| Failure::internal(format!("node {name} sent an invalid report: {error}")))?,
@@ -71,8 +71,13 @@ fn examine_node(name: &str, options: &Options) -> Result<Report, Failure> {
     Ok(report)
 }
 
-/// Runs `afield doctor --json` through a separate login. Returns `None` if the node gives home no shell.
-fn run_checks(place: &Place, name: &str, runtime: &RuntimeDir) -> Result<Option<Vec<u8>>, Refusal> {
+/// Runs `task` through a separate login, and returns its report. Returns `None` if the node gives home no shell.
+pub fn run_task(
+    place: &Place,
+    name: &str,
+    runtime: &RuntimeDir,
+    task: Task,
+) -> Result<Option<Vec<u8>>, Refusal> {
     let environment = afield_home_sys::process::environment();
     let environment: Vec<_> = environment.into_iter().map(|entry| entry.into_bytes()).collect();
     let (login, deadline) = match place {
@@ -82,11 +87,11 @@ fn run_checks(place: &Place, name: &str, runtime: &RuntimeDir) -> Result<Option<
                 true => Connection::Persistent(&socket),
                 false => Connection::Shared,
             };
-            let login = Login::by_ssh(url, "", &environment, connection, Task::Doctor);
+            let login = Login::by_ssh(url, "", &environment, connection, task);
             (login, Some(Instant::now() + LOGIN_TIME_MAX))
         }
         // A launcher may wait in a batch queue.
-        Place::Shell(shell) => (Login::by_shell(shell, &environment, Task::Doctor), None),
+        Place::Shell(shell) => (Login::by_shell(shell, &environment, task), None),
         Place::Tcp { .. } | Place::Embedded => return Ok(None),
     };
 

@@ -21,6 +21,7 @@ mod manual;
 mod migrate;
 mod name;
 mod node;
+mod node_cache;
 mod node_lab;
 mod node_list;
 mod node_set;
@@ -203,6 +204,9 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
                 Some(NodeCommand::Edit(command)) => return node_list::execute(command, &options),
                 Some(NodeCommand::List(choice)) => return nodes::nodes(choice, &options),
                 Some(NodeCommand::Drain { .. }) | None => {}
+            }
+            if let Some(home) = &node.purge {
+                return node_cache::purge_here(&Settings::load(&options)?, home);
             }
             apparmor::use_exempt_copy();
             options.log = node.log;

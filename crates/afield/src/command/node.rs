@@ -141,7 +141,7 @@ pub fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Resu
 }
 
 /// Returns the policy for the node's on-disk cache of homes' files.
-fn cache_policy(settings: &Settings) -> Policy {
+pub fn cache_policy(settings: &Settings) -> Policy {
     Policy {
         directory: settings.contents_directory.value.clone(),
         most_bytes: settings.contents_bytes_max.value,

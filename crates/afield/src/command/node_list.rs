@@ -14,7 +14,7 @@ use afield_proto::text::strip_os_error_codes;
 use afield_view::Access;
 
 use super::test_job::{self, Interruptions};
-use super::{hosts, node_lab, node_set, nodes, output};
+use super::{hosts, node_cache, node_lab, node_set, nodes, output};
 use crate::cli::Nodes;
 use crate::cli::nodes::{NodeAdd, NodeAllow, NodeListCommand};
 use crate::config::views::ConfiguredPath;
@@ -30,7 +30,8 @@ pub fn execute(command: &NodeListCommand, options: &Options) -> Result<u8, Failu
         NodeListCommand::Add(choice) => add(choice, options),
         NodeListCommand::Allow(choice) => allow(choice, options),
         NodeListCommand::Set(choice) => node_set::set(choice, options),
-        NodeListCommand::Remove { name } => for_each(name, |name| remove(name, options)),
+        NodeListCommand::Clear { name } => for_each(name, |name| node_cache::clear(name, options)),
+        NodeListCommand::Remove { name, purge } => for_each(name, |name| remove(name, *purge, options)),
     }
 }
 
@@ -281,7 +282,7 @@ pub fn disconnect(settings: &Settings, nodes: Vec<(Place, String)>) -> Result<bo
 }
 
 /// Runs `action` for each node that `pattern` stands for. A failure does not keep it from the other nodes.
-pub fn for_each(pattern: &str, action: impl Fn(&str) -> Result<(), Failure>) -> Result<u8, Failure> {
+fn for_each(pattern: &str, action: impl Fn(&str) -> Result<(), Failure>) -> Result<u8, Failure> {
     let mut code = 0;
     for name in hosts::expand(pattern)? {
         if let Err(failure) = action(&name) {
@@ -292,7 +293,7 @@ pub fn for_each(pattern: &str, action: impl Fn(&str) -> Result<(), Failure>) -> 
     Ok(code)
 }
 
-fn remove(name: &str, options: &Options) -> Result<(), Failure> {
+fn remove(name: &str, purges: bool, options: &Options) -> Result<(), Failure> {
     let mut settings = Settings::load(options)?;
     let is_trusted = TrustedNodes::load(&settings.trusted_nodes())?
         .named(name)
@@ -303,6 +304,14 @@ fn remove(name: &str, options: &Options) -> Result<(), Failure> {
     let was_default = settings.on.value == name && matches!(settings.on.source, Source::File(_));
     // A configured node without a trusted key has no session.
     let places = nodes::places(&mut settings, &[name.to_owned()]).unwrap_or_default();
+    if purges {
+        node_cache::purge(&settings, &places, options).map_err(|failure| {
+            Failure::internal(format!(
+                "{failure}; the node stays saved, unless you omit --purge"
+            ))
+        })?;
+    }
+
     // The key goes first, because the table may hold a restriction.
     if is_trusted && trust::remove(&settings.trusted_nodes(), name)? {
         output(&format!(

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use afield_dial::trust::TrustedNodes;
-use afield_link::control::{Availability, Load};
+use afield_link::control::{Availability, CacheUsage, Load};
 use afield_link::devices::Inventory;
 use afield_linux::machine;
 use afield_proto::agents::{self, Management};
@@ -14,7 +14,7 @@ use afield_text::printable;
 use serde_json::json;
 
 use super::links::{bytes, span};
-use super::{devices, output, run};
+use super::{devices, node_cache, output, run};
 use crate::cli::Nodes;
 use crate::config::{ConfigError, Options, Settings, Target};
 use crate::failure::Failure;
@@ -41,6 +41,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     }
     places.extend(client::manage(&runtime, Management::List)?);
     let inventories = || devices::inventories(&runtime, &places, &states);
+    let caches = || node_cache::usages(&runtime, &places, &states);
     let text = if choice.cpus {
         format!("{}\n", cpus(&states))
     } else if choice.jobs {
@@ -48,7 +49,8 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     } else if choice.json {
         let objects: serde_json::Value = states
             .iter()
-            .map(object)
+            .zip(caches())
+            .map(|(state, cache)| object(state, cache))
             .zip(&inventories())
             .map(devices::extend_object)
             .collect();
@@ -56,7 +58,7 @@ pub fn nodes(choice: &Nodes, options: &Options) -> Result<u8, Failure> {
     } else if states.is_empty() {
         "no node is known: `afield node add NAME ssh://USER@HOST` adds one\n".to_owned()
     } else {
-        table(&states, &inventories())
+        table(&states, &caches(), &inventories())
     };
     output(&text)?;
     Ok(0)
@@ -192,7 +194,7 @@ pub fn state_of(state: &NodeState) -> &'static str {
     }
 }
 
-fn object(state: &NodeState) -> serde_json::Value {
+fn object(state: &NodeState, cache: Option<CacheUsage>) -> serde_json::Value {
     let load = state.load.as_ref().ok();
     let used_for = state.commands.iter();
     let platform = state.platform.as_ref();
@@ -205,6 +207,8 @@ fn object(state: &NodeState) -> serde_json::Value {
         "cpus_free": load.map(free_cpus),
         "memory_bytes": load.map(|load| load.memory_total),
         "memory_bytes_free": load.map(|load| load.memory_free),
+        "cache_bytes": cache.map(|cache| cache.bytes),
+        "cache_bytes_max": cache.map(|cache| cache.bytes_max),
         "speed": load.map(relative_speed),
         "rtt_seconds": state.round_trip.map(|time| time.as_secs_f64()),
         "guests": load.map(|load| load.guests),
@@ -232,12 +236,12 @@ pub fn used_for(state: &NodeState) -> String {
     state.commands.iter().map(shown).collect::<Vec<_>>().join(", ")
 }
 
-fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
-    const HEADINGS: [&str; 9] = [
-        "NODE", "STATE", "CPUS", "FREE", "MEMORY", "SPEED", "RTT", "GUESTS", "USED FOR",
+fn table(states: &[NodeState], caches: &[Option<CacheUsage>], inventories: &[Inventory]) -> String {
+    const HEADINGS: [&str; 10] = [
+        "NODE", "STATE", "CPUS", "FREE", "MEMORY", "SPEED", "RTT", "CACHE", "GUESTS", "USED FOR",
     ];
-    let row = |state: &NodeState| {
-        let mut row = [const { String::new() }; 9];
+    let row = |(state, cache): (&NodeState, &Option<CacheUsage>)| {
+        let mut row = [const { String::new() }; 10];
         row[0].clone_from(&state.node);
         state_of(state).clone_into(&mut row[1]);
         match &state.load {
@@ -247,15 +251,16 @@ fn table(states: &[NodeState], inventories: &[Inventory]) -> String {
                 row[4] = bytes(load.memory_free);
                 row[5] = format!("{:.2}", relative_speed(load));
                 row[6] = state.round_trip.map_or_else(|| "-".to_owned(), span);
-                row[7] = load.guests.to_string();
-                row[8] = used_for(state);
+                row[7] = cache.map_or_else(|| "-".to_owned(), |cache| bytes(cache.bytes));
+                row[8] = load.guests.to_string();
+                row[9] = used_for(state);
             }
-            Err(why) => row[8].clone_from(why),
+            Err(why) => row[9].clone_from(why),
         }
         row
     };
     let mut rows = vec![HEADINGS.map(str::to_owned)];
-    rows.extend(states.iter().map(row));
+    rows.extend(states.iter().zip(caches).map(row));
     let aligned = align(&rows, 2);
     let mut devices = inventories.iter().map(devices::table);
     let details = states
@@ -365,17 +370,21 @@ mod tests {
             },
             state("old", Ok(load(Availability::Draining))),
         ];
+        let cache = Some(CacheUsage {
+            bytes: 3 << 29,
+            bytes_max: 4 << 30,
+        });
         assert_eq!(
-            table(&states, &[]),
-            "NODE STATE       CPUS FREE   MEMORY SPEED    RTT GUESTS USED FOR\n\
-             fast open          16 10.5 30.0 GiB  1.00 300 µs      4 cc1 ×3, make\n\
-             gone unreachable                                        Connection refused\n\
-             old  draining      16 10.5 30.0 GiB  1.00 300 µs      4 cc1 ×3, make\n"
+            table(&states, &[cache, None, None], &[]),
+            "NODE STATE       CPUS FREE   MEMORY SPEED    RTT   CACHE GUESTS USED FOR\n\
+             fast open          16 10.5 30.0 GiB  1.00 300 µs 1.5 GiB      4 cc1 ×3, make\n\
+             gone unreachable                                                Connection refused\n\
+             old  draining      16 10.5 30.0 GiB  1.00 300 µs       -      4 cc1 ×3, make\n"
         );
         assert_eq!(cpus(&states), 16);
         assert!(cpus(&states[1..]) > 0);
-        assert_eq!(object(&states[0])["used_for"]["cc1"], 3);
-        assert_eq!(object(&states[1])["reachable"], false);
-        assert_eq!(object(&states[1])["cpus"], serde_json::Value::Null);
+        assert_eq!(object(&states[0], cache)["used_for"]["cc1"], 3);
+        assert_eq!(object(&states[1], None)["reachable"], false);
+        assert_eq!(object(&states[1], None)["cpus"], serde_json::Value::Null);
     }
 }

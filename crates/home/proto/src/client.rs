@@ -185,6 +185,22 @@ pub fn devices(
     }
 }
 
+/// Measures this home's part of a node's cache, after emptying it if `clears` is set. Call right after [`nodes`] has
+/// connected to the node.
+pub fn cache(
+    runtime: &RuntimeDir,
+    node: &(Place, String),
+    clears: bool,
+) -> Result<afield_link::control::CacheUsage, ClientError> {
+    let Some(mut conversation) = AgentConnection::begin(runtime)? else {
+        return Err(ClientError::Refused("no agent is running".to_owned()));
+    };
+    match conversation.ask(&Request::Cache(node.clone(), clears))? {
+        Answer::Cache(usage) => usage.map_err(ClientError::Refused),
+        _ => Err(conversation.invalid_reply()),
+    }
+}
+
 /// Queues a job, and blocks until it may start or is removed or refused. Calls `waits` whenever the job's
 /// position or the queue's length changes. The agent must be running.
 ///

@@ -194,6 +194,9 @@ pub enum Request {
     },
     /// List the jobs that run at home. Answered by [`Answer::HomeJobs`].
     HomeJobs,
+    /// Measure this home's part of a connected node's cache, after emptying it if the flag is set. Answered by
+    /// [`Answer::Cache`].
+    Cache((Place, String), bool),
 }
 
 /// Maximum number of sandboxes tried on one node when starting a job. If the job's pid is already in use in
@@ -290,6 +293,8 @@ pub enum Answer {
     /// The pids of job supervisors and of processes that have migrated home. A supervisor is the process that
     /// assigns a job's programs to machines.
     HomeJobs(Vec<Pid>),
+    /// The size of this home's part of a node's cache, or why it is unknown.
+    Cache(Result<afield_link::control::CacheUsage, String>),
 }
 
 /// A message from the agent to the supervisor of a `--spread` job, the process that distributes the job's

@@ -24,7 +24,7 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_devices::Allocation;
 use afield_guests::sys::process::place;
@@ -47,6 +47,9 @@ use crate::{admission, journal, login_scope, logind, shutdown};
 
 /// How long a node daemon started over ssh waits without connections before it exits.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
+
+/// How long [`uninstall`] waits for daemons to exit. One that serves another home does not.
+const UNINSTALL_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// Size of the buffer for copying data between a home's ssh connection and the node daemon.
 const PIECE_BYTES: usize = 64 << 10;
@@ -353,22 +356,45 @@ fn pass(from: impl AsFd, to: impl AsFd) {
 /// Removes the other versions of afield installed next to `program`, and their state directories. A version
 /// is kept if its node daemon is running on any machine that shares the installation directory.
 pub fn remove_other_versions(program: &Path) {
+    remove_unused_copies(program, true);
+}
+
+/// Removes the installed copy `program` too, as soon as its daemons have noticed that they are idle. Returns the
+/// copies that remain.
+pub fn uninstall(program: &Path) -> Vec<PathBuf> {
+    let deadline = Instant::now() + UNINSTALL_TIME_MAX;
+    loop {
+        let kept = remove_unused_copies(program, false);
+        if kept.is_empty() || Instant::now() >= deadline {
+            return kept;
+        }
+        std::thread::sleep(IDLE_TIME_MAX / 10);
+    }
+}
+
+/// Returns the copies that should have been removed, but remain.
+fn remove_unused_copies(program: &Path, spares_own: bool) -> Vec<PathBuf> {
+    let mut kept = Vec::new();
     let (Some(folder), Some(own)) = (
         program.parent(),
         program.file_name().and_then(|name| name.to_str()),
     ) else {
-        return;
+        return kept;
     };
     if !is_copy(own) {
-        return;
+        return kept;
     }
+
     let names: Vec<String> = std::fs::read_dir(folder)
         .into_iter()
         .flatten()
         .flatten()
         .filter_map(|entry| entry.file_name().into_string().ok())
         .collect();
-    for other in names.iter().filter(|name| is_copy(name) && *name != own) {
+    for other in names
+        .iter()
+        .filter(|name| is_copy(name) && !(spares_own && *name == own))
+    {
         let prefix = format!("{other}.");
         let bridges: Vec<PathBuf> = names
             .iter()
@@ -383,7 +409,14 @@ pub fn remove_other_versions(program: &Path) {
                 let _ = std::fs::remove_dir_all(bridge);
             }
         }
+        kept.extend(
+            bridges
+                .into_iter()
+                .chain([folder.join(other)])
+                .filter(|path| path.exists()),
+        );
     }
+    kept
 }
 
 /// Returns whether `name` is that of an installed copy of afield: `node-` followed by its SHA-256.

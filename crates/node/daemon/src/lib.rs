@@ -21,6 +21,7 @@
 
 pub mod admission;
 pub mod bridge;
+pub mod cache;
 mod delivery;
 pub mod drain;
 mod dying;

@@ -5,7 +5,7 @@ use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 
 use afield_intercept::SupervisorState;
-use afield_link::control::{GuestUsage, Load, Node, Statistics};
+use afield_link::control::{CacheUsage, GuestUsage, Load, Node, Statistics};
 use afield_link::devices::Inventory;
 use afield_link::migration::{MovedGuest, Refusal, SwapStep};
 use afield_link::sharing::{ReadMapping, SharedDescriptors, Sharers};
@@ -17,6 +17,7 @@ use afield_trace::{Order, Pause, Session as _};
 use serde::Serialize;
 use tracing::debug;
 
+use crate::cache::HomeCache;
 use crate::dying::Dying;
 use crate::load::LoadQuery;
 use crate::migration::{self, Moves, Step};
@@ -37,6 +38,8 @@ pub struct Server {
     pub loads: Sender<LoadQuery>,
     /// Set if guests have idle priority.
     pub dying: Option<Dying>,
+    /// Not set for the embedded node.
+    pub cache: Option<HomeCache>,
     /// Answers home's queries about the node's devices, such as GPUs.
     pub lender: afield_devices::Lender,
     /// Home's latest mount table, if it has not yet been applied to the sandbox.
@@ -89,6 +92,14 @@ impl Node for Server {
     fn devices(&self, names: Vec<String>, answer: Answer<Inventory>) -> Result<(), SessionError> {
         let lender = self.lender.clone();
         self.reply_from_thread(answer, move |_| lender.inventory(&names))
+    }
+
+    fn cache(&self, clears: bool, answer: Answer<Result<CacheUsage, String>>) -> Result<(), SessionError> {
+        let cache = self.cache.clone();
+        self.reply_from_thread(answer, move |_| {
+            let usage = cache.map_or(Ok(CacheUsage::default()), |cache| cache.usage(clears));
+            usage.map_err(|error| error.to_string())
+        })
     }
 
     fn rights_differ(&self) -> Result<(), SessionError> {

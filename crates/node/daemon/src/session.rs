@@ -42,13 +42,13 @@ use afield_mount::session::Shared;
 pub use afield_mount::session::start;
 use afield_rpc::endpoint::{self, Endpoint, ReceiveError};
 use afield_rpc::{BindError, DispatchError};
-use afield_store::Store;
 use afield_trace::{Handle, Order, Orders, Tracer};
 use rustix::process::{Signal, pidfd_send_signal};
 use thiserror::Error;
 use tracing::{debug, warn};
 
 use crate::admission::{self, Limits, Quota};
+use crate::cache::HomeCache;
 use crate::delivery;
 use crate::dying::Dying;
 use crate::journal::{self, JournalError};
@@ -142,6 +142,15 @@ pub struct SessionOptions {
 }
 
 impl SessionOptions {
+    /// Returns `None` for the embedded node, which needs no cache.
+    fn cache(&self) -> Option<HomeCache> {
+        Some(HomeCache {
+            policy: self.cache_policy.clone()?,
+            home: self.key?,
+            most_bytes: self.limits.cache_bytes,
+        })
+    }
+
     fn lender(&self) -> Lender {
         Lender {
             grant: self.limits.devices.clone(),
@@ -254,7 +263,8 @@ fn serve_sandbox(
     let queues = sandbox.queues.take();
     let segments = sandbox.segments.take().ok_or(SandboxError::Died)?;
     let connections = Connections::new(std::mem::take(&mut sandbox.devices))?;
-    let store = open_store(&terms);
+    let cache = terms.cache();
+    let store = cache.as_ref().and_then(HomeCache::for_session);
     let lender = terms.lender();
     let (memory, tasks) = channel::<MemoryTask>();
     let endpoint = Endpoint::new(
@@ -383,6 +393,7 @@ fn serve_sandbox(
         spawner,
         loads,
         dying,
+        cache,
         lender,
         mounts: Arc::default(),
     };
@@ -395,28 +406,6 @@ fn serve_sandbox(
         contents.finish();
     }
     ended
-}
-
-/// Opens the on-disk cache of a home's file contents. Returns `None` if caching is disabled or unavailable.
-/// Also returns `None` for the node that home starts on its own machine, which needs no cache.
-fn open_store(terms: &SessionOptions) -> Option<Store> {
-    let policy = terms
-        .cache_policy
-        .as_ref()
-        .filter(|policy| policy.most_bytes > 0)?;
-    let home: String = terms
-        .key?
-        .bytes()
-        .iter()
-        .map(|byte| format!("{byte:02x}"))
-        .collect();
-    match Store::open(policy, &home) {
-        Ok(store) => Some(store),
-        Err(error) => {
-            warn!("content caching is disabled: {error}");
-            None
-        }
-    }
 }
 
 /// The control-socket byte that requests the migration of guests off this node. The node daemon sends it to

@@ -4,6 +4,7 @@
 //!
 //! ```text
 //! DIRECTORY/total                   total size of all pieces; locked while pieces are added or removed
+//! DIRECTORY/HOME/total              the same for one home, if it has a limit of its own
 //! DIRECTORY/HOME/xx/yyyy…           a piece whose hash is xxyyyy…
 //! ```
 //!
@@ -29,12 +30,12 @@ use afield_linux::Errno;
 use thiserror::Error;
 use tracing::{debug, warn};
 
-use quota::Quota;
+use quota::{Quota, Scope};
 
 /// Minimum interval between updates of a cached chunk's last-use time.
 const TOUCH_INTERVAL: Duration = Duration::from_secs(60);
 
-/// An error opening the disk cache.
+/// An error in opening or maintaining the disk cache.
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// The cache directory cannot be created or accessed.
@@ -65,6 +66,8 @@ pub struct Store {
     /// The directory that holds the cached chunks of this home's files.
     directory: PathBuf,
     quota: Quota,
+    /// The limit for this home alone.
+    share: Option<Quota>,
     /// Counter for naming temporary files.
     next: AtomicU64,
 }
@@ -90,15 +93,89 @@ impl Store {
             }
         }
 
-        let store_quota = Quota::open(&policy.directory, policy.most_bytes).map_err(|source| {
-            let path = policy.directory.clone();
-            StoreError::Directory { path, source }
-        })?;
+        let store_quota =
+            Quota::open(&policy.directory, Scope::AllHomes, policy.most_bytes).map_err(|source| {
+                let path = policy.directory.clone();
+                StoreError::Directory { path, source }
+            })?;
         Ok(Self {
             directory,
             quota: store_quota,
+            share: None,
             next: AtomicU64::new(0),
         })
+    }
+
+    /// Limits this home's part of the cache, and evicts what exceeds the limit.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn limit(&mut self, most_bytes: u64) -> Result<(), StoreError> {
+        let limited = || {
+            let share = Quota::open(&self.directory, Scope::OneHome, most_bytes)?;
+            let _all = self.quota.lock()?;
+            // Sessions without a limit have not kept the total.
+            share.lock()?.enforce()?;
+            Ok(share)
+        };
+        self.share = Some(limited().map_err(|source| self.failed(source))?);
+        Ok(())
+    }
+
+    /// Measures this home's part of the cache.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn bytes(&self) -> Result<u64, StoreError> {
+        quota::bytes_of(&self.directory).map_err(|source| self.failed(source))
+    }
+
+    /// Removes this home's chunks. Sessions that need them fetch them again.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn clear(&self) -> Result<(), StoreError> {
+        let cleared = || {
+            let _all = self.quota.lock()?;
+            quota::folders(&self.directory)?
+                .iter()
+                .try_for_each(fs::remove_dir_all)
+        };
+        cleared().map_err(|source| self.failed(source))
+    }
+
+    /// Removes this home's directory, and the cache's own if no other home has one.
+    ///
+    /// # Errors
+    /// Fails on an I/O error.
+    pub fn remove(self) -> Result<(), StoreError> {
+        let removed = || {
+            let all = self.quota.lock()?;
+            fs::remove_dir_all(&self.directory)?;
+            let cache = self.directory.parent().ok_or(io::ErrorKind::InvalidInput)?;
+            // The cache's directory is configurable, and may hold other things.
+            if fs::read_dir(cache)?.count() == 1 {
+                fs::remove_file(cache.join(quota::TOTAL))?;
+                drop(all);
+                return Ok(Some(cache.to_owned()));
+            }
+            Ok(None)
+        };
+        let (cache, path) = (
+            removed().map_err(|source| self.failed(source))?,
+            self.directory.clone(),
+        );
+
+        // NFS keeps a removed file in its directory while it is open.
+        drop(self);
+        cache
+            .map_or(Ok(()), fs::remove_dir)
+            .map_err(|source| StoreError::Directory { path, source })
+    }
+
+    fn failed(&self, source: io::Error) -> StoreError {
+        let path = self.directory.clone();
+        StoreError::Directory { path, source }
     }
 
     fn path(&self, hash: &Hash) -> PathBuf {
@@ -144,7 +221,11 @@ impl Store {
             return Ok(0);
         }
         let mut quota = self.quota.lock()?;
+        let mut share = self.share.as_ref().map(Quota::lock).transpose()?;
         for (path, piece) in &missing {
+            if let Some(share) = &mut share {
+                share.reserve(piece.len() as u64)?;
+            }
             quota.reserve(piece.len() as u64)?;
             self.write(path, piece)?;
         }

@@ -1,4 +1,5 @@
-//! Enforces the size limit of the node's disk cache of file contents. All homes share the limit.
+//! Enforces the size limit of the node's disk cache of file contents. All homes share one limit, and a home
+//! can have another for its own part.
 //!
 //! To avoid directory scans, the total size is kept in a file, which is locked and updated for each new chunk
 //! of data. A chunk is counted before it is written, since the writing process may exit at any moment. The
@@ -28,10 +29,22 @@ const EVICTION_DIVISOR: u64 = 10;
 /// time, so if those do not quite fit, evicting the oldest would leave no hits.
 const RECENT_TIME: Duration = Duration::from_secs(3600);
 
+/// The name of the file that holds a quota's total.
+pub const TOTAL: &str = "total";
+
+/// What a quota's directory holds.
+#[derive(Debug, Clone, Copy)]
+pub enum Scope {
+    AllHomes,
+    /// Such a quota may be locked only while that of all homes is.
+    OneHome,
+}
+
 /// The disk cache's size limit and usage counter.
 #[derive(Debug)]
 pub struct Quota {
     directory: PathBuf,
+    scope: Scope,
     total: File,
     /// Keeps this process's threads from updating the disk cache concurrently. The cache's file lock excludes
     /// only other processes, because the threads share one open file description.
@@ -42,7 +55,7 @@ pub struct Quota {
 impl Quota {
     /// Opens the file in `directory` that records the disk cache's total size. `most_bytes` is the cache's
     /// size limit.
-    pub fn open(directory: &Path, most_bytes: u64) -> io::Result<Self> {
+    pub fn open(directory: &Path, scope: Scope, most_bytes: u64) -> io::Result<Self> {
         let total = OpenOptions::new()
             .read(true)
             .write(true)
@@ -50,9 +63,10 @@ impl Quota {
             .truncate(false)
             .mode(0o600)
             .custom_flags(libc::O_NOFOLLOW)
-            .open(directory.join("total"))?;
+            .open(directory.join(TOTAL))?;
         Ok(Self {
             directory: directory.to_owned(),
+            scope,
             total,
             threads: Mutex::new(()),
             most_bytes,
@@ -72,7 +86,7 @@ impl Quota {
         match self.total.read_exact_at(&mut bytes, 0) {
             Ok(()) => locked.bytes = u64::from_le_bytes(bytes),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-                locked.bytes = locked.all()?.iter().map(|piece| piece.bytes).sum();
+                locked.count()?;
             }
             Err(error) => return Err(error),
         }
@@ -104,6 +118,18 @@ impl QuotaGuard<'_> {
         self.evict_for(bytes)?;
         self.bytes += bytes;
         self.save()
+    }
+
+    /// Recomputes the total, and evicts chunks if it exceeds the limit.
+    pub fn enforce(&mut self) -> io::Result<()> {
+        self.count()?;
+        self.evict_for(0)?;
+        self.save()
+    }
+
+    fn count(&mut self) -> io::Result<()> {
+        self.bytes = self.all()?.iter().map(|piece| piece.bytes).sum();
+        Ok(())
     }
 
     fn evict_for(&mut self, bytes: u64) -> io::Result<()> {
@@ -142,34 +168,25 @@ impl QuotaGuard<'_> {
     /// Lists all chunks in the disk cache, and deletes any temporary files. The caller holds the cache's
     /// lock, so nothing can still be writing to those files.
     fn all(&self) -> io::Result<Vec<StoredPiece>> {
+        let directory = &self.quota.directory;
+        let homes = match self.quota.scope {
+            Scope::AllHomes => folders(directory)?,
+            Scope::OneHome => vec![directory.clone()],
+        };
+
         let mut all = Vec::new();
-        for home in folders(&self.quota.directory)? {
-            for folder in folders(&home)? {
-                for entry in fs::read_dir(folder)? {
-                    let entry = entry?;
-                    // Another session may have removed a corrupt piece in the meantime.
-                    let status = match entry.metadata() {
-                        Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                        status => status?,
-                    };
-                    let used = status.modified()?;
-                    if !entry
-                        .file_name()
-                        .as_encoded_bytes()
-                        .starts_with(UNFINISHED.as_bytes())
-                    {
-                        all.push(StoredPiece {
-                            used,
-                            bytes: status.len(),
-                            path: entry.path(),
-                        });
-                    } else {
-                        debug!("{} is left over", entry.path().display());
-                        crate::remove(&entry.path());
-                    }
-                }
-            }
+        for home in homes {
+            all.extend(files_of(&home)?);
         }
+        all.retain(|piece| {
+            let name = piece.path.file_name().unwrap_or_default();
+            let is_left_over = name.as_encoded_bytes().starts_with(UNFINISHED.as_bytes());
+            if is_left_over {
+                debug!("{} is left over", piece.path.display());
+                crate::remove(&piece.path);
+            }
+            !is_left_over
+        });
         Ok(all)
     }
 }
@@ -181,10 +198,44 @@ impl Drop for QuotaGuard<'_> {
     }
 }
 
+/// Returns the size of the chunks in a home's directory. Needs no lock.
+pub fn bytes_of(home: &Path) -> io::Result<u64> {
+    Ok(files_of(home)?.iter().map(|piece| piece.bytes).sum())
+}
+
+fn files_of(home: &Path) -> io::Result<Vec<StoredPiece>> {
+    let mut files = Vec::new();
+    for folder in folders(home)? {
+        for entry in entries(&folder)? {
+            let entry = entry?;
+            // Another session may have removed the piece in the meantime.
+            let status = match entry.metadata() {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                status => status?,
+            };
+            files.push(StoredPiece {
+                used: status.modified()?,
+                bytes: status.len(),
+                path: entry.path(),
+            });
+        }
+    }
+    Ok(files)
+}
+
+/// Lists a directory, which is empty if its home has cleared the cache.
+fn entries(directory: &Path) -> io::Result<impl Iterator<Item = io::Result<fs::DirEntry>> + use<>> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+        entries => Some(entries?),
+    };
+    Ok(entries.into_iter().flatten())
+}
+
 /// Returns the subdirectories of `directory`.
-fn folders(directory: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn folders(directory: &Path) -> io::Result<Vec<PathBuf>> {
     let mut folders = Vec::new();
-    for entry in fs::read_dir(directory)? {
+    for entry in entries(directory)? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             folders.push(entry.path());

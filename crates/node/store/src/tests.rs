@@ -221,3 +221,28 @@ fn sessions_do_not_disturb_each_other() {
     }
     assert!(bytes_in(&place.path) <= 20_000);
 }
+
+#[test]
+fn a_home_limits_and_clears_only_its_own_part() {
+    let directory = StoreDirectory::new();
+    let [mut own, other] = ["own", "other"].map(|home| directory.store(home, 1_000_000));
+    for number in 0..20 {
+        keep(&own, &piece(number));
+        keep(&other, &piece(number));
+    }
+
+    own.limit(10_000).unwrap();
+    assert_eq!(own.bytes().unwrap(), 9000);
+    for number in 20..40 {
+        assert!(own.has(&keep(&own, &piece(number))));
+        assert!(own.bytes().unwrap() <= 10_000);
+    }
+
+    own.clear().unwrap();
+    assert_eq!(own.bytes().unwrap(), 0);
+    assert!(own.has(&keep(&own, &piece(0))));
+    own.remove().unwrap();
+    assert_eq!(other.bytes().unwrap(), 20_000);
+    other.remove().unwrap();
+    assert!(!directory.path.exists());
+}

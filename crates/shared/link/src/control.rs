@@ -218,6 +218,10 @@ pub trait Node {
     #[at_least_once(timeout = "5s")]
     #[later]
     fn devices(&self, names: Vec<String>) -> Inventory;
+    /// Measures this home's part of the node's content cache. With `clears`, empties that part first.
+    #[at_least_once(timeout = "15s")]
+    #[later]
+    fn cache(&self, clears: bool) -> Result<CacheUsage, String>;
 }
 
 /// Operations that a node calls on home.
@@ -431,6 +435,15 @@ impl Load {
     pub fn taken_by_others(&self) -> f64 {
         if self.competes { 0.0 } else { self.busy }
     }
+}
+
+/// The size of a home's files in a node's content cache.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize, PartialEq, Eq)]
+pub struct CacheUsage {
+    /// The current size.
+    pub bytes: u64,
+    /// The size that they may reach; 0 if the node caches nothing.
+    pub bytes_max: u64,
 }
 
 /// A guest's resource usage so far.

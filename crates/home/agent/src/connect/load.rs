@@ -5,7 +5,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use afield_dial::nodes::NodeError;
+use afield_link::control::CacheUsage;
 use afield_link::devices::Inventory;
+use afield_link::wire::presentable;
 use afield_proto::place::Place;
 use afield_proto::reports::{NodeState, Platform};
 use afield_proto::text::strip_os_error_codes;
@@ -130,6 +132,15 @@ impl Connections {
             .iter_mut()
             .for_each(|device| device.units.truncate(DEVICES_MAX));
         Ok(inventory)
+    }
+
+    /// Measures this home's part of a node's cache, after emptying it if `clears` is set.
+    pub(crate) fn cache(&self, (place, name): &(Place, String), clears: bool) -> Result<CacheUsage, String> {
+        let session = self
+            .session(place, name, &[], None)
+            .map_err(|error| error.to_string())?;
+        let usage = session.node.cache(clears).map_err(|error| error.to_string())?;
+        usage.map_err(|why| presentable(&why))
     }
 }
 

@@ -282,6 +282,9 @@ impl Listener {
                 let inventory = self.connections.inventory(&node, names);
                 reply(&socket, Answer::Devices(inventory))
             }
+            Request::Cache(node, clears) => {
+                reply(&socket, Answer::Cache(self.connections.cache(&node, clears)))
+            }
             Request::Queue(queue_request) => {
                 self.queue.submit(pid, *queue_request, socket);
                 Ok(())

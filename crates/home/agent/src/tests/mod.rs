@@ -141,6 +141,7 @@ impl Asked for RecordedCalls {
         statistics(bool, Answer<Statistics>);
         load(Answer<Load>);
         devices(Vec<String>, Answer<afield_link::devices::Inventory>);
+        cache(bool, Answer<Result<afield_link::control::CacheUsage, String>>);
         uses(Answer<Vec<GuestUsage>>);
         shared(Pid, Vec<Pid>, Answer<Result<SharedDescriptors, Refusal>>);
         read_mappings(Vec<Pid>, Answer<Vec<ReadMapping>>);

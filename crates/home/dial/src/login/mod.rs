@@ -16,7 +16,7 @@
 //! | `send gzip` | like `send`, but home sends a line with the compressed size, then the compressed bytes |
 //! | `key` and a fingerprint | the node's key |
 //! | `ready` | the link protocol follows |
-//! | `report` | the output of `afield doctor --json` follows |
+//! | `report` | a JSON object follows, such as the output of `afield doctor --json` |
 //! | a keyword known to `explained`, and details | the bootstrap failed for this reason |
 
 pub mod askpass;
@@ -108,6 +108,8 @@ pub enum Task {
     Bridge(Fingerprint),
     /// Runs `afield doctor`, which needs neither a daemon nor a sandbox. See [`Bootstrap::report`].
     Doctor,
+    /// Removes what logins of the home with this key have left there. Its result is a [report](Bootstrap::report).
+    Purge(Fingerprint),
 }
 
 /// Explains to the user why afield could not be started on a node. `line` is the error line that afield's
@@ -275,7 +277,7 @@ impl Login {
         let signal = match task {
             Task::Bridge(_) => Signal::KILL,
             // After an interrupt, nothing else would withdraw a launcher's request.
-            Task::Doctor => Signal::TERM,
+            Task::Doctor | Task::Purge(_) => Signal::TERM,
         };
         daemon::end_with_starter(&mut command, signal.as_raw());
 
@@ -383,7 +385,7 @@ impl Bootstrap {
         Ok(line)
     }
 
-    /// Returns the standard output of [`Task::Doctor`].
+    /// Returns the standard output of [`Task::Doctor`] or [`Task::Purge`].
     pub fn report(mut self) -> Result<Vec<u8>, Refusal> {
         let line = self.install(&|_, _| {})?;
         if line != "report" {
@@ -398,11 +400,9 @@ impl Bootstrap {
             .map_err(failed)?;
         while !report.ends_with(b"\n}\n") {
             if reader.read_until(b'\n', &mut report).map_err(failed)? == 0 {
-                return Err(format!(
-                    "the checks failed there: {}",
-                    last_lines(&self.messages.final_text())
-                )
-                .into());
+                return Err(
+                    format!("afield failed there: {}", last_lines(&self.messages.final_text())).into(),
+                );
             }
         }
         Ok(report)

@@ -68,6 +68,7 @@ impl Program {
         let task = match task {
             Task::Bridge(home) => format!(r#"exec "$f" node --bridge {home} {apart}"#),
             Task::Doctor => r#"say report; exec "$f" doctor --json"#.to_owned(),
+            Task::Purge(home) => format!(r#"say report; exec "$f" node --purge {home}"#),
         };
         let script = SCRIPT
             .replace("@TASK@", &task)

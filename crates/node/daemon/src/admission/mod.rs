@@ -8,6 +8,7 @@
 //! | `cpus=N` | guests run on at most N CPUs |
 //! | `memory=SIZE` | limit on the guests' total non-file memory; `K`, `M`, `G` and `T` are powers of 1024 |
 //! | `guests=N` | at most N guests (processes) at a time |
+//! | `cache=SIZE` | limit on the home's part of the content cache |
 //! | `priority=normal` | guests compete for CPUs with local programs, which otherwise take precedence |
 //! | `devices=PATTERN` | devices that jobs may ask for, by default none; repeatable |
 //! | `hours=[DAYS/]HH:MM-HH:MM` | sessions and jobs start only in this window of the node's time; repeatable |
@@ -38,7 +39,9 @@ pub(crate) use reload::Admissions;
 const KEY_PREFIX: &str = "SHA256:";
 
 /// The names of the limits in `authorized_homes`.
-const OPTION_NAMES: [&str; 6] = ["cpus", "memory", "guests", "priority", "hours", "devices"];
+const OPTION_NAMES: [&str; 7] = [
+    "cpus", "memory", "guests", "cache", "priority", "hours", "devices",
+];
 
 /// Minimum for a `memory=` limit in `authorized_homes` that has no unit. No program runs in fewer bytes, so a
 /// smaller number is rejected: a unit such as `M` was probably forgotten.
@@ -53,6 +56,8 @@ pub struct Limits {
     pub memory_bytes: Option<u64>,
     /// Maximum number of guests that the home may run on this node at once.
     pub guests: Option<u32>,
+    /// Maximum size of the home's files in the content cache, in bytes.
+    pub cache_bytes: Option<u64>,
     /// Whether guests compete for CPUs with local programs, instead of running at idle priority.
     pub competes: bool,
     /// Time windows in which the home may connect and start jobs. Empty means always.
@@ -272,12 +277,20 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
     for option in options_in(options) {
         let (name, value) = option
             .split_once('=')
-            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, priority=, hours=, devices="))?;
+            .ok_or_else(|| format!("`{option}` is neither a fingerprint nor an option: options are cpus=, memory=, guests=, cache=, priority=, hours=, devices="))?;
         let value = value.trim_matches('"');
         match name {
             "cpus" => set(&mut limits.cpus, name, count(name, value)?)?,
             "guests" => set(&mut limits.guests, name, count(name, value)?)?,
             "memory" => set(&mut limits.memory_bytes, name, bytes(value)?)?,
+            "cache" => {
+                let size = afield_text::size::parse(value, BARE_MEMORY_MIN);
+                set(
+                    &mut limits.cache_bytes,
+                    name,
+                    size.map_err(|why| format!("`cache`: {why}"))?,
+                )?;
+            }
             "priority" => {
                 limits.competes = match value.to_ascii_lowercase().as_str() {
                     "idle" => false,
@@ -289,7 +302,7 @@ pub fn limits_of(options: &str) -> Result<Limits, String> {
             "hours" => limits.hours.push(value.parse()?),
             _ => {
                 return Err(format!(
-                    "unknown option `{name}`: expected cpus, memory, guests, priority, hours or devices"
+                    "unknown option `{name}`: expected cpus, memory, guests, cache, priority, hours or devices"
                 ));
             }
         }

@@ -1,0 +1,171 @@
+//! What this home stores on its nodes: the cache sizes in `afield nodes`, `node clear`, and `node remove --purge`.
+
+use std::path::Path;
+use std::{fs, io, thread};
+
+use afield_daemon::bridge;
+use afield_daemon::cache::HomeCache;
+use afield_dial::login::Task;
+use afield_link::control::CacheUsage;
+use afield_link::secure::{Fingerprint, Identity};
+use afield_proto::agents::{self, Management};
+use afield_proto::client;
+use afield_proto::place::Place;
+use afield_proto::reports::NodeState;
+use afield_proto::runtime::RuntimeDir;
+use afield_text::printable;
+use serde::{Deserialize, Serialize};
+
+use super::links::bytes;
+use super::preflight::{self, Need};
+use super::{apparmor, doctor, node, node_list, nodes, output};
+use crate::config::{Options, Settings};
+use crate::failure::{Failure, error_text};
+
+/// Maximum number of nodes that scan their caches at once.
+const CONCURRENT_MAX: usize = 16;
+
+type Node = (Place, String);
+
+/// Returns the cache usage of each node in `states`, or `None` where it is unknown. `places` maps node names to
+/// addresses.
+pub fn usages(runtime: &RuntimeDir, places: &[Node], states: &[NodeState]) -> Vec<Option<CacheUsage>> {
+    let ask = |state: &NodeState| {
+        let node = places
+            .iter()
+            .find(|(_, name)| *name == state.node && state.load.is_ok())?;
+        let failed = |error: &_| afield_proto::print_notice(format!("cache of node {}: {error}", state.node));
+        client::cache(runtime, node, false).inspect_err(failed).ok()
+    };
+    let ask_all = |states: &[NodeState]| {
+        thread::scope(|scope| {
+            let start = |state| {
+                (
+                    state,
+                    thread::Builder::new().spawn_scoped(scope, move || ask(state)),
+                )
+            };
+            let threads: Vec<_> = states.iter().map(start).collect();
+            let results = threads.into_iter().map(|(state, thread)| match thread {
+                Ok(thread) => thread.join().unwrap_or_default(),
+                Err(_) => ask(state),
+            });
+            results.collect::<Vec<_>>()
+        })
+    };
+    states.chunks(CONCURRENT_MAX).flat_map(ask_all).collect()
+}
+
+/// Implements `afield node clear`.
+pub fn clear(name: &str, options: &Options) -> Result<(), Failure> {
+    let mut settings = Settings::load(options)?;
+    let nodes = nodes::places(&mut settings, &[name.to_owned()])?;
+    nodes
+        .iter()
+        .try_for_each(|node| clear_one(&settings.runtime(), node, options))
+}
+
+fn clear_one(runtime: &RuntimeDir, node: &Node, options: &Options) -> Result<(), Failure> {
+    let name = &node.1;
+    let failed = |why: String| Failure::internal(format!("cannot clear the cache of node {name}: {why}"));
+    preflight::log_in(runtime, std::slice::from_ref(node), Need::Required, options)?;
+    for (_, state) in preflight::ask(runtime, vec![node.clone()], Need::Required, options)? {
+        state.load.map_err(failed)?;
+    }
+
+    let measure = |clears| client::cache(runtime, node, clears).map_err(|error| failed(error.to_string()));
+    let (before, after) = (measure(false)?, measure(true)?);
+    let freed = bytes(before.bytes.saturating_sub(after.bytes));
+    output(&format!("cleared {freed} from the cache of node {name}\n"))
+}
+
+/// The result of a purge, as the node reports it.
+#[derive(Serialize, Deserialize)]
+struct Purged {
+    /// The files that could not be removed.
+    kept: Vec<String>,
+}
+
+/// Removes what this home has stored on `nodes`.
+pub fn purge(settings: &Settings, nodes: &[Node], options: &Options) -> Result<(), Failure> {
+    let runtime = settings.runtime();
+    let in_use = agents::collect(&runtime, |agent| client::manage(agent, Management::List))?;
+    if let Some((_, name)) = nodes.iter().find(|node| in_use.contains(node)) {
+        return Err(Failure::internal(format!(
+            "jobs are running on node {name} (see `afield ps`): end or move them first"
+        )));
+    }
+
+    let home = Identity::load_or_make(&settings.key())?.fingerprint();
+    preflight::log_in(&runtime, nodes, Need::Required, options)?;
+    node_list::disconnect(settings, nodes.to_vec())?;
+    for node @ (place, name) in nodes {
+        let failed = |why: String| Failure::internal(format!("cannot purge node {name}: {why}"));
+        let report = doctor::run_task(place, name, &runtime, Task::Purge(home));
+        let Some(report) = report.map_err(|refusal| failed(refusal.why))? else {
+            // The program and its keys belong to the owner of a node by invitation.
+            clear_one(&runtime, node, options)?;
+            continue;
+        };
+
+        let Purged { kept } = serde_json::from_slice(&report).map_err(|error| failed(error.to_string()))?;
+        output(&format!("purged node {name}\n"))?;
+        for path in kept {
+            output(&format!("{} is in use there, and remains\n", printable(&path)))?;
+        }
+    }
+    Ok(())
+}
+
+/// The node's side of [`purge`], which runs as the copy that a login has installed.
+pub fn purge_here(settings: &Settings, home: &str) -> Result<u8, Failure> {
+    let home: Fingerprint = home.parse().map_err(Failure::internal)?;
+    let program = apparmor::original_program().map_err(|error| Failure::internal(error_text(&error)))?;
+    let kept = bridge::uninstall(&program);
+
+    let cache = HomeCache {
+        policy: node::cache_policy(settings),
+        home,
+        most_bytes: None,
+    };
+    cache.remove().map_err(Failure::internal)?;
+    // Anything else in that directory shows that the account uses afield for other purposes.
+    if let Some(folder) = program.parent()
+        && remove_if_empty(folder)?
+    {
+        remove_login_key(&settings.key(), home)?;
+    }
+
+    let kept = kept.iter().map(|path| path.display().to_string()).collect();
+    let report = serde_json::to_string_pretty(&Purged { kept }).map_err(Failure::internal)?;
+    output(&(report + "\n")).map(|()| 0)
+}
+
+/// Removes the key that the first login has created. No machine has pinned such a key, because each login tells it
+/// anew. A key is kept if the account has any other configuration, or shares its files with `home`.
+fn remove_login_key(key: &Path, home: Fingerprint) -> Result<(), Failure> {
+    let Some(folder) = key.parent().filter(|_| key.exists()) else {
+        return Ok(());
+    };
+    let entries = fs::read_dir(folder).map_err(|error| failure(folder, &error))?;
+    if entries.count() > 1 || Identity::load_or_make(key)?.fingerprint() == home {
+        return Ok(());
+    }
+
+    fs::remove_file(key).map_err(|error| failure(key, &error))?;
+    remove_if_empty(folder).map(drop)
+}
+
+fn remove_if_empty(folder: &Path) -> Result<bool, Failure> {
+    use io::ErrorKind::{DirectoryNotEmpty, NotADirectory, ResourceBusy};
+    match fs::remove_dir(folder) {
+        Ok(()) => Ok(true),
+        // The user may have made it a symbolic link or a mount point.
+        Err(error) if matches!(error.kind(), DirectoryNotEmpty | NotADirectory | ResourceBusy) => Ok(false),
+        Err(error) => Err(failure(folder, &error)),
+    }
+}
+
+fn failure(path: &Path, error: &io::Error) -> Failure {
+    Failure::internal(format!("{}: {}", path.display(), error_text(error)))
+}
