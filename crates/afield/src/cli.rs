@@ -200,6 +200,9 @@ pub struct Run {
     /// Never move home automatically; system calls that require a move fail
     #[arg(long, conflicts_with = "spread")]
     pub stay: bool,
+    /// Run at home if the node is down when the job starts
+    #[arg(long, hide_short_help = true)]
+    pub fallback: bool,
     /// If the node is lost, run the job again elsewhere, at most N times
     #[arg(long, value_name = "N")]
     pub retry: Option<u32>,

@@ -181,6 +181,28 @@ says '^cleared .* node big' afield node remove --purge big
 }
 
 #[test]
+fn a_job_can_fall_back_to_home() {
+    check(
+        r#"
+add; start_job afield run --fallback --stay --on big; says ' big ' afield ps; finish_job
+kill $node; wait $node
+refuses 'big' afield run --on big touch ran; test ! -e ran
+refuses 'running at home instead of on big: ' afield run --fallback --on big sh -c 'echo >>ran; exit 3'
+test $(wc -l <ran) = 1
+says 'no saved node takes jobs' afield run --fallback --on any true
+
+printf 'fallback = true\n[node.pod]\ncommand = ["false"]\n' >$config
+says 'instead of on pod: .*gave no shell' afield run --on pod true
+afield run --quiet --on big true 2>said; test ! -s said
+refuses 'Read-only|denied' afield run --on big --read-only . touch ran
+refuses 'unknown node' afield run --on bog true
+refuses 'big' env AFIELD_FALLBACK=0 afield run --on big true
+refuses 'was not added' afield node add box -- false
+"#,
+    );
+}
+
+#[test]
 fn idle_guests_get_an_autogroup_of_their_own() {
     check(
         r#"

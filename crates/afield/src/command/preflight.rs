@@ -19,7 +19,7 @@ use crate::failure::{Failure, error_text};
 use crate::sys;
 
 /// How long to wait for a node that the user has named.
-const NAMED_TIME_MAX: Duration = Duration::from_secs(30);
+pub const NAMED_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// How long to wait for other nodes.
 const OPTIONAL_TIME_MAX: Duration = Duration::from_secs(5);

@@ -49,7 +49,9 @@ pub fn command(node: &str, options: &Options) -> io::Result<Command> {
         }
     }
     command.args(["run", "--stay", "--on", node, "--", "/bin/sh", "-c", ":"]);
-    command.env("AFIELD_SPREAD", "0").stdin(Stdio::null());
+    command
+        .envs([("AFIELD_SPREAD", "0"), ("AFIELD_FALLBACK", "0")])
+        .stdin(Stdio::null());
     Ok(command)
 }
 

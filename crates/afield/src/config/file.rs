@@ -27,6 +27,7 @@ pub struct File {
     pub on: Entry<String>,
     pub spread: Entry<bool>,
     pub portable: Entry<bool>,
+    pub fallback: Entry<bool>,
     pub stay: Entry<Vec<String>>,
     pub go: Entry<Vec<String>>,
     pub verbose: Entry<bool>,

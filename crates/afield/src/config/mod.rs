@@ -148,6 +148,7 @@ pub struct Options {
     pub spread: bool,
     pub jobs: Option<afield_supervisor::Jobs>,
     pub portable: bool,
+    pub fallback: bool,
     pub retry: u32,
     pub allows_lost_workers: bool,
     /// Whether `--checkpoint-every` is given. If so, a node failure before the first checkpoint restarts the
@@ -171,6 +172,8 @@ pub struct Settings {
     pub spread: Setting<bool>,
     /// Whether to hide from jobs the CPU features that a node has and home lacks.
     pub portable: Setting<bool>,
+    /// Whether a job runs at home if its node is down.
+    pub fallback: Setting<bool>,
     /// Names of programs that always stay at home with `--spread`.
     pub stay: Setting<Vec<String>>,
     /// Names of programs that `--spread` sends to a node whenever one has capacity.
@@ -293,6 +296,12 @@ impl Settings {
                 ("--portable", options.portable.then_some(true)),
                 ("AFIELD_PORTABLE", boolean(environment, "AFIELD_PORTABLE")?),
                 with_line(&source, file.portable),
+                false,
+            ),
+            fallback: choose(
+                ("--fallback", options.fallback.then_some(true)),
+                ("AFIELD_FALLBACK", boolean(environment, "AFIELD_FALLBACK")?),
+                with_line(&source, file.fallback),
                 false,
             ),
             stay: choose(
@@ -597,13 +606,13 @@ impl fmt::Display for Settings {
         let quoted = |text: &str| toml::Value::from(text).to_string();
         let directory = self.runtime_dir.value.to_string_lossy();
         line(f, "on", &quoted(&self.on.value), &self.on.source)?;
-        line(f, "spread", &self.spread.value.to_string(), &self.spread.source)?;
-        line(
-            f,
-            "portable",
-            &self.portable.value.to_string(),
-            &self.portable.source,
-        )?;
+        for (key, flag) in [
+            ("spread", &self.spread),
+            ("portable", &self.portable),
+            ("fallback", &self.fallback),
+        ] {
+            line(f, key, &flag.value.to_string(), &flag.source)?;
+        }
         for (key, names) in [("stay", &self.stay), ("go", &self.go)] {
             let value = toml::Value::from(names.value.clone());
             line(f, key, &value.to_string(), &names.source)?;
