@@ -203,6 +203,24 @@ refuses 'was not added' afield node add box -- false
 }
 
 #[test]
+fn bash_completes_nodes_and_jobs() {
+    check(
+        r#"
+add; printf '[node.box]\naddress = "ssh://box"\n' >$config; start_job afield run --stay --on big
+afield setup --prefix usr; . usr/share/bash-completion/completions/afield
+offers() { COMP_WORDS=(afield "$@") COMP_CWORD=$#; _afield afield "${!#}" "${COMP_WORDS[-2]}"; echo "${COMPREPLY[*]}"; }
+test "$(offers run --on b)" = 'box big'
+test "$(offers run --spread --on = big,b)" = big,box
+test "$(offers node remove '')" = 'box big'
+test "$(offers move '')" = $job
+test "$(offers move $job h)" = home
+test "$(offers run --fall)" = --fallback
+finish_job
+"#,
+    );
+}
+
+#[test]
 fn idle_guests_get_an_autogroup_of_their_own() {
     check(
         r#"

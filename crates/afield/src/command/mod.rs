@@ -5,6 +5,7 @@ mod apparmor;
 mod bench;
 mod changes;
 mod checkpoint;
+mod completion;
 mod coordination;
 mod devices;
 mod doctor;
@@ -91,6 +92,9 @@ pub fn main() -> u8 {
         afield_proto::print_notice(why);
         return EXIT_INTERNAL;
     }
+    if first == completion::SUBCOMMAND {
+        return exit_code(completion::main(&words.collect::<Vec<_>>()));
+    }
     let parsed = cli::definition().try_get_matches();
     let cli = match parsed.and_then(|mut matches| Cli::from_arg_matches_mut(&mut matches)) {
         Ok(cli) => cli,
@@ -99,7 +103,11 @@ pub fn main() -> u8 {
     if let Some(note) = guesses::note(&cli.command) {
         afield_proto::print_notice(note);
     }
-    match execute(cli) {
+    exit_code(execute(cli))
+}
+
+fn exit_code(result: Result<u8, Failure>) -> u8 {
+    match result {
         Ok(code) => code,
         Err(failure) => {
             afield_proto::print_notice(&failure);

@@ -3,11 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::CommandFactory;
 use clap_complete::Shell;
 
-use super::{manual, output};
-use crate::cli::Cli;
+use super::{completion, manual, output};
 use crate::failure::{Failure, error_text};
 
 /// Installation directories.
@@ -90,9 +88,7 @@ fn files(places: &InstallDirs) -> Result<Vec<(PathBuf, Vec<u8>)>, Failure> {
         (Shell::Zsh, "zsh/site-functions/_afield"),
         (Shell::Fish, "fish/vendor_completions.d/afield.fish"),
     ] {
-        let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Cli::command(), "afield", &mut script);
-        files.push((places.share.join(path), script));
+        files.push((places.share.join(path), completion::script(shell)));
     }
     for (path, page) in manual::pages().map_err(Failure::internal)? {
         files.push((places.share.join("man").join(path), page.into_bytes()));
@@ -124,7 +120,10 @@ fn unit(program: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use clap::CommandFactory;
+
     use super::*;
+    use crate::cli::Cli;
 
     #[test]
     fn every_command_has_a_page_and_is_completed() {
