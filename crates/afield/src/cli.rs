@@ -15,6 +15,7 @@ pub mod guesses;
 pub mod nodes;
 mod overview;
 pub mod reporting;
+mod slips;
 mod storage;
 mod view;
 pub use coordination::{Lock, LockKind, Locks, Log, Mail, MailCommand, Name, NameCommand, WaitOptions};

@@ -148,7 +148,14 @@ fn guesses_work_or_name_the_right_command() {
         ("changes keep", "did you mean `afield changes --keep`?"),
         ("sh -c a;b", "use `afield run sh -c 'a;b'`"),
         ("explain make", "no recent job has run `make`"),
-        ("chekpoint 1", "a similar subcommand exists: 'checkpoint'"),
+        ("chekpoint 1", "did you mean `afield checkpoint 1`?"),
+        ("chekpoint", "a similar subcommand exists: 'checkpoint'"),
+        ("rnu true", "but `run` is; did you mean `afield run true`?"),
+        ("move box 4711", "did you mean `afield move 4711 box`?"),
+        ("run home true", "did you mean `afield run --on home true`?"),
+        ("run spread true", "did you mean `--spread`?"),
+        ("run --on a,b true", "use `afield run --spread`"),
+        ("node add ssh://box big", "`afield node add big ADDRESS`"),
         ("top sh", "unexpected argument 'sh'"),
     ] {
         let output = afield(&guess.split(' ').collect::<Vec<_>>()).output().unwrap();

@@ -1,15 +1,15 @@
 //! Points from commands that users expect, but that do not exist, to those that do.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
 use afield_text::{printable, shell_word};
 use clap::error::ErrorKind;
 
-use super::Command;
+use super::{Command, slips};
 
 /// The first words of invalid command lines, each with the command that was probably meant.
-const GUESSES: [(&[&str], &str); 20] = [
+const GUESSES: [(&[&str], &str); 22] = [
     (&["list", "ls", "jobs", "status"], "afield ps"),
     (&["exec", "submit", "start"], "afield run COMMAND"),
     (&["spread"], "afield run --spread COMMAND"),
@@ -21,6 +21,14 @@ const GUESSES: [(&[&str], &str); 20] = [
     (&["drain", "node stop"], "afield node drain"),
     (&["hosts", "machines", "node status", "node show"], "afield nodes"),
     (&["check", "node check", "node test"], "afield doctor"),
+    (
+        &["node edit", "node change", "node modify", "node update"],
+        "afield node set",
+    ),
+    (
+        &["clean", "clear", "cache", "node clean", "node cache"],
+        "afield node clear",
+    ),
     (&["migrate"], "afield move"),
     (&["pause", "suspend"], "afield freeze"),
     (
@@ -51,13 +59,55 @@ pub fn correction(error: &clap::Error, arguments: &[OsString]) -> Option<String>
 
     let is_unknown = error.kind() == ErrorKind::InvalidSubcommand
         && super::definition().find_subcommand(&**first).is_none();
-    (is_unknown && is_program(first)).then(|| {
-        let words: Vec<_> = arguments.iter().map(|word| shell_word(word.as_ref())).collect();
-        printable(&format!(
-            "no command `{first}`; to run that program, use `afield run {}`",
-            words.join(" ")
-        ))
-    })
+    if is_unknown && is_program(first) {
+        let meant =
+            command_line(std::iter::once(OsStr::new("run")).chain(arguments.iter().map(AsRef::as_ref)));
+        return Some(format!(
+            "no command `{}`; to run that program, use `{meant}`",
+            printable(first)
+        ));
+    }
+
+    let words: Vec<_> = arguments
+        .iter()
+        .map(|word| word.to_str())
+        .collect::<Option<_>>()?;
+    let meant = slips::repair(error, &words)?;
+    let mut changes = words
+        .iter()
+        .zip(&meant)
+        .filter(|(typed, meant)| **typed != *meant);
+    let problem = match (changes.next(), changes.next()) {
+        (Some((typed, name)), None) if words.len() == meant.len() => {
+            format!("`{typed}` is not a command, but `{name}` is")
+        }
+        _ => error.render().to_string(),
+    };
+
+    let problem = printable(problem.lines().next()?.trim_start_matches("error: "));
+    Some(format!(
+        "{problem}; did you mean `{}`?",
+        command_line(meant.iter().map(OsStr::new))
+    ))
+}
+
+/// Returns `afield` with `words`, as it would be typed.
+fn command_line<'a>(words: impl Iterator<Item = &'a OsStr>) -> String {
+    let words: Vec<_> = words.map(|word| shell_word(word.as_ref())).collect();
+    printable(&format!("afield {}", words.join(" ")))
+}
+
+/// Returns a note if the `command` of `afield run` begins with a node instead of a program.
+pub fn node_as_program(command: &[OsString], is_node: impl FnOnce(&str) -> bool) -> Option<String> {
+    let (node, rest) = command.split_first()?;
+    let node = node.to_str().filter(|word| !is_program(word) && is_node(word))?;
+
+    let words = ["run", "--on", node].map(OsStr::new);
+    let meant = command_line(words.into_iter().chain(rest.iter().map(AsRef::as_ref)));
+    Some(format!(
+        "`{}` is taken as a program; did you mean `{meant}`?",
+        printable(node)
+    ))
 }
 
 /// Returns a note if `command` has an operand that was probably meant as a subcommand. The command still
@@ -70,6 +120,11 @@ pub fn note(command: &Command) -> Option<String> {
                 ["add", "allow", "clear", "drain", "list", "remove", "set"].contains(&word.as_str());
             is_subcommand
                 .then(|| format!("`{word}` is taken as a node's name; did you mean `afield node {word}`?"))
+        }
+        Command::Run(run) => {
+            let word = run.command.first()?.to_str()?;
+            let is_option = ["on", "spread", "queue"].contains(&word) && !is_program(word);
+            is_option.then(|| format!("`{word}` is taken as a program; did you mean `--{word}`?"))
         }
         Command::Changes(choice) => {
             let word = choice.paths.first().filter(|path| !path.exists())?.to_str()?;

@@ -157,6 +157,10 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
     match command {
         Command::Run(run) => {
             options.has_checkpoints = run.periodic.checkpoint_every.is_some();
+            let is_node = |name: &str| run.on.is_none() && nodes::is_known(name, &options);
+            if let Some(note) = guesses::node_as_program(&run.command, is_node) {
+                afield_proto::print_notice(note);
+            }
             options.on = run.on;
             options.view = run.view;
             options.verbose = run.verbose;

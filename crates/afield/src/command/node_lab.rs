@@ -33,6 +33,16 @@ pub fn expand(choice: &NodeAdd) -> Result<Vec<NodeAdd>, Failure> {
     };
 
     let hosts = match (&choice.from, &choice.address) {
+        (None, Some(name)) if choice.name.contains("://") && trust::check_name(name).is_ok() => {
+            return Err(Failure::internal(format!(
+                "the name comes before the address: use `afield node add {name} ADDRESS`"
+            )));
+        }
+        (None, None) if choice.name.starts_with(afield_link::invitation::SCHEME) => {
+            return Err(Failure::internal(
+                "the node needs a name: use `afield node add NAME LINE`",
+            ));
+        }
         (Some(path), _) => read(path)?,
         (None, Some(addresses)) => hosts::paired(&choice.name, addresses)?,
         (None, None) if choice.command.is_empty() => hosts::by_ssh(&choice.name)?,

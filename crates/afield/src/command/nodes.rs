@@ -96,6 +96,12 @@ pub fn places(settings: &mut Settings, names: &[String]) -> Result<Vec<(Place, S
     Ok(places)
 }
 
+/// Returns whether `--on` accepts `name`.
+pub fn is_known(name: &str, options: &Options) -> bool {
+    name == "any"
+        || Settings::load(options).is_ok_and(|settings| settings.target_among(name, &mut None).is_ok())
+}
+
 /// Replaces `any` in `options` by the saved node with the most free computing power.
 pub fn resolve_any(options: &mut Options) -> Result<(), Failure> {
     let mut settings = Settings::load(options)?;

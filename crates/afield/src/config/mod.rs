@@ -101,6 +101,11 @@ pub enum ConfigError {
     /// The node is written as `USER@HOST`, without the `ssh://` prefix.
     #[error("`{0}` is not a node's name: for a login by ssh write ssh://{0}")]
     Login(String),
+    /// The name is a list, where one node is expected.
+    #[error(
+        "`{0}` names several nodes, but a process runs on one: name one or `any`, or use `afield run --spread`"
+    )]
+    Several(String),
     /// No trusted key is recorded for the node.
     #[error(
         "node {name} is not trusted yet: `afield trust add NAME {address} --ask` shows its key and asks you, or give the \
@@ -531,6 +536,9 @@ impl Settings {
                 address: address.to_owned(),
                 key: node.key,
             }));
+        }
+        if name.contains(',') {
+            return Err(ConfigError::Several(afield_text::printable(name)));
         }
         if name.contains('@') && is_ssh(&format!("ssh://{name}")) {
             return Err(ConfigError::Login(name.to_owned()));
