@@ -546,6 +546,12 @@ pub struct Setup {
     /// Install only the AppArmor profile for Ubuntu 24.04 (needs root)
     #[arg(long)]
     pub apparmor: bool,
+    /// Install only a Jupyter kernel that computes on NODE
+    #[arg(long, value_name = "NODE", conflicts_with = "apparmor")]
+    pub jupyter: Option<String>,
+    /// The kernel's interpreter
+    #[arg(long, value_name = "PROGRAM", requires = "jupyter", default_value = "python3")]
+    pub python: PathBuf,
 }
 
 #[derive(Debug, Args)]

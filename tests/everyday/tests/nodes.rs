@@ -221,6 +221,40 @@ finish_job
 }
 
 #[test]
+fn a_jupyter_kernel_runs_on_its_node_and_is_interrupted_at_home() {
+    if !afield_e2e::need("nodes", "python3") {
+        return;
+    }
+    check(
+        r#"
+add; export PYTHONPATH=$PWD JUPYTER_DATA_DIR=$PWD/data
+echo 'raise ImportError' >ipykernel.py
+refuses 'pip install ipykernel' afield setup --jupyter big
+refuses 'unknown node' afield setup --jupyter bog
+: >ipykernel.py; afield setup --jupyter big
+cat >ipykernel_launcher.py <<'END'
+import signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+print(*sys.argv[1:], flush=True)
+sys.exit(signal.sigwait([signal.SIGINT]) + 40)
+END
+# This is how Jupyter starts and interrupts a kernel.
+python3 - <<'END'
+import json, os, signal, subprocess
+words = json.load(open('data/kernels/afield-big/kernel.json'))['argv']
+words = [word.format(connection_file='ports.json') for word in words]
+kernel = subprocess.Popen(words, stdout=subprocess.PIPE, start_new_session=True)
+assert kernel.stdout.readline() == b'-f ports.json\n'
+guest, = json.loads(subprocess.check_output(['afield', 'ps', '--json']))
+assert (guest['pid'], guest['node']) == (kernel.pid, 'big'), guest
+os.killpg(kernel.pid, signal.SIGINT)
+assert kernel.wait() == 42
+END
+"#,
+    );
+}
+
+#[test]
 fn idle_guests_get_an_autogroup_of_their_own() {
     check(
         r#"

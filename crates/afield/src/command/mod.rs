@@ -14,6 +14,7 @@ mod fallback;
 mod freeze;
 mod hosts;
 mod invite;
+mod jupyter;
 mod key;
 mod links;
 mod lock;
@@ -307,7 +308,10 @@ fn execute(cli: Cli) -> Result<u8, Failure> {
             }
         },
         Command::Setup(choice) if choice.apparmor => apparmor::install(choice.prefix.as_deref()),
-        Command::Setup(choice) => setup::setup(choice.prefix),
+        Command::Setup(choice) => match &choice.jupyter {
+            Some(node) => jupyter::install(node, &choice.python, choice.prefix, &options),
+            None => setup::setup(choice.prefix),
+        },
         Command::Version => {
             output(&format!("afield {}\n", *cli::VERSION))?;
             Ok(0)

@@ -29,22 +29,31 @@ impl InstallDirs {
         if rustix::process::geteuid().is_root() {
             return Ok(Self::below(Path::new("/usr/local")));
         }
-        let directory = |variable: &str, of_home: &str| {
-            let absolute = |name: &str| {
-                std::env::var_os(name)
-                    .map(PathBuf::from)
-                    .filter(|path| path.is_absolute())
-            };
-            absolute(variable).or_else(|| absolute("HOME").map(|home| home.join(of_home)))
-        };
-        directory("XDG_DATA_HOME", ".local/share")
-            .zip(directory("XDG_CONFIG_HOME", ".config"))
-            .map(|(share, configuration)| Self {
-                share,
-                units: configuration.join("systemd/user"),
-            })
-            .ok_or_else(|| Failure::internal("HOME is not set: specify a directory with --prefix DIR"))
+        Ok(Self {
+            share: user_directory("XDG_DATA_HOME", ".local/share")?,
+            units: user_directory("XDG_CONFIG_HOME", ".config")?.join("systemd/user"),
+        })
     }
+}
+
+/// Returns the XDG base directory in `variable`, or else the path `of_home` below `$HOME`.
+pub fn user_directory(variable: &str, of_home: &str) -> Result<PathBuf, Failure> {
+    let absolute = |name: &str| {
+        std::env::var_os(name)
+            .map(PathBuf::from)
+            .filter(|path| path.is_absolute())
+    };
+    absolute(variable)
+        .or_else(|| absolute("HOME").map(|home| home.join(of_home)))
+        .ok_or_else(|| Failure::internal("HOME is not set: specify a directory with --prefix DIR"))
+}
+
+/// Writes a file, and creates its directory.
+pub fn write(path: &Path, contents: &[u8]) -> Result<(), Failure> {
+    path.parent()
+        .map_or(Ok(()), std::fs::create_dir_all)
+        .and_then(|()| std::fs::write(path, contents))
+        .map_err(|error| Failure::internal(format!("{}: {}", path.display(), error_text(&error))))
 }
 
 /// Installs the shell completions, manual pages and systemd unit.
@@ -55,12 +64,7 @@ pub fn setup(prefix: Option<PathBuf>) -> Result<u8, Failure> {
     };
     let (manuals, mut text) = (places.share.join("man"), String::new());
     for (path, contents) in files(&places)? {
-        let failed =
-            |error: std::io::Error| Failure::internal(format!("{}: {}", path.display(), error_text(&error)));
-        if let Some(folder) = path.parent() {
-            std::fs::create_dir_all(folder).map_err(failed)?;
-        }
-        std::fs::write(&path, contents).map_err(failed)?;
+        write(&path, &contents)?;
         if !path.starts_with(&manuals) {
             text.push_str(&format!("{}\n", path.display()));
         }

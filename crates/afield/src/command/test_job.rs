@@ -40,14 +40,7 @@ impl From<io::Error> for TestError {
 /// Returns a command that runs a no-op job on `node`.
 pub fn command(node: &str, options: &Options) -> io::Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    for (option, path) in [
-        ("--config", &options.config),
-        ("--runtime-dir", &options.runtime_dir),
-    ] {
-        if let Some(path) = path {
-            command.arg(option).arg(path);
-        }
-    }
+    command.args(options.path_arguments());
     command.args(["run", "--stay", "--on", node, "--", "/bin/sh", "-c", ":"]);
     command
         .envs([("AFIELD_SPREAD", "0"), ("AFIELD_FALLBACK", "0")])

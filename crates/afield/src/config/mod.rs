@@ -166,6 +166,17 @@ pub struct Options {
     pub log: Option<String>,
 }
 
+impl Options {
+    /// Returns the options with which another afield command uses the same files.
+    pub fn path_arguments(&self) -> Vec<OsString> {
+        let paths = [("--config", &self.config), ("--runtime-dir", &self.runtime_dir)];
+        let given = paths
+            .into_iter()
+            .filter_map(|(option, path)| Some([option.into(), path.clone()?.into()]));
+        given.flatten().collect()
+    }
+}
+
 /// The effective configuration.
 #[derive(Debug)]
 pub struct Settings {
