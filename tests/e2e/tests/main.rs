@@ -4,6 +4,7 @@
 mod bench;
 mod between_guests;
 mod bootstrap;
+mod clusters;
 mod coherence;
 mod coherence_random;
 mod conformance;

@@ -161,8 +161,8 @@ pub fn connect_to_all(options: &Options, names: &[String]) -> Result<Vec<Result<
 /// Connects to the agent to use its locks and mailboxes (message queues). Starts it if needed.
 pub fn connect(options: &Options) -> Result<Hub, Failure> {
     let settings = Settings::load(options)?;
-    // All mount namespaces share the locks of the agent in the runtime directory itself.
-    let runtime = settings.runtime().exact();
+    // All batch jobs and mount namespaces share the locks of the agent in the runtime directory itself.
+    let runtime = settings.runtime().common().exact();
     match Hub::connect_in(runtime.path()) {
         Err(Error::NoAgent { .. }) => {}
         other => return Ok(other?),
@@ -180,7 +180,7 @@ pub fn connect(options: &Options) -> Result<Hub, Failure> {
 /// running.
 pub fn connect_if_running(options: &Options) -> Result<Option<Hub>, Failure> {
     let settings = Settings::load(options)?;
-    match Hub::connect_in(settings.runtime().path()) {
+    match Hub::connect_in(settings.runtime().common().path()) {
         Ok(hub) => Ok(Some(hub)),
         Err(Error::NoAgent { .. }) => Ok(None),
         Err(error) => Err(error.into()),

@@ -21,6 +21,7 @@ mod migrate;
 mod name;
 mod node;
 mod node_list;
+mod node_storage;
 mod nodes;
 mod password;
 mod preflight;

@@ -11,10 +11,10 @@ use afield_daemon::drain::{self, PidFile};
 use afield_daemon::{journal, listener, session};
 use afield_link::secure::{Fingerprint, Identity};
 use afield_proto::runtime::RuntimeDir;
-use afield_store::Policy;
 use afield_text::counted;
 
 use super::invite::{self, AddressMarker};
+use super::node_storage::{cache_policy, state_directory};
 use super::{apparmor, become_daemon, output};
 use crate::cli::nodes::{DEFAULT_PORT, Invite};
 use crate::config::{ConfigError, Options, Settings};
@@ -140,14 +140,6 @@ pub fn drain(settings: &Settings, waits: bool, seconds_max: Option<u64>) -> Resu
     Ok(0)
 }
 
-/// Returns the policy for the node's on-disk cache of homes' files.
-fn cache_policy(settings: &Settings) -> Policy {
-    Policy {
-        directory: settings.contents_directory.value.clone(),
-        most_bytes: settings.contents_bytes_max.value,
-    }
-}
-
 /// Relays standard input and output to the user's node daemon. Home runs this on the node after logging in by
 /// ssh. Before relaying, it reports success or failure in lines that begin with `afield-bootstrap`.
 pub fn bridge(mut options: Options, home: &str, apart: Option<&str>, limits: &str) -> Result<u8, Failure> {
@@ -184,7 +176,7 @@ fn connect_bridge(
     }
     let program = apparmor::original_program()?;
     let grace = Duration::from_secs(settings.grace_seconds.value);
-    let bridge = Bridge::at(bridge::directory_of(&program, &name), cache_policy(settings))?;
+    let bridge = Bridge::at(state_directory(&program, &name)?, cache_policy(settings))?;
     // A running daemon has read its configuration, and its guests depend on home reconnecting.
     if let Some(mistake) = mistake.filter(|_| !bridge.is_running()) {
         return Err(mistake.into());

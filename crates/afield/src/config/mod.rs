@@ -19,6 +19,7 @@ use std::path::PathBuf;
 
 use afield_dial::trust::TrustedNodes;
 use afield_link::secure::files::FileError;
+use afield_proto::batch::BatchJob;
 use afield_proto::place::{Place, is_address, is_ssh};
 use afield_proto::runtime::RuntimeDir;
 use afield_sched::Pins;
@@ -576,8 +577,10 @@ impl Settings {
     /// Returns the directory with the sockets through which commands reach the agent.
     pub fn runtime(&self) -> RuntimeDir {
         match self.runtime_dir.source {
-            Source::Default => RuntimeDir::from_environment(),
-            _ => RuntimeDir::at(&self.runtime_dir.value),
+            Source::Default => RuntimeDir::from_environment().of_batch_job(BatchJob::current()),
+            // This is how an agent is told its own directory.
+            Source::Option(_) => RuntimeDir::at(&self.runtime_dir.value),
+            _ => RuntimeDir::at(&self.runtime_dir.value).of_batch_job(BatchJob::current()),
         }
     }
 }

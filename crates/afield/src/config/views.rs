@@ -119,14 +119,14 @@ impl Settings {
             signals: rights.signals,
             hooks: rights.hooks,
             protected: self.protected(),
-            runtime: absolute(self.runtime().path()),
+            runtime: absolute(self.runtime().common().path()),
         })
     }
 
     /// Returns rules that protect afield's own files from a confined job. The rules make the configuration
     /// read-only, and hide afield's sockets, private key and stored data.
     pub fn protected(&self) -> Rules {
-        let (runtime, key) = (self.runtime(), self.key());
+        let (runtime, key) = (self.runtime().common(), self.key());
         let hidden: [&Path; 5] = [
             runtime.path(),
             &key,

@@ -343,7 +343,7 @@ impl Agent {
             login::ssh::close_master(&path);
         }
         lock(&self.listener.stop_clients).clear();
-        runtime.remove_if_view_specific();
+        runtime.remove_if_nested();
     }
 
     /// Recreates the agent's runtime directory and listening socket if they were removed. Otherwise new

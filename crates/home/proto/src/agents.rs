@@ -1,5 +1,5 @@
-//! Finds and queries all of a user's afield daemons at home. There is one for each mount namespace and root
-//! directory in which the user runs jobs.
+//! Finds and queries all of a user's afield daemons at home. There is one for each batch job, mount namespace
+//! and root directory in which the user runs jobs.
 
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use afield_linux::Pid;
 use serde::{Deserialize, Serialize};
 
+use crate::batch::BatchJob;
 use crate::client::{self, ClientError};
 use crate::place::Place;
 use crate::reports::{NodeState, Process};
@@ -30,15 +31,17 @@ pub enum Management {
 /// process comes first. Each returned directory is [exact](RuntimeDir::exact): it leads to only that one
 /// daemon.
 pub fn all(runtime: &RuntimeDir) -> Vec<RuntimeDir> {
-    if runtime.check().is_err() {
+    if runtime.common().check().is_err() {
         return Vec::new();
     }
-    let mut agents: Vec<RuntimeDir> = std::iter::once(runtime)
-        .chain(&runtime.views())
+    let mut agents: Vec<RuntimeDir> = (runtime.all().iter())
         .filter(|agent| UnixStream::connect(agent.socket()).is_ok())
         .map(RuntimeDir::exact)
         .collect();
-    agents.sort_by_cached_key(|agent| (!agent.has_own_view(), agent.path().to_owned()));
+
+    let own_view = runtime.of_own_view();
+    let is_own = |agent: &RuntimeDir| [runtime.path(), own_view.path()].contains(&agent.path());
+    agents.sort_by_cached_key(|agent| (!agent.has_own_view(), !is_own(agent), agent.path().to_owned()));
     agents
 }
 
@@ -48,9 +51,14 @@ pub fn of_pid(runtime: &RuntimeDir, pid: Pid) -> RuntimeDir {
     let agents = all(runtime);
     let runs = |agent: &&RuntimeDir| client::ps(agent).is_ok_and(|all| all.iter().any(|one| one.pid == pid));
     let remembers = |agent: &&RuntimeDir| matches!(client::explain(agent, pid), Ok(Some(_)));
+    let of_its_job = runtime.of_batch_job(BatchJob::of_process(pid));
+    let would_serve = |agent: &&RuntimeDir| {
+        (agent.is_of_view() || agent.path() == of_its_job.path()) && agent.has_view_of(pid)
+    };
+
     let found = agents.iter().find(runs);
     found
-        .or_else(|| agents.iter().find(|agent| agent.has_view_of(pid)))
+        .or_else(|| agents.iter().find(would_serve))
         .or_else(|| agents.iter().find(remembers))
         .unwrap_or(runtime)
         .clone()

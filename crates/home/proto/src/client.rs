@@ -251,11 +251,16 @@ fn own_environment() -> Vec<Vec<u8>> {
 
 /// Stops all afield daemons that use the directory `runtime`, and waits for them to exit. This includes
 /// daemons with another mount namespace, root or afield version. A daemon with running guests refuses unless
-/// `force` is set.
+/// `force` is set. A batch job stops only its own.
 pub fn stop(runtime: &RuntimeDir, force: bool) -> Result<Stopped, ClientError> {
+    let agents = match runtime.is_of_batch_job() {
+        true => vec![runtime.clone(), runtime.of_own_view()],
+        false => runtime.all(),
+    };
+
     let mut outcome = Stopped::None;
     // Stop the remaining agents even if one refuses.
-    for runtime in std::iter::once(runtime.clone()).chain(runtime.views()) {
+    for runtime in agents {
         match stop_one(&runtime, force)? {
             Stopped::None => {}
             Stopped::Ended if !matches!(outcome, Stopped::None) => {}

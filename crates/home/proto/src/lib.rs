@@ -6,6 +6,7 @@
 
 pub mod activity;
 pub mod agents;
+pub mod batch;
 pub mod channel;
 pub mod checkpoint;
 pub mod client;

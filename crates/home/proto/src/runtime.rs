@@ -2,7 +2,8 @@
 //!
 //! A daemon can serve only the files visible to it. A job with another mount namespace or root (a container,
 //! `chroot`, a service with a private `/tmp`) therefore gets its own daemon in a subdirectory
-//! ([`RuntimeDir::of_own_view`]).
+//! ([`RuntimeDir::of_own_view`]). So does each batch job ([`RuntimeDir::of_batch_job`]). These subdirectories
+//! are never nested, and are removed when their agent exits.
 //!
 //! The directory holds the daemon's socket, the lock that makes startup race-free, and the log. It is private
 //! to its owner: it is created with mode 0700, and is rejected if it has another owner or grants access to
@@ -16,6 +17,8 @@ use std::path::{Path, PathBuf};
 
 use afield_linux::Pid;
 use thiserror::Error;
+
+use crate::batch::BatchJob;
 
 /// Name prefix of the directories for deputies' core dumps.
 const DUMP_PREFIX: &str = "dump.";
@@ -102,26 +105,46 @@ impl RuntimeDir {
     pub fn of_own_view(&self) -> Self {
         let mut hasher = DefaultHasher::new();
         own_view().hash(&mut hasher);
-        Self::at(
-            self.path
-                .join(format!("{VIEW_PREFIX}{:08x}", hasher.finish() as u32)),
-        )
+        if self.is_of_batch_job() {
+            self.path.file_name().hash(&mut hasher);
+        }
+        let name = format!("{VIEW_PREFIX}{:08x}", hasher.finish() as u32);
+        Self::at(self.common().path.join(name))
     }
 
-    /// Returns the runtime directories nested in this one. Jobs with a different mount namespace or root get
-    /// their own daemon, which uses such a subdirectory.
-    pub fn views(&self) -> Vec<Self> {
-        let entries = fs::read_dir(&self.path).into_iter().flatten().flatten();
-        let is_one = |entry: &fs::DirEntry| {
-            entry
-                .file_name()
-                .as_encoded_bytes()
-                .starts_with(VIEW_PREFIX.as_bytes())
-        };
-        entries
-            .filter(is_one)
+    /// Returns the directory of the agent for the processes of `job`, or for those outside any batch job.
+    pub fn of_batch_job(&self, job: Option<BatchJob>) -> Self {
+        match job.filter(|_| !self.is_of_view()) {
+            Some(job) => Self::at(self.common().path.join(job.to_string())),
+            None => self.common(),
+        }
+    }
+
+    /// Returns the directory that all batch jobs have in common. Its agent serves the locks.
+    pub fn common(&self) -> Self {
+        match self.path.parent().filter(|_| self.is_of_batch_job()) {
+            Some(parent) => Self::at(parent),
+            None => self.clone(),
+        }
+    }
+
+    pub(crate) fn is_of_batch_job(&self) -> bool {
+        self.path.file_name().is_some_and(BatchJob::is_named_by)
+    }
+
+    pub(crate) fn is_of_view(&self) -> bool {
+        let name = self.path.file_name().unwrap_or_default();
+        name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes())
+    }
+
+    /// Returns the common directory, and those of all batch jobs, mount namespaces and roots.
+    pub fn all(&self) -> Vec<Self> {
+        let common = self.common();
+        let entries = fs::read_dir(&common.path).into_iter().flatten().flatten();
+        let nested = entries
             .map(|entry| Self::at(entry.path()))
-            .collect()
+            .filter(|nested| nested.is_of_view() || nested.is_of_batch_job());
+        std::iter::once(common).chain(nested).collect()
     }
 
     /// Returns true if this runtime directory's afield daemon shares the caller's mount namespace and root.
@@ -144,11 +167,10 @@ impl RuntimeDir {
         fs::write(self.path.join("view"), own_view())
     }
 
-    /// Removes this runtime directory if it is a `view-*` subdirectory. Such a subdirectory serves one mount
-    /// namespace and root, and might never be needed again. The agent calls this on exit.
-    pub fn remove_if_view_specific(&self) {
-        let name = self.path.file_name().unwrap_or_default();
-        if name.as_encoded_bytes().starts_with(VIEW_PREFIX.as_bytes()) {
+    /// Removes this runtime directory if it serves one batch job, or one mount namespace and root, and so might
+    /// never be needed again. The agent calls this on exit.
+    pub fn remove_if_nested(&self) {
+        if self.is_of_view() || self.is_of_batch_job() {
             let _ = fs::remove_dir_all(&self.path);
         }
     }
@@ -218,6 +240,10 @@ impl RuntimeDir {
 
     /// Creates the directory if it is missing, and checks that it is private to this user.
     pub fn prepare(&self) -> Result<(), RuntimeError> {
+        if self.is_of_batch_job() {
+            self.common().prepare()?;
+        }
+
         let io = |source| RuntimeError::Io {
             path: self.path.clone(),
             source,
@@ -232,6 +258,10 @@ impl RuntimeDir {
 
     /// Checks that the directory is owned by and private to this user.
     pub fn check(&self) -> Result<(), RuntimeError> {
+        if self.is_of_batch_job() {
+            self.common().check()?;
+        }
+
         let found = fs::symlink_metadata(&self.path).map_err(|source| RuntimeError::Io {
             path: self.path.clone(),
             source,

@@ -7,7 +7,7 @@
 //! A successful login authorizes home. The bridge adds home's key fingerprint to `authorized_homes`, and home
 //! learns the node's fingerprint.
 //!
-//! Each combination of afield version, machine and allocated GPUs has one directory in the account's cache:
+//! Each combination of afield version, machine, batch job and allocated GPUs has one directory:
 //!
 //! | file | purpose |
 //! |---|---|
@@ -383,6 +383,26 @@ pub fn remove_other_versions(program: &Path) {
                 let _ = std::fs::remove_dir_all(bridge);
             }
         }
+    }
+}
+
+/// Keeps [`remove_other_versions`] from removing `program`. Call if its daemons have their state elsewhere, so that
+/// other machines cannot tell whether it is running.
+pub fn mark_shared(program: &Path) -> Result<(), BridgeError> {
+    // The file passes for a state directory that cannot be locked.
+    let path = program.with_extension("shared");
+    let created = File::options().append(true).create(true).open(&path);
+    created
+        .map(drop)
+        .map_err(|source| BridgeError::File { path, source })
+}
+
+/// Removes the state directory `bridge` unless a daemon is running or starting there.
+pub fn remove_unused(bridge: &Path) {
+    if let Some(_lock) = lock_unused(bridge)
+        && let Err(error) = std::fs::remove_dir_all(bridge)
+    {
+        debug!("{}: {error}", bridge.display());
     }
 }
 

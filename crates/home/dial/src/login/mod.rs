@@ -82,7 +82,8 @@ const PIECE_BYTES: usize = 64 << 10;
 /// It also avoids characters that a login shell other than `sh` might interpret.
 ///
 /// `@HASH@` and `@SIZE@` are replaced by the executable's hash and size, and `@TASK@` by the command for a
-/// [`Task`].
+/// [`Task`]. Machines that share the directory may install at the same time. None replaces a valid copy, which on
+/// NFS would crash the daemon that another runs from it.
 const SCRIPT: &str = r#"LC_ALL=C; export LC_ALL; umask 077;
 say() { echo "afield-bootstrap $*"; }; say shell;
 m="$(uname -s) $(uname -m)"; [ "$m" = "Linux x86_64" ] || { say machine "$m"; exit 0; };
@@ -91,13 +92,13 @@ d="${XDG_CACHE_HOME:-$HOME/.cache}/afield"; mkdir -p "$d" 2> /dev/null;
 [ -d "$d" ] && [ -w "$d" ] || { say cache "$d"; exit 0; };
 f="$d/node-@HASH@"; sum() { sha256sum 2> /dev/null < "$1" | cut -c 1-64; };
 if [ -f "$f" ] && [ "$(sum "$f")" = @HASH@ ]; then :; else
-t="$f.$$"; if command -v gzip > /dev/null; then
+t="$f.$(uname -n).$$"; if command -v gzip > /dev/null; then
 say send gzip; read -r n; head -c "$n" | gzip -dc > "$t" 2> /dev/null;
 else say send; head -c @SIZE@ > "$t" 2> /dev/null;
 fi || { rm -f "$t"; say room "$d"; exit 0; };
 [ "$(sum "$t")" = @HASH@ ] || { rm -f "$t"; say copy "$d"; exit 0; };
-chmod 700 "$t"; mv -f "$t" "$f" || { rm -f "$t"; say cache "$d"; exit 0; };
-fi;
+chmod 700 "$t"; ln "$t" "$f" 2> /dev/null || [ "$(sum "$f")" = @HASH@ ] || mv -f "$t" "$f" || { rm -f "$t"; say cache "$d"; exit 0; };
+rm -f "$t"; fi;
 "$f" version > /dev/null 2>&1 || { rm -f "$f"; say execute "$d"; exit 0; };
 @TASK@"#;
 

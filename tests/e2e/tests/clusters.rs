@@ -1,0 +1,34 @@
+//! Batch jobs, shared file systems and pools of nodes. A script stands for the batch system's launcher, and a
+//! FUSE mount for a cluster's file system; changes below that mount are another client's, and raise no events.
+
+use std::time::Duration;
+
+use afield_e2e::{Arena, Job, Mode, need, script};
+
+/// Runs `script` at home, after the shared definitions.
+fn check(tools: &[&str], script: &str) {
+    if !tools.iter().all(|tool| need("clusters", tool)) {
+        return;
+    }
+    let mut arena = Arena::new(Mode::EMBEDDED);
+    let script = format!(
+        "PATH={}:$PATH\n{}\n{script}",
+        arena.bin().display(),
+        script!("clusters/common.sh")
+    );
+
+    let mut job = Job::new(Duration::from_secs(180));
+    job.arguments = ["bash", "-c", &script].map(Into::into).to_vec();
+    arena.run(&job).expect_exit(0);
+    arena.expect_clean();
+}
+
+#[test]
+fn batch_jobs_are_independent() {
+    check(&[], script!("clusters/batch_jobs.sh"));
+}
+
+#[test]
+fn a_node_keeps_its_files_off_a_shared_home() {
+    check(&["bindfs"], script!("clusters/shared_home.sh"));
+}
