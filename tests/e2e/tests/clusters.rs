@@ -32,3 +32,15 @@ fn batch_jobs_are_independent() {
 fn a_node_keeps_its_files_off_a_shared_home() {
     check(&["bindfs"], script!("clusters/shared_home.sh"));
 }
+
+#[test]
+fn a_shared_file_system_shows_local_changes_at_once() {
+    let caching = script!("file_systems/caching.sh");
+    let start = "share; launcher; cd shared; AF='afield run --stay --on cluster --'; set +ux";
+    check(&["bindfs"], &format!("{start}\n{caching}"));
+}
+
+#[test]
+fn a_shared_file_system_shows_other_clients_changes() {
+    check(&["bindfs"], script!("clusters/other_client.sh"));
+}

@@ -56,6 +56,7 @@ fn agent_options(settings: &Settings, options: &Options, nodes: KnownNodes) -> A
         idle: Duration::from_secs(settings.idle_seconds_max.value),
         grace: Duration::from_secs(settings.grace_seconds.value),
         caches: settings.cache.value,
+        caches_shared: settings.cache_shared.value,
         prefetch_policy: PrefetchBudget {
             answers_max: usize::try_from(settings.ahead_answers_max.value).unwrap_or(usize::MAX),
             bytes_max: usize::try_from(settings.ahead_bytes_max.value).unwrap_or(usize::MAX),

@@ -71,6 +71,7 @@ pub struct Link {
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct Files {
     pub cache: Entry<bool>,
+    pub cache_shared: Entry<bool>,
     pub ahead_answers_max: Entry<u64>,
     #[serde(deserialize_with = "spelling::size")]
     pub ahead_bytes_max: Entry<u64>,

@@ -189,6 +189,8 @@ pub struct Settings {
     pub grace_seconds: Setting<u64>,
     /// Whether nodes cache home's files and their metadata until home invalidates them.
     pub cache: Setting<bool>,
+    /// Whether that includes the files on shared file systems.
+    pub cache_shared: Setting<bool>,
     /// Maximum number of FUSE replies that home prefetches to a node per program.
     pub ahead_answers_max: Setting<u64>,
     /// Maximum bytes of FUSE replies that home prefetches to a node per program.
@@ -360,6 +362,15 @@ impl Settings {
                 ("AFIELD_FILES_CACHE", boolean(environment, "AFIELD_FILES_CACHE")?),
                 with_line(&source, file.files.cache),
                 CACHE_DEFAULT,
+            ),
+            cache_shared: choose(
+                ("", None),
+                (
+                    "AFIELD_FILES_CACHE_SHARED",
+                    boolean(environment, "AFIELD_FILES_CACHE_SHARED")?,
+                ),
+                with_line(&source, file.files.cache_shared),
+                true,
             ),
             ahead_answers_max: choose(
                 ("", None),
@@ -627,6 +638,8 @@ impl fmt::Display for Settings {
         line(f, "grace_seconds", &grace.value.to_string(), &grace.source)?;
         writeln!(f, "\n[files]")?;
         line(f, "cache", &self.cache.value.to_string(), &self.cache.source)?;
+        let shared = &self.cache_shared;
+        line(f, "cache_shared", &shared.value.to_string(), &shared.source)?;
         let answers = &self.ahead_answers_max;
         line(
             f,

@@ -107,7 +107,7 @@ pub fn all(settings: &Settings) -> Vec<Check> {
                 Role::Home,
                 "file change events (fanotify)",
                 changes,
-                "nodes cannot cache these files; keep them on a local file system or on NFS with caching",
+                "nodes cannot cache these files; keep them on a local file system, or a shared one that is mounted with caching",
             )
         },
         Check {

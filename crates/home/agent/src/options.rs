@@ -30,6 +30,8 @@ pub struct Options {
     pub grace: Duration,
     /// Whether nodes cache home's files until home invalidates them.
     pub caches: bool,
+    /// Whether that includes the files on shared file systems.
+    pub caches_shared: bool,
     /// Limits on the FUSE replies that home prefetches to remote nodes.
     pub prefetch_policy: PrefetchBudget,
     /// Path of the file that records programs' file accesses, for prefetching.

@@ -47,7 +47,15 @@ impl Connections {
         })?;
         *mistake = None;
         let old = std::mem::replace(&mut *lock(&self.configuration.current), Arc::clone(&new));
-        let per_session = |of: &Options| (of.grace, of.readers, of.caches, of.prefetch_policy);
+        let per_session = |of: &Options| {
+            (
+                of.grace,
+                of.readers,
+                of.caches,
+                of.caches_shared,
+                of.prefetch_policy,
+            )
+        };
         if per_session(&old) != per_session(&new) {
             // A node from a launch command may have taken hours to allocate.
             self.disconnect_idle(|place| !matches!(place, Place::Shell(_)));

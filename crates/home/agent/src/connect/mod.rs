@@ -226,7 +226,9 @@ impl Connections {
                 .inspect_err(|error| tracing::warn!("file caching on nodes is disabled: {error}"))
                 .ok()
         };
-        self.coherence.get_or_init(make).as_ref()
+        let coherence = self.coherence.get_or_init(make).as_ref()?;
+        coherence.set_watches_shared(self.configuration.current().caches_shared);
+        Some(coherence)
     }
 
     fn begin_session(

@@ -532,6 +532,11 @@ impl Listener {
                 let supervisor = jailer
                     .clone()
                     .or_else(|| self.migrator.supervisors.get(request.supervisor?));
+                let began = supervisor
+                    .as_ref()
+                    .map_or_else(Instant::now, |supervisor| supervisor.began);
+                session.files.cache.revalidate_shared(began);
+
                 let job = Job::new(pid, supervisor);
                 job.recovery.record_in(journal);
                 let sent = (!request.stay && !self.migrator.schedules.covers(pid) && request.view.is_plain())

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use afield_home_sys::proc;
 use afield_home_sys::thread::lock;
@@ -40,6 +40,7 @@ pub struct Supervisor {
     pub(crate) views: HashMap<Place, View>,
     pub(crate) denials: ShownDenials,
     pub(crate) verbose: bool,
+    pub(crate) began: Instant,
     pub(crate) sharers: Mutex<Sharers>,
     /// The index of each node by the name of its session, which another job may have opened under another name.
     pub(crate) indexes: Mutex<HashMap<String, usize>>,
@@ -60,6 +61,7 @@ impl Supervisor {
             views,
             denials: ShownDenials::default(),
             verbose,
+            began: Instant::now(),
             sharers: Mutex::default(),
             indexes: Mutex::default(),
             jailed,

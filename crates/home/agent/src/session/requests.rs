@@ -659,7 +659,7 @@ impl Session {
         self.streams.left(pid);
         self.files
             .open_files
-            .close_nfs_files(|| self.deputies.all().iter().all(|other| other.phase().is_ending()));
+            .close_shared_files(|| self.deputies.all().iter().all(|other| other.phase().is_ending()));
         dying::reassign_files(self, &deputy);
         // The deputy may have been killed just now.
         dying::exited(self, pid);

@@ -25,7 +25,7 @@
 //!
 //! - FIFOs, devices and sockets
 //! - files that the agent cannot read
-//! - file systems that can change without a local event (FUSE, `/proc`, `/sys`, network types but NFS)
+//! - file systems that can change without a local event (`/proc`, `/sys`), except shared ones
 //! - entries of directories that only some guests may search, once guests run with different credentials
 //!
 //! | module | purpose |
@@ -245,6 +245,8 @@ struct State {
 /// Watches the files that nodes cache, and tells those nodes when the files change at home.
 /// See the module documentation.
 pub struct Coherence {
+    /// Whether files on shared file systems may be watched.
+    watches_shared: AtomicBool,
     /// Snapshot of the mount table.
     remounts: Mutex<Remounts>,
     /// The pid of the agent, used to recognize the fanotify events that the agent itself caused.
@@ -275,6 +277,11 @@ impl fmt::Debug for Coherence {
 }
 
 impl Coherence {
+    /// Sets whether nodes may begin to cache files on shared file systems.
+    pub fn set_watches_shared(&self, watches: bool) {
+        self.watches_shared.store(watches, Ordering::Relaxed);
+    }
+
     /// Starts the thread that sends cache invalidations to idle nodes.
     pub fn start() -> io::Result<Arc<Self>> {
         let coherence = Self::new(Interface::from_environment())?;
@@ -295,6 +302,7 @@ impl Coherence {
             pid: Pid::current(),
             root: rustix::process::geteuid().is_root(),
             stamp: AtomicU64::new(1),
+            watches_shared: AtomicBool::new(true),
             marks: AtomicUsize::new(0),
             resets: AtomicU64::new(0),
             state: Mutex::new(State {

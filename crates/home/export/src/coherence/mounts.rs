@@ -4,7 +4,7 @@ use std::fmt;
 use std::os::fd::AsFd;
 use std::path::Path;
 
-use afield_linux::proc::mountinfo::parse;
+use afield_linux::proc::mountinfo::{Mount, parse};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
@@ -14,6 +14,7 @@ use crate::mounts::MOUNTS;
 
 pub(super) const BTRFS_MAGIC: u32 = 0x9123_683e;
 const NFS_MAGIC: u32 = 0x6969;
+const FUSE_MAGIC: u32 = 0x6573_5546;
 const ZFS_MAGIC: u32 = 0x2fc1_2fc1;
 
 /// The names and magic numbers of the file system types that change only through local system calls.
@@ -35,6 +36,22 @@ const LOCAL_TYPES: [(&str, u32); 15] = [
     ("iso9660", 0x9660),
 ];
 
+/// The magic numbers of the file system types that other machines can change too.
+const SHARED_TYPES: [(u32, Client); 9] = [
+    (NFS_MAGIC, Client::Strict),
+    (0x0bd0_0bd0, Client::Strict), // Lustre
+    (0x4750_4653, Client::Strict), // GPFS
+    (0x00c3_6400, Client::Strict), // CephFS
+    (0x1983_0326, Client::Loose),  // BeeGFS
+    (0xff53_4d42, Client::Loose),  // CIFS
+    (0xfe53_4d42, Client::Loose),  // SMB2
+    (0x0102_1997, Client::Loose),  // 9p
+    (FUSE_MAGIC, Client::Loose),   // also virtiofs
+];
+
+/// The FUSE types that make up their files' contents or attributes.
+const SYNTHETIC_TYPES: [&str; 3] = ["fuse.lxcfs", "fuse.gvfsd-fuse", "fuse.portal"];
+
 /// The mount options with which the NFS client does not cache either.
 const UNCACHED_NFS_OPTIONS: [&str; 5] = [
     "noac",
@@ -48,54 +65,78 @@ pub(super) fn is_local_type(kind: &str) -> bool {
     LOCAL_TYPES.iter().any(|(name, _)| *name == kind)
 }
 
+/// What the client of a shared file system guarantees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Client {
+    /// A file that has just been opened has current attributes, and a name has one spelling.
+    Strict,
+    /// Neither.
+    Loose,
+}
+
 /// How changes on a file system can be detected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileSystem {
     /// Every change raises an event.
     Local,
     /// This machine's changes raise events, and those of other clients show in the attributes.
-    Nfs,
+    Shared(Client),
     /// NFS, mounted with this option against caching.
     UncachedNfs(&'static str),
-    /// Changes may go unnoticed, as on FUSE or `/proc`.
+    /// Changes may go unnoticed, as on `/proc`.
     Other,
 }
 
 impl FileSystem {
     /// Classifies the file system that contains `file`.
     pub fn of(file: impl AsFd) -> Result<Self, Errno> {
-        let find_option = |wanted: &[&'static str]| {
-            let device = rustix::fs::fstat(&file)?.st_dev;
+        let read_mounts = || {
             let mounts =
                 std::fs::read(MOUNTS).map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
-            Ok::<_, Errno>(option_of(&mounts, device, wanted))
+            Ok::<_, Errno>((mounts, rustix::fs::fstat(&file)?.st_dev))
+        };
+        let find_option = |wanted: &[&'static str]| {
+            read_mounts().map(|(mounts, device)| option_of(&mounts, device, wanted))
         };
 
         Ok(match sys::file_system(file.as_fd())?.0 {
-            NFS_MAGIC => find_option(&UNCACHED_NFS_OPTIONS)?.map_or(Self::Nfs, Self::UncachedNfs),
+            NFS_MAGIC => {
+                find_option(&UNCACHED_NFS_OPTIONS)?.map_or(Self::Shared(Client::Strict), Self::UncachedNfs)
+            }
+            FUSE_MAGIC if read_mounts().map(|(mounts, device)| is_synthetic(&mounts, device))? => Self::Other,
             // Events would report only one spelling of a name.
             ZFS_MAGIC if find_option(&["caseinsensitive"])?.is_some() => Self::Other,
             magic if LOCAL_TYPES.iter().any(|(_, local)| *local == magic) => Self::Local,
-            _ => Self::Other,
+            magic => (SHARED_TYPES.iter())
+                .find(|(shared, _)| *shared == magic)
+                .map_or(Self::Other, |(_, client)| Self::Shared(*client)),
         })
     }
 
-    pub(crate) fn is_nfs(self) -> bool {
-        matches!(self, Self::Nfs | Self::UncachedNfs(_))
+    pub(crate) fn is_shared(self) -> bool {
+        matches!(self, Self::Shared(_) | Self::UncachedNfs(_))
     }
 
     pub(super) fn check_watchable(self) -> Result<(), WatchError> {
         match self {
-            Self::Local | Self::Nfs => Ok(()),
+            Self::Local | Self::Shared(_) => Ok(()),
             Self::UncachedNfs(option) => Err(WatchError::MountOption(option)),
             Self::Other => Err(WatchError::Unreported),
         }
     }
 }
 
+fn mount_of(mounts: &[u8], device: u64) -> Option<Mount<'_>> {
+    parse(mounts).find(|mount| rustix::fs::makedev(mount.device.0, mount.device.1) == device)
+}
+
+fn is_synthetic(mounts: &[u8], device: u64) -> bool {
+    mount_of(mounts, device).is_some_and(|mount| SYNTHETIC_TYPES.contains(&mount.kind))
+}
+
 /// Returns the first of the `wanted` options with which `device` is mounted.
 fn option_of(mounts: &[u8], device: u64, wanted: &[&'static str]) -> Option<&'static str> {
-    let mount = parse(mounts).find(|mount| rustix::fs::makedev(mount.device.0, mount.device.1) == device)?;
+    let mount = mount_of(mounts, device)?;
     wanted
         .iter()
         .copied()
@@ -109,6 +150,8 @@ pub enum WatchError {
     Unreported,
     /// The mount has this option against caching.
     MountOption(&'static str),
+    /// The user has turned off the caching of shared file systems.
+    Disabled,
     /// The kernel refused the watch.
     Refused(Errno),
 }
@@ -124,6 +167,7 @@ impl fmt::Display for WatchError {
         match self {
             Self::Unreported => formatter.write_str("the file system does not report all changes"),
             Self::MountOption(option) => write!(formatter, "the file system is mounted with {option}"),
+            Self::Disabled => formatter.write_str("`files.cache_shared` is false"),
             Self::Refused(Errno::NOSPC) => {
                 formatter.write_str("fs.fanotify.max_user_marks or fs.inotify.max_user_watches is too low")
             }
@@ -145,7 +189,7 @@ pub fn try_watching(directory: &Path) -> Result<&'static str, WatchError> {
 
     let key = Sources::new(Interface::from_environment())?.add(on, DIRECTORY_MASK, directory.as_fd())?;
     Ok(match (on, key.inotify_watch()) {
-        (FileSystem::Nfs, _) => "inotify and NFS attributes",
+        (FileSystem::Shared(_), _) => "inotify, and attributes for other clients",
         (_, Some(_)) => "inotify",
         (_, None) => "fanotify",
     })
@@ -161,5 +205,11 @@ mod tests {
             27 22 0:9 / /b rw - nfs4 server:/b rw,sync,noac,hard\n";
         assert_eq!(option_of(mounts, 8, &UNCACHED_NFS_OPTIONS), None);
         assert_eq!(option_of(mounts, 9, &UNCACHED_NFS_OPTIONS), Some("noac"));
+    }
+
+    #[test]
+    fn synthetic_file_systems_are_found() {
+        let mounts = b"26 22 0:8 / /a rw - fuse.sshfs box: rw\n27 22 0:9 / /b rw - fuse.lxcfs lxcfs rw\n";
+        assert!(!is_synthetic(mounts, 8) && is_synthetic(mounts, 9));
     }
 }

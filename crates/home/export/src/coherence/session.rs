@@ -11,6 +11,7 @@ use afield_link::piggyback::{Piggyback, PiggybackFrames};
 use rustix::io::Errno;
 
 use super::log::{Log, NextSequence};
+use super::mounts::Client;
 use super::writable_directories::WritableDirectories;
 use super::{
     Coherence, DIRECTORY_MASK, FILE_MASK, FileSystem, HOT_GRACE_PERIOD, InodeAccess, LINK_MASK, Listener,
@@ -161,16 +162,23 @@ impl Session {
         file: BorrowedFd<'_>,
     ) -> Result<Arc<Mark>, WatchError> {
         on.check_watchable()?;
+        if on.is_shared() && !self.coherence.watches_shared.load(Ordering::Relaxed) {
+            return Err(WatchError::Disabled);
+        }
         let mask = match kind {
             libc::S_IFDIR => DIRECTORY_MASK,
-            libc::S_IFREG if on.is_nfs() => FILE_MASK & !libc::FAN_OPEN,
+            libc::S_IFREG if on.is_shared() => FILE_MASK & !libc::FAN_OPEN,
             libc::S_IFREG => FILE_MASK,
             libc::S_IFLNK => LINK_MASK,
             _ => return Err(WatchError::Unreported),
         };
 
         let directory = kind == libc::S_IFDIR;
-        let folds = directory && !on.is_nfs() && folds_case(file);
+        let folds = directory
+            && match on {
+                FileSystem::Shared(client) => client == Client::Loose,
+                _ => folds_case(file),
+            };
         let askable = self.coherence.root
             || rustix::fs::fstat(file).is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
 
@@ -197,8 +205,8 @@ impl Session {
             coherence.marks.fetch_add(1, Ordering::SeqCst);
             let number = coherence.stamp.fetch_add(1, Ordering::SeqCst);
             let mark = Mark::new(key.clone(), directory, folds, askable, number);
-            if on.is_nfs() {
-                // NFS grants no leases. Stores to a mapping show in the attributes, which are polled.
+            if on.is_shared() {
+                // Leases say nothing about other clients. Stores to a mapping show in the attributes, which are polled.
                 mark.set_writers(Writers::None, mark.writers_generation());
             }
             Record {

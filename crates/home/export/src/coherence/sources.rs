@@ -1,8 +1,8 @@
 //! The kernel's queues of file events.
 //!
 //! fanotify is preferred, because it tells the agent's own accesses from others. A btrfs subvolume needs a
-//! group of its own. inotify serves wherever fanotify refuses, as on subvolumes before Linux 6.8, and on NFS.
-//! Its events have no pid, so a node is also notified of its own changes.
+//! group of its own. inotify serves wherever fanotify refuses, as on subvolumes before Linux 6.8, and on shared
+//! file systems. Its events have no pid, so a node is also notified of its own changes.
 
 use std::collections::{HashMap, HashSet};
 use std::mem::MaybeUninit;
@@ -128,7 +128,7 @@ impl Sources {
                 Err(errno @ (Errno::ACCESS | Errno::NOSPC | Errno::NOMEM)) => Err(errno),
                 marked => marked.or_else(|_| self.add_watch(mask, file)),
             },
-            FileSystem::Nfs => self.add_watch(mask, file),
+            FileSystem::Shared(_) => self.add_watch(mask, file),
             _ => Err(Errno::OPNOTSUPP),
         }
     }

@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Instant;
 
 use afield_abi::fuse::{ATTRIBUTES_ATIME_STABLE, Attributes, EntryReply, Opcode};
 use afield_link::invalidation::{Change, FOREVER_SECONDS};
@@ -22,7 +23,7 @@ use super::attributes::attributes;
 use super::devices::Class;
 use super::inodes::{DEPTH_MAX, Identity, Inode, PathDescriptor};
 use super::open::OpenFile;
-use super::{Result, Tree, cgroup, nfs};
+use super::{Result, Tree, cgroup, shared};
 use crate::chain::File;
 use crate::coherence::{self, Coherence, FileSystem, LogPosition, Mark, WatchError, Writers};
 
@@ -75,7 +76,7 @@ pub struct CachePolicy {
     /// The subscription to changes in the files that the node caches; `None` if caching is disabled.
     session: Option<coherence::Session>,
     mounts: Mounts,
-    pub(super) nfs: nfs::Poller,
+    pub(super) poller: shared::Poller,
     /// The `inotify` events (`IN_*`) that guests watch for.
     watched: AtomicU32,
     /// The directories whose entries differ between jobs.
@@ -88,7 +89,7 @@ impl CachePolicy {
             tree: Arc::clone(tree),
             session: coherence.map(|coherence| coherence.join(Arc::downgrade(&tree.inodes) as _)),
             mounts: Mounts::default(),
-            nfs: nfs::Poller::new(tree, this.clone()),
+            poller: shared::Poller::new(tree, this.clone()),
             watched: AtomicU32::new(0),
             uncached: Mutex::default(),
         })
@@ -147,7 +148,15 @@ impl CachePolicy {
         Some((path.ok()?, failure))
     }
 
-    /// Watches an inode again. Another NFS client may have replaced its file with one of the same number.
+    /// Invalidates what other clients of shared file systems have changed before a job began, at `job_start`. Call
+    /// before one of its programs starts on the node. Blocks for at most a second.
+    pub fn revalidate_shared(&self, job_start: Instant) {
+        // Polling ends with the node's last guest, so a long job's later programs may need a round too.
+        let oldest = Instant::now().checked_sub(shared::PAUSE_MAX);
+        self.poller.refresh(job_start.max(oldest.unwrap_or(job_start)));
+    }
+
+    /// Watches an inode again. Another client may have replaced its file with one of the same number.
     pub(super) fn renew_watch(&self, inode: &Arc<Inode>) {
         let previous = inode.watch().mark.take();
         let current = self.marked(inode, None);
@@ -159,10 +168,10 @@ impl CachePolicy {
         }
     }
 
-    /// Ends caching of a file on NFS that a guest locks. The holder of a lock must see all earlier writes.
+    /// Ends caching of a shared file that a guest locks. The holder of a lock must see all earlier writes.
     pub(super) fn prepare_lock(&self, id: u64) {
         if let Ok(inode) = self.tree.inodes.get(id)
-            && inode.is_nfs_file()
+            && inode.is_shared_file()
             && !inode.is_unwatchable()
         {
             inode.set_unwatchable();
@@ -287,7 +296,7 @@ impl CachePolicy {
     /// watched for changes.
     fn watched(&self, inode: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
         self.marked(inode, file)
-            .filter(|_| !inode.is_on_nfs() || !inode.is_unwatchable() && self.nfs.track(inode))
+            .filter(|_| !inode.is_shared() || !inode.is_unwatchable() && self.poller.track(inode))
     }
 
     fn marked(&self, inode: &Arc<Inode>, file: Option<BorrowedFd<'_>>) -> Option<Arc<Mark>> {
@@ -380,7 +389,7 @@ impl CachePolicy {
         if inode.is_directory()
             && !matches!(
                 failure,
-                WatchError::Refused(Errno::ACCESS | Errno::STALE | Errno::NOENT)
+                WatchError::Disabled | WatchError::Refused(Errno::ACCESS | Errno::STALE | Errno::NOENT)
             )
         {
             inode.watch().failure = Some(failure);
@@ -521,7 +530,7 @@ impl CachePolicy {
         if self.session.is_none() {
             return Ok((stat, Cacheability::Uncacheable));
         }
-        let held = !inode.is_on_nfs() && inode.mark().is_some_and(|mark| mark.is_active_since(stamp));
+        let held = !inode.is_shared() && inode.mark().is_some_and(|mark| mark.is_active_since(stamp));
         let cacheability = self.cacheability(inode, Some(file.as_fd()));
         if held || !cacheability.is_cacheable() {
             return Ok((stat, cacheability));

@@ -22,7 +22,7 @@
 //! | `deferred` | changes acknowledged before they are executed |
 //! | `retained` | private temporary files and unlinked shared memory whose data is on the node |
 //! | `cache_policy` | what nodes may cache |
-//! | `nfs` | changes by other NFS clients |
+//! | `shared` | changes by other clients of a shared file system |
 //! | `contents` | hashes and inline data in open replies |
 //! | [`prefetch`] | replies sent before they are requested |
 //! | `atime`, `quiet` | effect of reads on the atime, and reads without one |
@@ -48,7 +48,6 @@ pub mod init;
 pub(crate) mod inodes;
 pub mod locks;
 mod names;
-mod nfs;
 mod open;
 mod overlay_links;
 mod post_op;
@@ -56,6 +55,7 @@ pub mod prefetch;
 pub(crate) mod quiet;
 mod retained;
 pub mod rights;
+mod shared;
 pub(crate) mod sys;
 #[cfg(test)]
 mod tests;

@@ -450,7 +450,7 @@ impl Names {
         let name = request.name()?;
         let directory = self.tree.descriptor(request.header.inode)?;
         let kept = self.keep_reachable(&directory, name);
-        if let Some(inode) = kept.as_ref().filter(|inode| inode.is_on_nfs()) {
+        if let Some(inode) = kept.as_ref().filter(|inode| inode.is_shared()) {
             self.await_removals(inode.id);
         }
 

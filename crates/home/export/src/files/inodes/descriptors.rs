@@ -6,7 +6,8 @@
 //! last name.
 //!
 //! NFS renames a removed file to `.nfsXXXX` while any descriptor refers to it, so that its directory cannot be
-//! removed. Files there have a descriptor only while they are open.
+//! removed; SMB and FUSE do likewise for open files. Files on shared file systems have a descriptor
+//! only while they are open.
 
 use std::ffi::CStr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -73,7 +74,7 @@ impl InodeTable {
             false => inode.identity.device,
         };
         let on = self.devices.file_system(device, file)?;
-        inode.is_on_nfs.store(on.is_nfs(), Ordering::Relaxed);
+        inode.is_shared.store(on.is_shared(), Ordering::Relaxed);
         Ok(on)
     }
 
@@ -85,7 +86,9 @@ impl InodeTable {
             budget: Arc::clone(&self.budget),
         });
         if !inode.is_directory()
-            && self.classify(inode, fresh.as_fd()).is_ok_and(FileSystem::is_nfs)
+            && self
+                .classify(inode, fresh.as_fd())
+                .is_ok_and(FileSystem::is_shared)
             && !inode.is_open()
         {
             return fresh;

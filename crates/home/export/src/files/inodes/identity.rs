@@ -73,6 +73,12 @@ pub(super) fn stat_cached(file: impl AsFd) -> Result<Statx> {
     )
 }
 
+/// Makes a file system's client ask its server for the attributes of `file`.
+pub fn sync_attributes(file: impl AsFd) -> Result<()> {
+    let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+    rustix::fs::statx(file, c"", flags, STATX_WANTED).map(drop)
+}
+
 /// Calls `statx` on the entry `name` of `directory`, without following a symlink or triggering an automount.
 pub fn stat_name(directory: impl AsFd, name: &CStr) -> Result<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;

@@ -103,8 +103,8 @@ pub struct Inode {
     pub is_retainable: AtomicBool,
     /// Whether an attempt to watch the inode with fanotify has failed, so that nodes must not cache it.
     unwatchable: AtomicBool,
-    /// Whether the backing file was on NFS when it was last opened or watched.
-    pub(super) is_on_nfs: AtomicBool,
+    /// Whether the backing file was on a shared file system when it was last opened or watched.
+    pub(super) is_shared: AtomicBool,
     /// The errno from a failed write-back of this temporary file from the node to home. It is 0 if no
     /// write-back has failed, or once the error has been reported to the node.
     pub spill_error: AtomicI32,
@@ -122,7 +122,7 @@ impl Inode {
             descriptor: Mutex::new(None),
             lookups: AtomicU64::new(0),
             pins: AtomicU32::new(0),
-            is_on_nfs: AtomicBool::new(false),
+            is_shared: AtomicBool::new(false),
             nameless: AtomicBool::new(false),
             touched: AtomicU64::new(0),
             watch: Mutex::default(),
@@ -219,18 +219,18 @@ impl Inode {
         lock(&self.descriptor).clone()
     }
 
-    pub fn is_on_nfs(&self) -> bool {
-        self.is_on_nfs.load(Ordering::Relaxed)
+    pub fn is_shared(&self) -> bool {
+        self.is_shared.load(Ordering::Relaxed)
     }
 
     /// Whether a descriptor would keep the inode in its directory after a removal.
-    pub fn is_nfs_file(&self) -> bool {
-        self.is_on_nfs() && !self.is_directory()
+    pub fn is_shared_file(&self) -> bool {
+        self.is_shared() && !self.is_directory()
     }
 
     /// Whether the node has removed this file, but NFS keeps it under another name.
     pub fn awaits_removal(&self) -> bool {
-        self.is_nfs_file() && self.nameless.load(Ordering::Relaxed) && self.resident().is_some()
+        self.is_shared_file() && self.nameless.load(Ordering::Relaxed) && self.resident().is_some()
     }
 
     /// Takes the cached descriptor, even if the inode is pinned.
@@ -239,7 +239,7 @@ impl Inode {
     }
 
     pub(super) fn is_evictable(&self) -> bool {
-        !self.is_open() && (self.is_nfs_file() || !self.nameless.load(Ordering::Relaxed))
+        !self.is_open() && (self.is_shared_file() || !self.nameless.load(Ordering::Relaxed))
     }
 
     /// Closes the descriptor if it is still evictable. The close happens outside the inode's lock.
@@ -261,7 +261,7 @@ impl Clone for Pin {
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        if self.0.pins.fetch_sub(1, Ordering::Relaxed) == 1 && self.0.is_nfs_file() {
+        if self.0.pins.fetch_sub(1, Ordering::Relaxed) == 1 && self.0.is_shared_file() {
             self.0.close();
         }
     }

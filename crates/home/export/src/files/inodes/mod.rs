@@ -29,7 +29,7 @@ use crate::chain::{Chain, File, NameMap};
 use crate::coherence::InodeAccess;
 pub use descriptors::{DEPTH_MAX, open_path};
 use identity::stat_cached;
-pub use identity::{Identity, device_of, stat_descriptor, stat_name};
+pub use identity::{Identity, device_of, stat_descriptor, stat_name, sync_attributes};
 use inode::Location;
 pub use inode::{Inode, PathDescriptor, Pin};
 
@@ -230,13 +230,13 @@ impl InodeTable {
         }
         let Some(inode) = self
             .find(identity)
-            .filter(|inode| identity.kind == libc::S_IFCHR || inode.is_on_nfs())
+            .filter(|inode| identity.kind == libc::S_IFCHR || inode.is_shared())
         else {
             return;
         };
 
         let is_gone = match inode.resident().map(|descriptor| stat_descriptor(&*descriptor)) {
-            Some(Ok(stat)) => stat.stx_nlink == 0 && !inode.is_nfs_file(),
+            Some(Ok(stat)) => stat.stx_nlink == 0 && !inode.is_shared_file(),
             Some(Err(errno)) => errno == Errno::STALE,
             None => inode.nameless.load(Ordering::Relaxed),
         };
@@ -366,7 +366,7 @@ impl InodeAccess for InodeTable {
             return None;
         }
         let file = inode.resident()?;
-        let stat = match inode.is_on_nfs() && !self.chain.redirects() {
+        let stat = match inode.is_shared() && !self.chain.redirects() {
             // An ordinary `stat` would flush every write to the server.
             true => stat_cached(&*file).ok()?,
             false => self.chain.top().stat(&file.file).ok()?,

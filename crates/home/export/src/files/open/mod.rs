@@ -2,7 +2,7 @@
 
 mod handles;
 
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -25,9 +25,11 @@ use super::credentials::apply_umask;
 use super::decode::{Reply, Request};
 use super::devices::Class;
 use super::directory::OpenDirectory;
-use super::inodes::{Identity, Inode, Pin, stat_descriptor};
+use super::inodes::{Identity, Inode, Pin, stat_descriptor, sync_attributes};
 use super::{CachePolicy, Options, Outcome, Result, Tree, cgroup, sys, write_behind};
 use crate::chain::{File, Handle, Intent, Next};
+use crate::coherence::FileSystem;
+use crate::coherence::mounts::Client;
 use handles::{Handles, Slot, SuspendedHandle};
 pub use handles::{Open, OpenFile};
 
@@ -60,8 +62,8 @@ pub struct OpenFiles {
     tree: Arc<Tree>,
     cache: Arc<CachePolicy>,
     pub(super) contents: ContentHashes,
-    /// Whether anything on NFS was opened since the last [`close_nfs_files`](Self::close_nfs_files).
-    has_nfs_files: AtomicBool,
+    /// Whether anything on a shared file system was opened since the last [`close_shared_files`](Self::close_shared_files).
+    has_shared_files: AtomicBool,
     /// Whether files may be opened before a guest asks for them.
     speculates: bool,
 }
@@ -73,7 +75,7 @@ impl OpenFiles {
             cache: Arc::clone(cache),
             contents: ContentHashes::new(tree, cache, options),
             handles: Handles::new(),
-            has_nfs_files: AtomicBool::new(false),
+            has_shared_files: AtomicBool::new(false),
             speculates: options.speculates,
         }
     }
@@ -112,19 +114,19 @@ impl OpenFiles {
         inodes.into_iter().for_each(|inode| self.cache.invalidate(inode));
     }
 
-    /// Withdraws the unused prefetched opens on NFS, so that the files can be removed at once and the next job
+    /// Withdraws the unused prefetched opens of shared files, so that they can be removed at once and the next job
     /// revalidates them. Home can tell that they are unused only if `is_last_guest` returns true.
-    pub fn close_nfs_files(&self, is_last_guest: impl FnOnce() -> bool) {
-        if !self.has_nfs_files.load(Ordering::Relaxed) || !is_last_guest() {
+    pub fn close_shared_files(&self, is_last_guest: impl FnOnce() -> bool) {
+        if !self.has_shared_files.load(Ordering::Relaxed) || !is_last_guest() {
             return;
         }
-        self.has_nfs_files.store(false, Ordering::Relaxed);
+        self.has_shared_files.store(false, Ordering::Relaxed);
 
         let table = self.handles.table.read().unwrap_or_else(PoisonError::into_inner);
         let unused: Vec<(u64, Open)> = table
             .iter()
             .filter_map(|(handle, slot)| match slot {
-                Slot::Open(open) if open.pin().0.is_on_nfs() && open.is_cached_reader() => {
+                Slot::Open(open) if open.pin().0.is_shared() && open.is_cached_reader() => {
                     Some((*handle, open.clone()))
                 }
                 _ => None,
@@ -137,7 +139,7 @@ impl OpenFiles {
             // A job that is just starting may still use the handle.
             match self.handles.suspend(handle, &open) {
                 Ok(closed) => drop((closed, inode.take_descriptor())),
-                Err(errno) => tracing::debug!(inode.id, "a file on NFS stays open: {errno}"),
+                Err(errno) => tracing::debug!(inode.id, "a shared file stays open: {errno}"),
             }
             if let Some(session) = self.cache.coherence() {
                 session.notify_other(&*self.tree.inodes, Change::Attributes { inode: inode.id });
@@ -222,7 +224,7 @@ impl OpenFiles {
             return self.has_capacity(tenure).then_some(()).ok_or(refusal);
         };
         let inode = &open.pin().0;
-        let stays = self.cache.is_permanent_mount(inode.identity.mount) && !inode.is_on_nfs();
+        let stays = self.cache.is_permanent_mount(inode.identity.mount) && !inode.is_shared();
         if !open.is_cached_reader() {
             return Err(Errno::BUSY);
         }
@@ -275,7 +277,7 @@ impl OpenFiles {
             open_flags |= open_reply_flag::HAS_WRITER;
         }
 
-        open_flags |= self.revalidate(&pin.0);
+        open_flags |= self.revalidate(&pin.0, descriptor.as_fd());
 
         let file = Arc::new(OpenFile {
             handle: descriptor,
@@ -297,14 +299,21 @@ impl OpenFiles {
         })
     }
 
-    /// Gives the node NFS's close-to-open consistency for an inode that was just opened. Returns flags for the reply.
-    fn revalidate(&self, inode: &Inode) -> u32 {
-        if !inode.is_on_nfs() {
+    /// Gives the node close-to-open consistency for an inode that was just opened as `file`. Returns flags for the reply.
+    fn revalidate(&self, inode: &Inode, file: BorrowedFd<'_>) -> u32 {
+        if !inode.is_shared() {
             return 0;
         }
 
-        self.has_nfs_files.store(true, Ordering::Relaxed);
-        self.cache.nfs.revalidate(inode.id);
+        self.has_shared_files.store(true, Ordering::Relaxed);
+        if inode.mark().is_some()
+            && self.tree.inodes.classify(inode, file) == Ok(FileSystem::Shared(Client::Loose))
+            && let Err(errno) = sync_attributes(file)
+        {
+            tracing::debug!(inode.id, "cannot refresh a shared file's attributes: {errno}");
+            self.cache.invalidate(inode.id);
+        }
+        self.cache.poller.revalidate(inode.id);
         open_reply_flag::SINGLE_USE
     }
 
@@ -494,10 +503,11 @@ impl OpenFiles {
             .cacheability(&inode, Some(reached.as_fd()))
             .is_cacheable()
             && !self.cache.differs_by_guest(&inode);
+        let open_flags = self.revalidate(&inode, reached.as_fd());
         let directory = OpenDirectory::new(descriptor, pin, cached);
         reply.record(&OpenReply {
             handle: self.handles.insert(Open::Directory(Arc::new(directory))),
-            open_flags: self.revalidate(&inode) | if cached { open_reply_flag::KEEP_CACHE } else { 0 },
+            open_flags: open_flags | if cached { open_reply_flag::KEEP_CACHE } else { 0 },
             backing: 0,
         });
         Ok(())
@@ -568,7 +578,7 @@ impl OpenFiles {
         };
         // Closing an unlinked file frees its blocks, which can be slow and is not observable.
         file.locks.load(Ordering::Relaxed)
-            || file.inode.0.is_on_nfs()
+            || file.inode.0.is_shared()
             || file.writes && stat_descriptor(&file.handle).is_ok_and(|status| status.stx_nlink > 0)
     }
 

@@ -284,9 +284,9 @@ impl Prefetcher {
         if let Some(name) = &file_name {
             packages.opened(name, &ancestors);
         }
-        // Layers read directories in their own ways, which may change the atime. On NFS, each file would be polled.
+        // Layers read directories in their own ways, which may change the atime. Each shared file would be polled.
         let descends =
-            packages.is_in_package(&ancestors) && inodes.chain.is_transparent() && !directory.is_on_nfs();
+            packages.is_in_package(&ancestors) && inodes.chain.is_transparent() && !directory.is_shared();
         if descends {
             // The opens in a package do not reach home.
             packages.used(&ancestors);

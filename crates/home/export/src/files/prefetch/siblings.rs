@@ -271,7 +271,7 @@ impl Round<'_> {
                 && !prefetcher.is_off()
                 && let Ok(inode) = self.files.tree.inodes.get(inode)
                 && inode.mark().is_some()
-                && !inode.is_on_nfs()
+                && !inode.is_shared()
             {
                 self.query_inode(&inode, habit);
             }

@@ -1,0 +1,30 @@
+# Like Lustre's, this client has no stale attributes of its own.
+share -o attr_timeout=0,entry_timeout=0,negative_timeout=0
+launcher
+job() { afield run --stay --on cluster -- bash -ec "$1"; }
+trips() {
+    pid=$(job 'echo $$; for i in {1..50}; do [ -e shared/tree/a ]; [ ! -e shared/tree/none ]; done')
+    afield explain $pid | sed -n 's/^The job has waited for home \([0-9]*\) time.*/\1/p'
+}
+mkdir server/tree
+echo old > server/tree/a
+
+# A change within the resolution of the timestamps leaves the size and the mtime as they were.
+[ "$(job 'read a < shared/tree/a; touch -r server/tree/a stamp; echo new > server/tree/a; touch -r stamp server/tree/a
+          read b < shared/tree/a; echo $a $b')" = 'old new' ]
+
+for name in b c d; do
+    job "[ ! -e shared/tree/$name ]"
+    touch server/tree/$name
+    job "[ -e shared/tree/$name ]"
+    rm server/tree/$name
+    job "[ ! -e shared/tree/$name ]"
+done
+job '[ ! -e shared/tree/late ]; : > server/tree/late; until [ -e shared/tree/late ]; do sleep 0.1; done'
+
+trips
+[ "$(trips)" -lt 100 ]
+afield agent stop
+export AFIELD_FILES_CACHE_SHARED=0
+trips
+[ "$(trips)" -ge 200 ]
